@@ -50,8 +50,8 @@ from .components.daemon.process.test_harness import (
     hosted_cluster,
     with_timeout,
 )
-from .components.diagnostics.readiness import ALL_CONTROLLERS_REPORTED_STEP, wait_until_ready
-from .components.failover.hosted import hosted_guards
+from .components.management.diagnostics.readiness import ALL_CONTROLLERS_REPORTED_STEP, wait_until_ready
+from .components.management.failover.hosted import hosted_guards
 from .controllers.api.base import Controller
 from .controllers.kit.contract_tests import ContractTest, Skipped, contract_of
 from .controllers.kit.fake_node import FakeNode

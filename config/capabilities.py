@@ -199,7 +199,7 @@ class ResourcesCapability:
     RESTORE = Feature("0.6.0", "rollouts.3")
     """The node undoes the removals of any restorable class, gives attributes back, and checks skipped changes later."""
     REMOVAL_TABLE = Feature("0.7.0", "rollouts.4")
-    """The node follows `components/declared/model/removal_table.py`, and reads format 4 of an actor's journal."""
+    """The node follows `management/declared/model/removal_table.py`, and reads format 4 of an actor's journal."""
     UNUSED_COPIES = Feature("0.8.0", "rollouts.5")
     """The node knows which saved copies it has not restored, and reads format 5 of an actor's journal."""
     PROTECTION = Feature("0.8.0", "protect")

@@ -37,10 +37,13 @@ LAYERS = {
     "testing": 4,
 }
 COMPONENT_PACKAGES = (
-    "interfaces", "client", "registry", "liveness", "groups", "sections", "resources", "alerts", "declared", "dcm",
-    "cluster_file", "diagnostics", "daemon", "backups", "failover",
+    "interfaces", "client", "registry", "liveness", "groups", "sections", "resources", "management/alerts",
+    "management/declared", "dcm", "management/cluster_file", "management/diagnostics", "daemon", "management/backups",
+    "management/failover",
 )  # fmt: skip
 """The packages in `components/`. Each may import only those before it."""
+FORMER_NAMES = Path("components/failover")
+"""The modules by which running processes of a release start failover's programs."""
 BUILTIN_PLUGINS = Path("plugins/builtin")
 """The plugins that a third party could have written. They are outside the layers."""
 APPS = Path("apps")
@@ -115,6 +118,11 @@ def top_level(path: Path) -> str:
     return path.parts[0].removesuffix(".py")
 
 
+def component_package(path: Path) -> str | None:
+    """Return which of `COMPONENT_PACKAGES` contains a path."""
+    return next((name for name in COMPONENT_PACKAGES if path.is_relative_to(f"components/{name}")), None)
+
+
 def test_imports_follow_the_layers() -> None:
     violations = []
     for path, (line, name) in [(source, entry) for source in SOURCES for entry in list_imports(source)]:
@@ -130,9 +138,9 @@ def test_imports_follow_the_layers() -> None:
             violations.append(
                 f"{path}:{line}: {importer} (layer {LAYERS[importer]}) imports {target} (layer {LAYERS[target]})"
             )
-        is_between_packages = importer == target == "components" and parts[2] in COMPONENT_PACKAGES
-        if is_between_packages and COMPONENT_PACKAGES.index(parts[2]) > COMPONENT_PACKAGES.index(path.parts[1]):
-            violations.append(f"{path}:{line}: {path.parts[1]} imports {parts[2]}, which is above it")
+        own, other = component_package(path), component_package(Path(*parts[1:]))
+        if own and other and COMPONENT_PACKAGES.index(other) > COMPONENT_PACKAGES.index(own):
+            violations.append(f"{path}:{line}: {own} imports {other}, which is above it")
     assert not violations, "\n".join(violations)
 
 
@@ -212,14 +220,14 @@ def test_nothing_imports_a_built_in_plugin() -> None:
 
 @pytest.mark.parametrize("name", ["backups", "failover"])
 def test_no_component_imports_an_optional_one(name: str) -> None:
-    assert not [path for path in find_importers(Path("components", name)) if top_level(path) == "components"]
+    assert not [path for path in find_importers(Path("components/management", name)) if top_level(path) == "components"]
 
 
 def test_the_core_knows_failover_only_through_its_interface() -> None:
     """No other component names one of its modules in a string, or retypes its registry prefixes."""
-    core = [path for path in SOURCES if path.parts[0] == "components" and path.parts[1] != "failover"]
+    core = [path for path in SOURCES if component_package(path) not in (None, "management/failover")]
     core.remove(Path("components/interfaces/failover.py"))
-    private = re.compile(r"""components\.failover|["']/failover/""")
+    private = re.compile(r"""(components|management)\.failover|["']/failover/""")
     assert not [path for path in core if private.search((ROOT / path).read_text())]
 
 
@@ -260,8 +268,9 @@ def test_every_module_has_a_docstring() -> None:
 
 
 def test_every_package_of_components_is_ordered_and_described() -> None:
-    assert {path.parts[1] for path in SOURCES if path.parts[0] == "components"} == {*COMPONENT_PACKAGES, "__init__.py"}
-    for name in COMPONENT_PACKAGES:
+    others = {path.parent for path in SOURCES if path.parts[0] == "components" and not component_package(path)}
+    assert others == {Path("components"), Path("components/management"), FORMER_NAMES}
+    for name in (*COMPONENT_PACKAGES, "management"):
         directory = ROOT / "components" / name
         assert (directory / "README.md").is_file(), f"components/{name} lacks a README.md"
 

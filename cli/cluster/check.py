@@ -26,7 +26,7 @@ def check(file: str, strict: bool) -> int:
     standard input.
     """
     from ...components.client.operations.sources import Sources
-    from ...components.cluster_file.offline_check import OfflineCheck
+    from ...components.management.cluster_file.offline_check import OfflineCheck
     from ...config.loading.findings import render_findings
 
     text, name = read_text(file), input_name(file)

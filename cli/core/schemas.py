@@ -35,8 +35,8 @@ BASE_KEY = "..."
 
 RESULT_MODULES = {
     "bus": "covey.bus.server.interface",
-    "backups": "covey.components.backups.interface",
-    "failover": "covey.components.failover.interface",
+    "backups": "covey.components.management.backups.interface",
+    "failover": "covey.components.management.failover.interface",
 }
 """The modules of result types that are not in `covey.components.interfaces`."""
 

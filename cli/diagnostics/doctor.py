@@ -32,7 +32,7 @@ def command() -> int:
     try:
         return run_query(_fetch_findings, _render, timeout=30, code=_exit_code)
     except NoDaemon:
-        from ...components.diagnostics.doctor.probes import check_stopped_node
+        from ...components.management.diagnostics.doctor.probes import check_stopped_node
 
         findings = check_stopped_node(settings().state_directory)
     except Overloaded as error:

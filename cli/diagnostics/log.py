@@ -192,7 +192,7 @@ def show(select: str, level: str, node: str | None, last: int, follow: bool) -> 
         return run_query(fetch_once, render_log)
     except NoDaemon:
         from ...components.dcm.storage.layout import Layout
-        from ...components.diagnostics.support.handlers import read_log_lines
+        from ...components.management.diagnostics.support.handlers import read_log_lines
 
         result = read_log_lines(Layout(settings().state_directory).node_log, select, level, last)
         if node is not None or not result.next:

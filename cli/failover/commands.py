@@ -23,7 +23,9 @@ from ..core.waiting import confirm_subject, yes_option
 from .reasons import describe_reason
 
 if TYPE_CHECKING:
-    from ...components.failover.interface import (
+    from ...components.interfaces.cluster_file import Applied, Conditions
+    from ...components.interfaces.failover import Service, ServiceInstance
+    from ...components.management.failover.interface import (
         DefinedService,
         ExplainedService,
         FailoverMethods,
@@ -31,8 +33,6 @@ if TYPE_CHECKING:
         ServiceEvent,
         UndefinedService,
     )
-    from ...components.interfaces.cluster_file import Applied, Conditions
-    from ...components.interfaces.failover import Service, ServiceInstance
 
 T = TypeVar("T")
 
@@ -48,7 +48,7 @@ command = CommandGroup(
 
 async def _call(session: Session, request: Callable[[FailoverMethods], Awaitable[T]]) -> T:
     """Call the component, which has no process until it is first needed."""
-    from ...components.failover.interface import call_failover
+    from ...components.management.failover.interface import call_failover
 
     try:
         return await request(call_failover(session))
@@ -92,7 +92,7 @@ def _run_waiting(request: Callable[[FailoverMethods], Awaitable[Service]], goal:
 
 
 def _table(services: list[Service]) -> list[Block]:
-    from ...components.failover.interface import describe_loss
+    from ...components.management.failover.interface import describe_loss
     from ...config.labels import format_labels
 
     cells = [[each.name, each.state, each.node, each.failures, describe_reason(each)] for each in services]
@@ -148,7 +148,7 @@ def define(file: str, if_safe: bool, yes: bool) -> int:
         from msgspec.structs import asdict
 
         from ...bus.rpc.typed.interface import ping
-        from ...components.failover.interface import DefinedService
+        from ...components.management.failover.interface import DefinedService
 
         await _call(session, lambda _: ping(session, "failover"))
         done = await definition.commit(session)
@@ -235,7 +235,7 @@ def why(name: str) -> int:
     async def request(session: Session) -> ExplainedService:
         from msgspec.structs import asdict
 
-        from ...components.failover.interface import ExplainedService
+        from ...components.management.failover.interface import ExplainedService
 
         try:
             return await _call(session, lambda failover: failover.why(name=name))
@@ -248,8 +248,8 @@ def why(name: str) -> int:
 
 async def _last_known(session: Session, error: NoQuorum, name: str | None = None) -> list[Service]:
     """Return what a node without quorum knows of a service or of all. Raise the error if that is nothing."""
-    from ...components.failover.interface import call_failover
     from ...components.interfaces.failover import describe_way_out
+    from ...components.management.failover.interface import call_failover
 
     services = []
     with suppress(NoService, NoVerb):  # Failover is not running, or lacks `FailoverCapability.LAST_KNOWN`.

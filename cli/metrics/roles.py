@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from ...components.failover.interface import call_failover
+from ...components.management.failover.interface import call_failover
 from ...errors import CoveyError
 from ..core.options import Settings
 from ..core.session import open_session

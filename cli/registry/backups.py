@@ -14,7 +14,7 @@ from ..core.output import Block, Table, print_note, print_warning
 from ..core.session import Session, print_local_result, run_query
 
 if TYPE_CHECKING:
-    from ...components.backups.interface import BackupDirectory, NodeReport, ScheduleReport
+    from ...components.management.backups.interface import BackupDirectory, NodeReport, ScheduleReport
 
 
 @standalone_command("backups", examples=["covey registry backups", "covey registry backups /var/backups/covey"])
@@ -28,15 +28,15 @@ def backups(directory: Path | None) -> int:
     """
     if directory is None:
         return run_query(_list_schedules, _render_schedules)
-    from ...components.backups.files import list_directory
-    from ...components.backups.interface import BackupDirectory
+    from ...components.management.backups.files import list_directory
+    from ...components.management.backups.interface import BackupDirectory
 
     return print_local_result(BackupDirectory(*list_directory(directory)), _render_directory)
 
 
 async def _list_schedules(session: Session) -> list[ScheduleReport]:
-    from ...components.backups import SCHEDULES_PREFIX
-    from ...components.backups.interface import call_backups
+    from ...components.management.backups import SCHEDULES_PREFIX
+    from ...components.management.backups.interface import call_backups
 
     if not (await session.registry().ls(prefix=SCHEDULES_PREFIX, limit=1)).items:
         return []
@@ -78,7 +78,7 @@ def _render_directory(data: BackupDirectory) -> list[Block]:
 
 def read_newest(directory: Path) -> tuple[str, Any]:
     """Return the path and content of the newest intact scheduled backup. Raises Ambiguous or BackupDamaged."""
-    from ...components.backups.files import list_directory
+    from ...components.management.backups.files import list_directory
     from ...components.registry.administration import read
 
     files, unreadable = list_directory(directory)

@@ -9,7 +9,7 @@ import time
 from typing import Any
 
 from ... import __version__
-from ...components.diagnostics.support.redactor import Redactor
+from ...components.management.diagnostics.support.redactor import Redactor
 from ..core.output import timestamp, to_plain
 
 FORMAT_VERSION = 1

@@ -15,13 +15,13 @@ import msgspec
 from ...bus.capture.record import Record
 from ...bus.server.interface import call_broker
 from ...bus.threads import run_detached
-from ...components.diagnostics.doctor.probes import stopped_node_findings
-from ...components.diagnostics.support.node_report import NodeReport, describe_failure, read_node
-from ...components.diagnostics.support.settings import cluster_file_paths, node_file_paths, redact_settings
-from ...components.failover.interface import call_failover
 from ...components.interfaces.dcm import call_dcm
 from ...components.interfaces.plugins import SupportReport
 from ...components.interfaces.registry import call_registry
+from ...components.management.diagnostics.doctor.probes import stopped_node_findings
+from ...components.management.diagnostics.support.node_report import NodeReport, describe_failure, read_node
+from ...components.management.diagnostics.support.settings import cluster_file_paths, node_file_paths, redact_settings
+from ...components.management.failover.interface import call_failover
 from ...errors import Denied, NoService, NotFound, NoVerb, WrongCluster
 from ..config.daemon_view import as_daemon
 from ..core.options import Settings

@@ -285,7 +285,7 @@ class Contributions(Result, frozen=True):
 
 
 class ClusterFileMethods(Protocol):
-    """The handlers are in `components/cluster_file/`, except for the last three."""
+    """The handlers are in `components/management/cluster_file/`, except for the last three."""
 
     # apply.py
     async def cluster_apply(

@@ -228,7 +228,7 @@ class ResponseTrial(Result, frozen=True):
 
 
 class ConditionMethods(Protocol):
-    """The handlers are in `components/alerts/rpc/condition_rpc.py` and `silence_rpc.py`."""
+    """The handlers are in `components/management/alerts/rpc/condition_rpc.py` and `silence_rpc.py`."""
 
     async def condition_define(self, *, text: str, file: str = ...) -> Defined: ...
     async def condition_undefine(self, *, name: str) -> Undefined: ...

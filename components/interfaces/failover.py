@@ -1,7 +1,7 @@
 """What the core knows of the failover plugin: some registry keys and their values, methods, and files of its guard.
 
 The core reads keys and files where it needs an answer while the component has no process, or lacks a method.
-Nodes are identified by name. Everything else is private to `components/failover/`, whose README explains the protocol.
+Nodes are identified by name. Everything else is private to `management/failover/`, whose README has the protocol.
 """
 
 import hashlib

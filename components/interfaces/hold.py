@@ -51,6 +51,6 @@ class Resumed(Result, frozen=True, kw_only=True):
 
 
 class HoldMethods(Protocol):
-    """The handler is in `components/cluster_file/hold.py`."""
+    """The handler is in `components/management/cluster_file/hold.py`."""
 
     async def cluster_resume(self, *, plan: bool = ..., confirmed: str | None = ...) -> Resumed: ...

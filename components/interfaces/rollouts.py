@@ -74,7 +74,7 @@ class RolloutStatus(Result, frozen=True):
 
 
 class RolloutMethods(Protocol):
-    """The handlers are in `components/declared/handlers.py`."""
+    """The handlers are in `components/management/declared/handlers.py`."""
 
     async def rollout_status(self) -> RolloutStatus: ...
     async def rollout_retry(self) -> RolloutStatus: ...

@@ -9,6 +9,7 @@ import pkgutil
 import re
 from collections.abc import Iterator
 from importlib import import_module
+from importlib.util import find_spec
 from operator import attrgetter
 from typing import Any, Union, get_args, get_origin, is_typeddict
 
@@ -192,12 +193,16 @@ def installed_components() -> list[covey.Component]:
     return [component for _, component in plugins.call("covey_component")]
 
 
+COMPONENT_PARENTS = ("covey.components", "covey.components.management")
+
+
 def packages_of(component: covey.Component) -> list[str]:
     """Return the packages that have a component's code, and its `main` module if that is in the wiring."""
     module = import_module(component.main.partition(":")[0])
     if component.name not in SERVICE_PACKAGES:
         return [module.__package__ or module.__name__]
-    return [*(f"covey.components.{name}" for name in SERVICE_PACKAGES[component.name]), module.__name__]
+    names = [f"{parent}.{name}" for parent in COMPONENT_PARENTS for name in SERVICE_PACKAGES[component.name]]
+    return [*filter(find_spec, names), module.__name__]
 
 
 def classes_in(packages: list[str]) -> Iterator[type]:

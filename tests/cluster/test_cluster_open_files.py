@@ -14,7 +14,7 @@ import psutil
 import pytest
 import zmq
 from covey import connect, errors
-from covey.components.diagnostics.doctor.checks import check_file_limit
+from covey.components.management.diagnostics.doctor.checks import check_file_limit
 from covey.testing import Cluster
 from support.waiting import block_until, wait_for_log
 

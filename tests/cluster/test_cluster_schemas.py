@@ -42,9 +42,12 @@ TESTED_ELSEWHERE = {
     "registry.locks": "cluster/test_cluster_locks.py",
     **{f"lease.{verb}": "cluster/test_cluster_locks.py" for verb in ("grant", "renew", "revoke", "show", "ls")},
     **{f"failover.{verb}": "cluster/test_cluster_failover.py" for verb in FAILOVER},
-    **{f"failover.{verb}": "integration/components/failover/test_failover_commands.py" for verb in FAILOVER_OPERATIONS},
-    "failover.promote": "integration/components/failover/test_failover_replication.py",
-    "failover.fence": "integration/components/failover/test_failover_devices.py",
+    **{
+        f"failover.{verb}": "integration/components/management/failover/test_failover_commands.py"
+        for verb in FAILOVER_OPERATIONS
+    },
+    "failover.promote": "integration/components/management/failover/test_failover_replication.py",
+    "failover.fence": "integration/components/management/failover/test_failover_devices.py",
     **{f"queue.{verb}": "unit/cli/test_cli_queue.py" for verb in ("ls", "show", "put", "retry", "rm")},
     **{f"queue.{verb}": "cluster/test_durable_events_live.py" for verb in ("subscribe", "unsubscribe")},
     "lab.run": "cluster/test_examples.py",

@@ -24,8 +24,8 @@ from unittest.mock import patch
 import psutil
 from covey.components.daemon.process.inline import run_node
 from covey.components.daemon.process.test_harness import SHIPPED
-from covey.components.failover.hosted import hosted_guards
 from covey.components.interfaces.failover import has_guard
+from covey.components.management.failover.hosted import hosted_guards
 from covey.config.node import load_node
 from covey.testing import Clock, Cluster
 from support.failover.flags import kill_guard, remove_cgroups

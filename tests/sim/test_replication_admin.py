@@ -6,9 +6,9 @@ import dataclasses
 
 import msgspec
 import pytest
-from covey.components.failover.component import explain
-from covey.components.failover.guard.downtime import PROMOTION_SECONDS
-from covey.components.failover.model.replication import Replication
+from covey.components.management.failover.component.explanations import explain
+from covey.components.management.failover.guard.downtime import PROMOTION_SECONDS
+from covey.components.management.failover.model.replication import Replication
 from support.failover.replication_world import World
 
 

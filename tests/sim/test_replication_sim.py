@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from covey.components.failover.guard.replica import Replica
-from covey.components.failover.model.replication import Replication
-from covey.components.failover.worker import instance as worker
+from covey.components.management.failover.guard.replica import Replica
+from covey.components.management.failover.model.replication import Replication
+from covey.components.management.failover.worker import instance as worker
 from msgspec.structs import replace
 from support.failover.replication_storm import Storm
 from support.failover.replication_world import Daemon, Registry, World

@@ -6,13 +6,15 @@
 import os
 
 import pytest
-from covey.components.declared.model.declaration import Declaration
-from covey.components.declared.node import comparison, labels, planner, undo, waits
-from covey.components.declared.node.changes import PlannedChange
-from covey.components.declared.node.declared_class import DeclaredClass
-from covey.components.declared.node.transitions import UndoEnded
-from covey.components.declared.rollouts import blame, succession, turns
-from covey.components.declared.rollouts.state import Rollout
+from covey.components.management.declared.model.declaration import Declaration
+from covey.components.management.declared.node.class_decisions import comparison, due_changes, undo
+from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
+from covey.components.management.declared.node.node_decisions import waits
+from covey.components.management.declared.node.reporting import labels
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.transitions import UndoEnded
+from covey.components.management.declared.rollouts import blame, succession, turns
+from covey.components.management.declared.rollouts.state import Rollout
 from support.declared.labels import LABEL_OPERATIONS, LabelledWorld
 from support.declared.world import OPERATIONS, PACKAGED, SETTLE_SECONDS, OwnedWorld, World, generate, play, shrink
 
@@ -60,7 +62,7 @@ def take_for_granted(self, entry, record, assessment):
 
 
 RULES = {
-    "done is observed": (planner._Planner, "_verify", take_for_granted, 0, [("edit", 3, 20)]),
+    "done is observed": (due_changes._Planner, "_verify", take_for_granted, 0, [("edit", 3, 20)]),
     "unchecked is a state": (turns, "services_of", lambda *_: [], 4, [("stop_or_start", 0, 2), ("edit", 2, 8)]),
     "a removal is undone": (
         undo._Review,

@@ -9,14 +9,16 @@ import random
 from functools import partial
 
 import pytest
-from covey.components.declared.apply import removal_decisions, section
-from covey.components.declared.model.removal_table import Decision, Origin
-from covey.components.declared.node import planner, previews, sender, undo
-from covey.components.declared.node.changes import PlannedChange
-from covey.components.declared.node.declared_class import DeclaredClass
-from covey.components.declared.node.entries import ExpectedResult
-from covey.components.declared.node.record import Record
-from covey.components.declared.node.states import Change, Failure, GivenUp, Undefine
+from covey.components.management.declared.apply import removal_decisions, section
+from covey.components.management.declared.model.removal_table import Decision, Origin
+from covey.components.management.declared.node.class_decisions import due_changes, undo
+from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
+from covey.components.management.declared.node.execution import change_sender
+from covey.components.management.declared.node.reporting import previews
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import ExpectedResult
+from covey.components.management.declared.node.state.record import Record
+from covey.components.management.declared.node.state.states import Change, Failure, GivenUp, Undefine
 from covey.components.resources.local.absences import Absences
 from covey.errors import ResourceStays
 from msgspec.structs import replace
@@ -421,7 +423,7 @@ FAULTS = {
         "reported",  # The node finds the copy, and leaves the resource.
     ),
     "a journal knows every attempt": (
-        (sender.ChangeSender, "_look_for_forgotten_attempt", store_nothing),
+        (change_sender.ChangeSender, "_look_for_forgotten_attempt", store_nothing),
         (EMPTY_HOST, steps("declare revert_in_deletion", PAGE + NEW_CONTENT)),
         "marked",
     ),
@@ -466,7 +468,7 @@ FAULTS = {
         "as it was",
     ),
     "a change is believed": (
-        (planner._Planner, "_verify", believe_change),
+        (due_changes._Planner, "_verify", believe_change),
         (FULL_HOST, steps("break_call", PAGE) + steps("declare", PAGE + NEW_CONTENT)),
         "reported",
     ),

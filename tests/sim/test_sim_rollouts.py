@@ -10,20 +10,20 @@ from collections.abc import Iterator
 
 import msgspec
 import pytest
-from covey.components.declared.model.declaration import Declaration, RolloutPolicy, Trigger
-from covey.components.declared.rollouts.blame import is_held_up, needs_continuation
-from covey.components.declared.rollouts.services import Service, read_services, services_relying_on
-from covey.components.declared.rollouts.state import Node, Progress, Report, Rollout
-from covey.components.declared.rollouts.stored import (
+from covey.components.interfaces.failover import MEMBERS, SERVICES, STANDBY, STATES, Definition
+from covey.components.management.declared.model.declaration import Declaration, RolloutPolicy, Trigger
+from covey.components.management.declared.rollouts.blame import is_held_up, needs_continuation
+from covey.components.management.declared.rollouts.services import Service, read_services, services_relying_on
+from covey.components.management.declared.rollouts.state import Node, Progress, Report, Rollout
+from covey.components.management.declared.rollouts.stored import (
     CHANGES_KEY,
     PROGRESS_KEY,
     decode_changes,
     decode_progress,
     encode_rollout,
 )
-from covey.components.declared.rollouts.succession import successor
-from covey.components.declared.rollouts.turns import MAX_SILENCE_SECONDS, STUCK_AFTER_SECONDS, advance
-from covey.components.interfaces.failover import MEMBERS, SERVICES, STANDBY, STATES, Definition
+from covey.components.management.declared.rollouts.succession import successor
+from covey.components.management.declared.rollouts.turns import MAX_SILENCE_SECONDS, STUCK_AFTER_SECONDS, advance
 from support.seeds import random_seeds
 
 GUARDED = RolloutPolicy()

@@ -10,7 +10,14 @@ PACKAGES = {
     "bus": ["bus"],
     "controller": ["controllers.runtime"],
     "covey-queue": ["plugins.builtin.queue"],
-    "dcm": ["components.dcm", "components.daemon", "components.cluster_file", "components.diagnostics"],
+    "dcm": [
+        "components.dcm",
+        "components.daemon",
+        "components.management.cluster_file",
+        "components.management.diagnostics",
+    ],
+    "backups": ["components.management.backups"],
+    "failover": ["components.management.failover"],
     "section": ["components.sections"],
 }
 """Where a service's handlers are, unless that is the component of the same name."""

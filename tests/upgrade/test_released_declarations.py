@@ -12,18 +12,18 @@ from typing import Any
 
 import msgspec
 import pytest
-from covey.components.alerts.conditions import sent_alerts
-from covey.components.alerts.conditions.local_alerts import read_state_file
-from covey.components.alerts.silences import SILENCES_PREFIX, active_silences
-from covey.components.declared.model.compatibility import ReleasedJournal
-from covey.components.declared.model.declaration import Declaration
-from covey.components.declared.model.removals import Removals
-from covey.components.declared.node.journal import FileJournal, _File
-from covey.components.declared.node.states import Checking, GivenUp, SetBack
-from covey.components.declared.rollouts.state import Progress, Report
-from covey.components.declared.rollouts.stored import decode_changes
-from covey.components.failover.model.messages import Device
 from covey.components.interfaces.hold import Hold
+from covey.components.management.alerts.conditions import sent_alerts
+from covey.components.management.alerts.conditions.local_alerts import read_state_file
+from covey.components.management.alerts.silences import SILENCES_PREFIX, active_silences
+from covey.components.management.declared.model.compatibility import ReleasedJournal
+from covey.components.management.declared.model.declaration import Declaration
+from covey.components.management.declared.model.removals import Removals
+from covey.components.management.declared.node.execution.journal import FileJournal, _File
+from covey.components.management.declared.node.state.states import Checking, GivenUp, SetBack
+from covey.components.management.declared.rollouts.state import Progress, Report
+from covey.components.management.declared.rollouts.stored import decode_changes
+from covey.components.management.failover.model.messages import Device
 from covey.controllers.api.base import Node as ControllerNode
 from covey.controllers.builtin.file.changes import Changer
 from covey.controllers.builtin.file.store import Store

@@ -13,14 +13,14 @@ import covey
 import msgspec
 import pytest
 from covey.bus.server.interface import call_broker
-from covey.components.backups.interface import call_backups
-from covey.components.failover.interface import call_failover
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.groups import call_groups
 from covey.components.interfaces.liveness import call_liveness
 from covey.components.interfaces.queue import call_queue
 from covey.components.interfaces.registry import call_registry
 from covey.components.interfaces.resources import call_resources
+from covey.components.management.backups.interface import call_backups
+from covey.components.management.failover.interface import call_failover
 from covey.testing import Node
 from upgrade.releases import V0_2, V0_7, since
 from upgrade.test_released_files import all_releases, contains, node, releases_since, unpack

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from covey.components.declared.model.endings import ENDINGS_KEY, Endings
-from covey.components.declared.node.journal import decode_records
-from covey.components.declared.store.leftovers import LEFTOVERS_KEY, Leftovers
+from covey.components.management.declared.model.endings import ENDINGS_KEY, Endings
+from covey.components.management.declared.node.execution.journal import decode_records
+from covey.components.management.declared.store.leftovers import LEFTOVERS_KEY, Leftovers
 from covey.controllers.api.base import Node as ControllerNode
 from covey.controllers.builtin.file.changes import Changer
 from covey.controllers.builtin.file.store import Store

@@ -23,12 +23,22 @@ SHARED_PACKAGES = ("components.interfaces",)
 
 MOVED = {
     "components.sections": ("components.liveness",),
-    "components.dcm": ("components.cluster_file", "components.diagnostics", "components.daemon", "components.sections"),
-    "components.resources": ("components.alerts", "components.declared"),
+    "components.dcm": (
+        "components.management.cluster_file",
+        "components.management.diagnostics",
+        "components.daemon",
+        "components.sections",
+    ),
+    "components.resources": ("components.management.alerts", "components.management.declared"),
 }
 """The other packages that have structs of a released package."""
 
-RENAMED = {"components.queue": ("plugins.builtin.queue",)}
+MANAGEMENT = ("alerts", "backups", "cluster_file", "declared", "diagnostics", "failover")
+
+RENAMED = {
+    "components.queue": ("plugins.builtin.queue",),
+    **{f"components.{name}": (f"components.management.{name}", *SHARED_PACKAGES) for name in MANAGEMENT},
+}
 """The successors of the released packages that no longer exist."""
 
 CONVERTED = {

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any
 
 import covey
-from covey.components.failover.interface import call_failover
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.queue import call_queue
 from covey.components.interfaces.resources import call_resources
+from covey.components.management.failover.interface import call_failover
 from covey.testing import Cluster, Node
 
 TOPICS_PER_HOUR = 12  # A broker retains 10,000 events, and remembers 10,000 that it has evicted.

@@ -23,22 +23,22 @@ from ....controllers.api.base import Node
 from ....controllers.runtime.interface import call_controller
 from ....controllers.schema.classes import ClassDescription, from_wire
 from ....plugins import debugger
-from ...alerts.conditions.abandoned_alerts import adopt_alerts
-from ...alerts.conditions.responses import Responder
-from ...alerts.conditions.transitions import AlertTracker, track_alerts
-from ...alerts.health.classes import HealthClasses, load_descriptions
-from ...alerts.health.monitor import HealthMonitor
-from ...alerts.rpc.condition_rpc import ConditionHandlers
-from ...alerts.rpc.condition_status import ConditionStatus
-from ...alerts.rpc.health_queries import HealthQueries
 from ...client.connection import Connection
 from ...client.trusted_clock import TrustedClock
-from ...declared.apply.section import DeclarationSection
-from ...declared.handlers import DeclaredHandlers
-from ...declared.model.declaration import SECTION
-from ...declared.node.enforcement import Enforcement
-from ...declared.store.content_store import ContentStore
 from ...interfaces.health import Finding
+from ...management.alerts.conditions.abandoned_alerts import adopt_alerts
+from ...management.alerts.conditions.responses import Responder
+from ...management.alerts.conditions.transitions import AlertTracker, track_alerts
+from ...management.alerts.health.classes import HealthClasses, load_descriptions
+from ...management.alerts.health.monitor import HealthMonitor
+from ...management.alerts.rpc.condition_rpc import ConditionHandlers
+from ...management.alerts.rpc.condition_status import ConditionStatus
+from ...management.alerts.rpc.health_queries import HealthQueries
+from ...management.declared.apply.section import DeclarationSection
+from ...management.declared.handlers import DeclaredHandlers
+from ...management.declared.model.declaration import SECTION
+from ...management.declared.node.enforcement import Enforcement
+from ...management.declared.store.content_store import ContentStore
 from ...resources.actors.candidacy import Candidacies, Duties
 from ...resources.effects import EffectRunner
 from ...resources.machine import ResourcesMachine

@@ -22,10 +22,10 @@ from ....bus.rpc.driver import Background
 from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....errors import CoveyError
 from ....plugins import debugger
-from ...alerts.conditions.definition_watch import watch_conditions
-from ...alerts.health.monitor import HealthMonitor
-from ...alerts.messages import ConditionsChanged
 from ...interfaces.dcm import call_dcm
+from ...management.alerts.conditions.definition_watch import watch_conditions
+from ...management.alerts.health.monitor import HealthMonitor
+from ...management.alerts.messages import ConditionsChanged
 from ...resources.classes.builtin import builtin_class_versions, builtin_controller_names
 from ...resources.classes.class_publisher import ClassPublisher
 from ...resources.classes.version_exchange import Member, VersionExchange

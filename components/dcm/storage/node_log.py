@@ -211,7 +211,7 @@ def _component_name(logger: str) -> str:
     """Return the component that a logger belongs to, for a node that is one process (`isolation: inline`)."""
     if logger.startswith("covey.plugins.builtin."):
         return logger.split(".")[3]
-    first, second, third, *_ = *logger.split("."), "", ""
+    first, second, third, *_ = *logger.replace(".components.management.", ".components.").split("."), "", ""
     if first != "covey":
         return "node"
     if second == "components":

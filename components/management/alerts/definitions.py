@@ -18,10 +18,10 @@ from typing import Any, Literal, get_args
 import msgspec
 from msgspec.structs import replace
 
-from ...config.built_in_conditions import DEFINITIONS
-from ...controllers.schema.classes import CLUSTER_SCOPE
-from ..interfaces.conditions import Failure
-from ..resources.model.health_classes import CLUSTER_NODE, NODE_HEALTH
+from ....config.built_in_conditions import DEFINITIONS
+from ....controllers.schema.classes import CLUSTER_SCOPE
+from ...interfaces.conditions import Failure
+from ...resources.model.health_classes import CLUSTER_NODE, NODE_HEALTH
 
 CONDITIONS_PREFIX = "/conditions/"
 RESPONSES_PREFIX = "/responses/"

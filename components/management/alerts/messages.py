@@ -6,10 +6,10 @@ from typing import Protocol
 
 import msgspec
 
-from ...bus.rpc.typed.interface import Interface
-from ...controllers.schema.queries import RowListing
-from ..interfaces.conditions import Silence
-from ..resources.messages import SERVICE
+from ....bus.rpc.typed.interface import Interface
+from ....controllers.schema.queries import RowListing
+from ...interfaces.conditions import Silence
+from ...resources.messages import SERVICE
 from .definitions import Condition, Record, Response, Webhook
 
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from ..interfaces.conditions import Silence
-from ..resources.model.health_classes import CLUSTER_REGISTRY, FAILOVER_SERVICE, FINDING
+from ...interfaces.conditions import Silence
+from ...resources.model.health_classes import CLUSTER_REGISTRY, FAILOVER_SERVICE, FINDING
 from .definitions import Record
 
 SILENCES_PREFIX = "/silences/"

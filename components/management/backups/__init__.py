@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import covey
 
-from ...config.capabilities import BackupsCapability, list_features
+from ....config.capabilities import BackupsCapability, list_features
 
 SCHEDULES_PREFIX = "/backups/"
 
@@ -29,13 +29,13 @@ def covey_component() -> covey.Component:
     return covey.Component(
         name="backups",
         summary="Backs up the registry on a schedule.",
-        main="covey.components.backups.service:main",
+        main="covey.components.management.backups.service:main",
         offers={"backups": needs, "section.backups": needs, "doctor.backups": needs},
         data=("dcm", "registry"),
         on_demand=SCHEDULES_PREFIX,
         features=list_features(BackupsCapability),
         findings=FINDINGS,
         in_use=(SCHEDULES_PREFIX,),
-        sections=("covey.components.backups.section:BackupSection",),
+        sections=("covey.components.management.backups.section:BackupSection",),
         manual="../backups.md",
     )

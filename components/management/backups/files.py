@@ -15,11 +15,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from ...bus.threads import run_detached, thread_policy
-from ...config.utilities.atomic_files import sync_directory
-from ...errors import BackupDamaged, CoveyError, Refused
-from ..dcm.settings import FREE_SPACE_LIMITS_BYTES
-from ..registry import administration
+from ....bus.threads import run_detached, thread_policy
+from ....config.utilities.atomic_files import sync_directory
+from ....errors import BackupDamaged, CoveyError, Refused
+from ...dcm.settings import FREE_SPACE_LIMITS_BYTES
+from ...registry import administration
 from .interface import BackupFile
 
 Result = TypeVar("Result")

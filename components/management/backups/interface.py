@@ -4,8 +4,8 @@ from typing import Protocol
 
 import msgspec
 
-from ...bus.rpc.typed.interface import Interface
-from ...bus.rpc.typed.results import Result, Time
+from ....bus.rpc.typed.interface import Interface
+from ....bus.rpc.typed.results import Result, Time
 
 
 class Schedule(msgspec.Struct, frozen=True):

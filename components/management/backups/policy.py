@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
-from ...config.fields.quantities import format_seconds
-from ..interfaces.health import Finding
+from ....config.fields.quantities import format_seconds
+from ...interfaces.health import Finding
 from .interface import BackupFile, NodeReport, Schedule, ScheduleReport
 
 MIN_WRITERS = 3

@@ -10,12 +10,12 @@ import covey
 import msgspec
 from pydantic import AfterValidator, Field
 
-from ...config.capabilities import BackupsCapability
-from ...config.fields.quantities import format_seconds
-from ...config.fields.setting_marks import PUBLIC
-from ...config.fields.strict_model import StrictModel
-from ...config.loading.error_messages import validation_error
-from ...config.loading.findings import quoted
+from ....config.capabilities import BackupsCapability
+from ....config.fields.quantities import format_seconds
+from ....config.fields.setting_marks import PUBLIC
+from ....config.fields.strict_model import StrictModel
+from ....config.loading.error_messages import validation_error
+from ....config.loading.findings import quoted
 from . import SCHEDULES_PREFIX
 from .files import call_detached, check_directory
 from .interface import Schedule

@@ -11,30 +11,30 @@ from typing import Annotated, Any
 import msgspec
 from pydantic import AfterValidator, BaseModel, Field
 
-from ...bus.messages import MAX_NAME_LENGTH, Role, topic_matches
-from ...bus.rpc.calls.fan_out import call_each, without_errors
-from ...bus.rpc.services.service import verb
-from ...bus.server.routing.names import RESERVED_PREFIXES, SERVICE_NAME
-from ...config.capabilities import DcmCapability
-from ...config.fields.setting_marks import PUBLIC, Setting
-from ...config.host.local_users import uids_of
-from ...config.loading.error_messages import validation_error
-from ...config.loading.findings import quoted
-from ...errors import BadKey, CoveyError, Refused
-from ...plugins.discovery import RESERVED
-from ..client.features import QUERY_TIMEOUT_SECONDS, require_feature
-from ..dcm.lifecycle.watcher import Watcher
-from ..dcm.node.applications import APPLICATIONS_PREFIX
-from ..dcm.node.config_file import roles_by_uid
-from ..dcm.node.state import LocalNode
-from ..dcm.plugins.status import PluginList
-from ..interfaces import failover, queue
-from ..interfaces.cluster_file import Change
-from ..interfaces.dcm import call_dcm
-from ..interfaces.liveness import call_liveness
-from ..interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix
-from ..sections.plan import APPLICATIONS_SECTION
-from ..sections.section import Section, SectionDraft, SectionPlanner
+from ....bus.messages import MAX_NAME_LENGTH, Role, topic_matches
+from ....bus.rpc.calls.fan_out import call_each, without_errors
+from ....bus.rpc.services.service import verb
+from ....bus.server.routing.names import RESERVED_PREFIXES, SERVICE_NAME
+from ....config.capabilities import DcmCapability
+from ....config.fields.setting_marks import PUBLIC, Setting
+from ....config.host.local_users import uids_of
+from ....config.loading.error_messages import validation_error
+from ....config.loading.findings import quoted
+from ....errors import BadKey, CoveyError, Refused
+from ....plugins.discovery import RESERVED
+from ...client.features import QUERY_TIMEOUT_SECONDS, require_feature
+from ...dcm.lifecycle.watcher import Watcher
+from ...dcm.node.applications import APPLICATIONS_PREFIX
+from ...dcm.node.config_file import roles_by_uid
+from ...dcm.node.state import LocalNode
+from ...dcm.plugins.status import PluginList
+from ...interfaces import failover, queue
+from ...interfaces.cluster_file import Change
+from ...interfaces.dcm import call_dcm
+from ...interfaces.liveness import call_liveness
+from ...interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix
+from ...sections.plan import APPLICATIONS_SECTION
+from ...sections.section import Section, SectionDraft, SectionPlanner
 
 MAX_APPLICATIONS = 200
 MAX_LIST_ITEMS = 100

@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgspec
 
-from ...bus.messages import Role
-from ...bus.rpc.services.service import Request, verb
-from ...config.loading.findings import Finding, render_findings, sort_findings
-from ...config.utilities.suggestions import format_some
-from ...errors import (
+from ....bus.messages import Role
+from ....bus.rpc.services.service import Request, verb
+from ....config.loading.findings import Finding, render_findings, sort_findings
+from ....config.utilities.suggestions import format_some
+from ....errors import (
     BadArguments,
     Busy,
     ChangedMeanwhile,
@@ -34,21 +34,21 @@ from ...errors import (
     Refused,
     TooLarge,
 )
-from ..dcm.compare_and_swap import compare_and_swap
-from ..dcm.lifecycle.rpc_context import RpcContext
-from ..dcm.node.cluster_queries import read_hold
-from ..dcm.node_transactions import Transaction
+from ...dcm.compare_and_swap import compare_and_swap
+from ...dcm.lifecycle.rpc_context import RpcContext
+from ...dcm.node.cluster_queries import read_hold
+from ...dcm.node_transactions import Transaction
+from ...interfaces.cluster_file import Applied, Change, ContentSource, Origin, Question, RolledBack
+from ...interfaces.hold import HELD
+from ...interfaces.resources import call_resources
+from ...registry.settings import MAX_OPERATIONS
+from ...sections import versions
+from ...sections.owners import entry_path, list_affected
+from ...sections.plan import MAX_AUDITED_CHANGES, ClusterFile, Plan, Planner
+from ...sections.service import TIMEOUT_SECONDS
 from ..declared.model.declaration import FILE_CLASS
 from ..declared.store.leftovers import read_leftovers
 from ..declared.store.removals import read_removals
-from ..interfaces.cluster_file import Applied, Change, ContentSource, Origin, Question, RolledBack
-from ..interfaces.hold import HELD
-from ..interfaces.resources import call_resources
-from ..registry.settings import MAX_OPERATIONS
-from ..sections import versions
-from ..sections.owners import entry_path, list_affected
-from ..sections.plan import MAX_AUDITED_CHANGES, ClusterFile, Plan, Planner
-from ..sections.service import TIMEOUT_SECONDS
 from .controller_section import check_failover_services
 from .declared_units import check_declared_units, warn_of_refused_actions
 from .history.contents import show_contents
@@ -60,7 +60,7 @@ from .rollback import ROLLBACK_COMMAND, Rollback, find_previous_version
 from .service_prerequisites import plan_prerequisites
 
 if TYPE_CHECKING:
-    from ...config.cluster_file import Outline
+    from ....config.cluster_file import Outline
 
 MAX_APPLY_ATTEMPTS = 8
 """How often a file is planned before concurrent changes make the call fail."""
@@ -332,7 +332,7 @@ class ClusterFileHandlers:
 
     async def _parse(self, file: ClusterFile, planners: list[Planner], skip: str = "") -> Outline:
         """Return the outline of a file. The planners read the rest."""
-        from ...config.cluster_file import read_outline
+        from ....config.cluster_file import read_outline
 
         dormant = self._planners.dormant_sections()
         known = [*(name for planner in planners for name in planner.sections), *dormant]

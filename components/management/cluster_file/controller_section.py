@@ -6,30 +6,30 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
-from ...bus.messages import Role
-from ...bus.rpc.client import Client
-from ...config.capabilities import DcmCapability, ResourcesCapability
-from ...config.loading.error_locator import Problem
-from ...config.loading.error_messages import suggestion_hint
-from ...config.loading.findings import Finding, quoted
-from ...config.utilities.suggestions import format_some
-from ...controllers.runtime.options import known_options
-from ...controllers.runtime.trial import SECTION, OptionProblem, read_section
-from ...errors import CoveyError, Refused
-from ...plugins.manager import PluginManager
-from ..client.features import require_feature
-from ..dcm.node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, as_entry
-from ..dcm.node.cluster_queries import online_members
-from ..dcm.node.state import LocalNode
-from ..dcm.plugins.status import PluginList
-from ..dcm.settings import INSPECT_TIMEOUT_SECONDS
-from ..interfaces import failover
-from ..interfaces.cluster_file import Change, Effect
-from ..interfaces.dcm import call_dcm
-from ..interfaces.failover import FailoverCapability
-from ..sections.plan import GUARDS, ClusterFile, Plan, PlannedClass
-from ..sections.section import Section, SectionPlanner
-from ..sections.service import read_stored
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....config.capabilities import DcmCapability, ResourcesCapability
+from ....config.loading.error_locator import Problem
+from ....config.loading.error_messages import suggestion_hint
+from ....config.loading.findings import Finding, quoted
+from ....config.utilities.suggestions import format_some
+from ....controllers.runtime.options import known_options
+from ....controllers.runtime.trial import SECTION, OptionProblem, read_section
+from ....errors import CoveyError, Refused
+from ....plugins.manager import PluginManager
+from ...client.features import require_feature
+from ...dcm.node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, as_entry
+from ...dcm.node.cluster_queries import online_members
+from ...dcm.node.state import LocalNode
+from ...dcm.plugins.status import PluginList
+from ...dcm.settings import INSPECT_TIMEOUT_SECONDS
+from ...interfaces import failover
+from ...interfaces.cluster_file import Change, Effect
+from ...interfaces.dcm import call_dcm
+from ...interfaces.failover import FailoverCapability
+from ...sections.plan import GUARDS, ClusterFile, Plan, PlannedClass
+from ...sections.section import Section, SectionPlanner
+from ...sections.service import read_stored
 from .controller_settings import SWITCH_WAIT_SECONDS, ControllerSettingsHandlers, NodeTrial, call_trials, digest_of
 from .declared_units import read_planned
 
@@ -176,7 +176,7 @@ async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) ->
 
     The services are read from the registry, since the file may lack their section and this node their component.
     """
-    from ...config.cluster_file import Sections
+    from ....config.cluster_file import Sections
 
     if not plan.classes and not plan.removed_classes:
         return []
@@ -228,7 +228,7 @@ def _exec_format(change: Change) -> int:
     """A node that does not know this format would refuse the options, and lose all of its `exec` classes."""
     if change.name != "exec":
         return 0
-    from ...controllers.builtin.exec.description import inline_format
+    from ....controllers.builtin.exec.description import inline_format
 
     options = (change.after or {}).get("options") or {}
     return inline_format(options.get("classes"))

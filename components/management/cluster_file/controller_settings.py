@@ -11,23 +11,23 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ...bus.messages import Role
-from ...bus.rpc.services.service import verb
-from ...bus.rpc.timing.retry_delay import RetryDelay
-from ...bus.rpc.typed.interface import Interface
-from ...config.overrides import merge_settings
-from ...controllers.api.base import Node
-from ...controllers.runtime.trial import OptionProblem, Trial, TrialRequest, try_controller
-from ...errors import CoveyError
-from ..dcm.lifecycle.rpc_context import RpcContext
-from ..dcm.node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, opts_out, overrides, own_entries
-from ..dcm.node.cluster_queries import read_value
-from ..dcm.plugins.inspector import call_in_new_process, call_on_thread
-from ..dcm.plugins.status import PluginList
-from ..interfaces.cluster_file import SettingsStatus
-from ..interfaces.failover import Dependent
-from ..sections.plan import ClusterFile
-from ..sections.service import read_stored
+from ....bus.messages import Role
+from ....bus.rpc.services.service import verb
+from ....bus.rpc.timing.retry_delay import RetryDelay
+from ....bus.rpc.typed.interface import Interface
+from ....config.overrides import merge_settings
+from ....controllers.api.base import Node
+from ....controllers.runtime.trial import OptionProblem, Trial, TrialRequest, try_controller
+from ....errors import CoveyError
+from ...dcm.lifecycle.rpc_context import RpcContext
+from ...dcm.node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, opts_out, overrides, own_entries
+from ...dcm.node.cluster_queries import read_value
+from ...dcm.plugins.inspector import call_in_new_process, call_on_thread
+from ...dcm.plugins.status import PluginList
+from ...interfaces.cluster_file import SettingsStatus
+from ...interfaces.failover import Dependent
+from ...sections.plan import ClusterFile
+from ...sections.service import read_stored
 from .dependents import find_dependents
 from .trial_reads import try_reads
 

@@ -6,15 +6,15 @@ import asyncio
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from ...bus.rpc.client import Client
-from ...config.loading.error_locator import Problem
-from ...config.loading.findings import Finding
-from ...controllers.schema.key_notation import UNIT_CLASS, to_key_text
+from ....bus.rpc.client import Client
+from ....config.loading.error_locator import Problem
+from ....config.loading.findings import Finding
+from ....controllers.schema.key_notation import UNIT_CLASS, to_key_text
+from ...interfaces import failover
+from ...resources.rpc.failover_rules import LIFECYCLE_ACTIONS, controls_unit
+from ...sections.plan import GUARDS, ClusterFile, Plan
+from ...sections.service import read_stored, revision_of
 from ..declared.model.declaration import GUARD_KEY, PREFIX, SECTION
-from ..interfaces import failover
-from ..resources.rpc.failover_rules import LIFECYCLE_ACTIONS, controls_unit
-from ..sections.plan import GUARDS, ClusterFile, Plan
-from ..sections.service import read_stored, revision_of
 
 DEFAULT_UNIT = "covey.service"
 
@@ -23,7 +23,7 @@ INTERRUPTING_ACTIONS = ("Restart", "Stop")
 
 async def check_declared_units(bus: Client, file: ClusterFile, plan: Plan) -> list[Finding]:
     """Return the errors in the plan of a whole file. Each node checks the aliases, which only it knows."""
-    from ...config.cluster_file import Sections
+    from ....config.cluster_file import Sections
 
     declared, defined = _written(plan, PREFIX), _written(plan, failover.SERVICES)
     if not (any(_declared_units(declared)) or any(_failover_units(defined)) or any(_own_unit_actions(declared))):
@@ -125,6 +125,6 @@ def _failover_units(services: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 def _own_unit() -> str:
-    from ...controllers.builtin.service.cgroups import find_own_unit
+    from ....controllers.builtin.service.cgroups import find_own_unit
 
     return find_own_unit()

@@ -8,25 +8,25 @@ from typing import Any
 
 import msgspec
 
-from ...bus.messages import Role
-from ...bus.rpc.client import Client
-from ...bus.rpc.services.service import Request, verb
-from ...config.capabilities import ResourcesCapability
-from ...errors import ChangedMeanwhile, CoveyError, Denied, NoService, Refused
-from ..client.features import require_feature
-from ..client.registry.listing import read_prefix
-from ..dcm.compare_and_swap import submit_transaction
-from ..dcm.lifecycle.rpc_context import RpcContext
-from ..dcm.node.cluster_queries import read_hold, read_value
-from ..dcm.node_transactions import Transaction
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....bus.rpc.services.service import Request, verb
+from ....config.capabilities import ResourcesCapability
+from ....errors import ChangedMeanwhile, CoveyError, Denied, NoService, Refused
+from ...client.features import require_feature
+from ...client.registry.listing import read_prefix
+from ...dcm.compare_and_swap import submit_transaction
+from ...dcm.lifecycle.rpc_context import RpcContext
+from ...dcm.node.cluster_queries import read_hold, read_value
+from ...dcm.node_transactions import Transaction
+from ...interfaces.cluster_file import NodeChange
+from ...interfaces.dcm import call_dcm
+from ...interfaces.failover import SERVICES, query_failover
+from ...interfaces.hold import HOLD_KEY, Hold, Resumed, ServiceStep
+from ...interfaces.resources import call_resources
+from ...interfaces.rollouts import FAILED_STATES
+from ...sections.versions import HEAD_KEY
 from ..declared.store.removals import read_removals
-from ..interfaces.cluster_file import NodeChange
-from ..interfaces.dcm import call_dcm
-from ..interfaces.failover import SERVICES, query_failover
-from ..interfaces.hold import HOLD_KEY, Hold, Resumed, ServiceStep
-from ..interfaces.resources import call_resources
-from ..interfaces.rollouts import FAILED_STATES
-from ..sections.versions import HEAD_KEY
 from .apply import ClusterFileHandlers
 from .history.recorder import SettingsHistory
 from .planners import not_running_error

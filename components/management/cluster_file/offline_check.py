@@ -13,37 +13,37 @@ from typing import Any
 
 import msgspec
 
-from ...config.cluster_file import Sections, read_outline
-from ...config.conditions import ConditionSection, FileWithConditions, ResponseSection, condition_problems
-from ...config.declared_resources import DeclarationEntry
-from ...config.loading.error_locator import Problem
-from ...config.loading.error_messages import suggestion_hint
-from ...config.loading.findings import Finding
-from ...controllers.api.base import GROUP, Node
-from ...controllers.runtime.options import known_options
-from ...controllers.runtime.trial import (
+from ....config.cluster_file import Sections, read_outline
+from ....config.conditions import ConditionSection, FileWithConditions, ResponseSection, condition_problems
+from ....config.declared_resources import DeclarationEntry
+from ....config.loading.error_locator import Problem
+from ....config.loading.error_messages import suggestion_hint
+from ....config.loading.findings import Finding
+from ....controllers.api.base import GROUP, Node
+from ....controllers.runtime.options import known_options
+from ....controllers.runtime.trial import (
     NOT_LOADED,
     TrialRequest,
     inspect_controller,
     read_section,
     validate_without_node,
 )
-from ...controllers.schema.classes import ClassDescription, from_wire
-from ...controllers.schema.queries import AssignedResource
-from ...controllers.schema.selection import field_types
-from ...errors import PluginError
-from ...plugins.manager import PluginManager
-from ...plugins.tracebacks import format_error
+from ....controllers.schema.classes import ClassDescription, from_wire
+from ....controllers.schema.queries import AssignedResource
+from ....controllers.schema.selection import field_types
+from ....errors import PluginError
+from ....plugins.manager import PluginManager
+from ....plugins.tracebacks import format_error
+from ...dcm.definitions import NetworkTable
+from ...dcm.network.topology import CORE_SERVICES, Networks
+from ...dcm.node.state import new_id
+from ...dcm.plugins.declaration import COMPONENTS_GROUP
+from ...dcm.plugins.loading import read_declaration
+from ...interfaces.cluster_file import ContentSource
+from ...sections.plan import APPLICATIONS_SECTION, BUILT_IN_SECTIONS, FUNCTION, ClusterFile, PlannedClass
+from ...sections.section import Section, check_without_cluster, unverified
 from ..alerts.health.classes import load_descriptions
-from ..dcm.definitions import NetworkTable
-from ..dcm.network.topology import CORE_SERVICES, Networks
-from ..dcm.node.state import new_id
-from ..dcm.plugins.declaration import COMPONENTS_GROUP
-from ..dcm.plugins.loading import read_declaration
 from ..declared.apply.local_check import check_declarations
-from ..interfaces.cluster_file import ContentSource
-from ..sections.plan import APPLICATIONS_SECTION, BUILT_IN_SECTIONS, FUNCTION, ClusterFile, PlannedClass
-from ..sections.section import Section, check_without_cluster, unverified
 from .application_section import ApplicationSection
 from .apply import without_duplicates
 from .declared_units import find_unit_problems

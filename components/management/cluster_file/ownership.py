@@ -8,19 +8,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterator
 
-from ...bus.messages import Role
-from ...bus.rpc.client import Client
-from ...config.capabilities import DcmCapability
-from ...config.loading.error_locator import Problem
-from ...config.loading.findings import Finding
-from ...config.utilities.suggestions import closest_match, format_some
-from ...errors import Refused
-from ..client.features import require_feature
-from ..sections import versions
-from ..sections.owners import Owners, entry_path, list_affected
-from ..sections.plan import GUARDS, ClusterFile, OwnersUpdate, Plan
-from ..sections.service import read_stored
-from ..sections.versions import Content, Settings
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....config.capabilities import DcmCapability
+from ....config.loading.error_locator import Problem
+from ....config.loading.findings import Finding
+from ....config.utilities.suggestions import closest_match, format_some
+from ....errors import Refused
+from ...client.features import require_feature
+from ...sections import versions
+from ...sections.owners import Owners, entry_path, list_affected
+from ...sections.plan import GUARDS, ClusterFile, OwnersUpdate, Plan
+from ...sections.service import read_stored
+from ...sections.versions import Content, Settings
 from .history.recorder import SettingsHistory
 from .needs import SECTIONS_WITH_NEEDS, find_broken_needs
 
@@ -29,7 +29,7 @@ async def plan_owners(
     bus: Client, history: SettingsHistory, file: ClusterFile, sections: Collection[str], plan: Plan
 ) -> list[Finding]:
     """Add the owners to the valid plan of a file that has these sections. Return the errors."""
-    from ...config.cluster_file import Sections
+    from ....config.cluster_file import Sections
 
     plan.owners = OwnersUpdate(file.owners, file.owners)
     if not (file.owner or file.owners or file.restored_owners):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from ...config.utilities.suggestions import format_some
-from ...errors import NotFound, Refused
-from ..interfaces.cluster_file import VersionSummary
-from ..sections.owners import entry_path, find_reassigned, split_path
-from ..sections.versions import Content
+from ....config.utilities.suggestions import format_some
+from ....errors import NotFound, Refused
+from ...interfaces.cluster_file import VersionSummary
+from ...sections.owners import entry_path, find_reassigned, split_path
+from ...sections.versions import Content
 
 ROLLBACK_COMMAND = "cluster rollback"
 """How the command of a rollback begins in the history."""

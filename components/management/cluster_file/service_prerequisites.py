@@ -18,25 +18,25 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from ...bus.rpc.client import Client
-from ...config.labels import matches
-from ...config.loading.error_locator import Problem
-from ...config.loading.findings import Finding
-from ...config.utilities.suggestions import format_some
-from ..client.registry.listing import read_prefix
+from ....bus.rpc.client import Client
+from ....config.labels import matches
+from ....config.loading.error_locator import Problem
+from ....config.loading.findings import Finding
+from ....config.utilities.suggestions import format_some
+from ...client.registry.listing import read_prefix
+from ...interfaces.catch_up import PREREQUISITES_PREFIX, Prerequisites
+from ...interfaces.cluster_file import NodeChange
+from ...interfaces.dcm import call_dcm
+from ...interfaces.failover import SERVICES, STATES, Definition, ServiceRecords, State
+from ...interfaces.label_states import LABEL_PREFIXES, read_label_states
+from ...interfaces.registry_keys import NODES_PREFIX
+from ...sections.owners import OWNERS_KEY, entry_path
+from ...sections.plan import GUARDS, ClusterFile, Plan
+from ...sections.service import read_stored, revision_of
 from ..declared.model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
 from ..declared.model.declaration import GUARD_KEY, PREFIX, SECTION, Declaration
 from ..declared.rollouts.state import Node, Rollout, concerns
 from ..declared.rollouts.stored import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
-from ..interfaces.catch_up import PREREQUISITES_PREFIX, Prerequisites
-from ..interfaces.cluster_file import NodeChange
-from ..interfaces.dcm import call_dcm
-from ..interfaces.failover import SERVICES, STATES, Definition, ServiceRecords, State
-from ..interfaces.label_states import LABEL_PREFIXES, read_label_states
-from ..interfaces.registry_keys import NODES_PREFIX
-from ..sections.owners import OWNERS_KEY, entry_path
-from ..sections.plan import GUARDS, ClusterFile, Plan
-from ..sections.service import read_stored, revision_of
 
 _PREFIXES = (PREFIX, ACTORS_PREFIX, PROGRESS_KEY, CHANGES_KEY, SERVICES, STATES, *LABEL_PREFIXES)
 
@@ -46,7 +46,7 @@ Lacking = Mapping[str, set[str]]
 
 async def plan_prerequisites(bus: Client, file: ClusterFile, plan: Plan) -> list[Finding]:
     """Add the prerequisites, warnings and hazards to the plan of a whole file, and return the errors."""
-    from ...config.cluster_file import Sections
+    from ....config.cluster_file import Sections
 
     names = {change.name for change in plan.changes if change.section == "failover"}
     if any(change.section == SECTION for change in plan.changes):  # These may replace what a newcomer waits for.

@@ -6,42 +6,42 @@ from typing import Any
 
 import msgspec
 
-from ...bus.messages import Role
-from ...bus.rpc.client import Client
-from ...bus.rpc.services.service import Request, Seconds, verb
-from ...bus.rpc.timing.deadlines import clamp_wait
-from ...controllers.schema.queries import (
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....bus.rpc.services.service import Request, Seconds, verb
+from ....bus.rpc.timing.deadlines import clamp_wait
+from ....controllers.schema.queries import (
     AssignedResources,
     ClusterMember,
 )
-from ...errors import Denied
-from ..interfaces.cluster_file import Change
-from ..interfaces.health import Finding
-from ..interfaces.resources import (
+from ....errors import Denied
+from ...interfaces.cluster_file import Change
+from ...interfaces.health import Finding
+from ...interfaces.resources import (
     DeclaredChange,
     DeclaredStatus,
     DeclaredValues,
     KeptResource,
     call_resources,
 )
-from ..interfaces.rollouts import RolloutStatus
-from ..resources.effects import EffectRunner
-from ..resources.messages import (
+from ...interfaces.rollouts import RolloutStatus
+from ...resources.effects import EffectRunner
+from ...resources.messages import (
     DescribeClass,
 )
-from ..resources.rpc.change_router import audit
-from ..resources.rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
-from ..sections.owners import entry_path
-from ..sections.plan import MAX_AUDITED_CHANGES, ClusterFile
+from ...resources.rpc.change_router import audit
+from ...resources.rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
+from ...sections.owners import entry_path
+from ...sections.plan import MAX_AUDITED_CHANGES, ClusterFile
 from .apply.ansible_variables import without_key_order
 from .apply.review import Review
 from .apply.scope_checks import describe_ignored_nodes
 from .apply.section import DeclarationSection
 from .model.declaration import SECTION, Declaration
 from .model.removals import Removal
-from .node.controller_view import list_members
 from .node.enforcement import Enforcement
-from .node.previews import preview_diffs
+from .node.reporting.controller_view import list_members
+from .node.reporting.previews import preview_diffs
 from .store.content_store import ContentStore, read_content
 from .store.removals import give_up_removal
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import covey
 
-from ..interfaces.failover import FailoverCapability
+from ...interfaces.failover import FailoverCapability
 
 FINDINGS = {
     "doctor.failover_blocked": "A failover service could not be stopped, so no node starts it. Stop its resources on "
@@ -39,24 +39,24 @@ FINDINGS = {
 def covey_component() -> covey.Component:
     """Declare the component."""
     # Every process of failover imports this package, and a keeper does not need this module.
-    from ..interfaces.failover import DEVICES, PREFIX, SERVICES, STATES, VERSION
+    from ...interfaces.failover import DEVICES, PREFIX, SERVICES, STATES, VERSION
 
     needs = ("registry.writes", "resources")
     return covey.Component(
         name="failover",
         summary="Runs each service on one node, and moves it when that node fails.",
-        main="covey.components.failover.component.service:main",
+        main="covey.components.management.failover.component.service:main",
         offers={"failover": needs, "section.failover": needs, "section.fencing": needs, "doctor.failover": needs},
         data=("dcm", "registry", "resources"),
-        options="covey.components.failover.component.options:Options",
+        options="covey.components.management.failover.component.options:Options",
         stop_timeout=10.0,
         on_demand=PREFIX,
         features=(*(f"failover.{version}" for version in range(2, VERSION + 1)), FailoverCapability.SHUTDOWN.name),
         findings=FINDINGS,
         in_use=(SERVICES, STATES, DEVICES),
         sections=(
-            "covey.components.failover.component.section:FailoverSection",
-            "covey.components.failover.component.device_section:FencingSection",
+            "covey.components.management.failover.component.sections.section:FailoverSection",
+            "covey.components.management.failover.component.sections.device_section:FencingSection",
         ),
         manual="../failover.md",
     )

@@ -4,9 +4,9 @@ from typing import Annotated, Protocol
 
 import covey
 
-from ...bus.rpc.typed.results import Result, Time, one_of
-from ..interfaces.failover import Definition, Service
-from ..interfaces.maintenance import MaintenanceMethods
+from ....bus.rpc.typed.results import Result, Time, one_of
+from ...interfaces.failover import Definition, Service
+from ...interfaces.maintenance import MaintenanceMethods
 from .model.messages import ASYNCHRONOUS_STALL_SECONDS, Device, Digests, Hazard
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import covey
 
-from ...config.host.priority import drop_priority
+from ....config.host.priority import drop_priority
 from .model.worker_messages import FORK_OPTION, KEEPER_NAME, SHARED_WORKER
 
 PR_SET_CHILD_SUBREAPER = 36

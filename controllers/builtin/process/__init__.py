@@ -33,8 +33,12 @@ CACHE_SECONDS = 0.5
 DAEMON_NAME_PREFIX = "covey:"
 """Starts the name of each process that a node's supervisor creates."""
 
-FAILOVER_MODULES = frozenset({"covey.components.failover.guard", "covey.components.failover.keeper"})
-"""The programs that keep running without the daemon, to stop services in time."""
+FAILOVER_MODULES = frozenset(
+    f"covey.components.{package}.{program}"
+    for package in ("management.failover", "failover")
+    for program in ("guard", "keeper")
+)
+"""The programs that keep running without the daemon, to stop services in time. 0.8.0 starts the shorter names."""
 
 _ESCAPED_BYTE = re.compile(r"\\x[89a-f][0-9a-f]")
 

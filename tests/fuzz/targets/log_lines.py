@@ -10,7 +10,7 @@ from pathlib import Path
 from covey.bus import codec
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.node_log import LogFile
-from covey.components.diagnostics.support import handlers as logs
+from covey.components.management.diagnostics.support import handlers as logs
 from fuzz.harness import released_state_files
 
 SELECT = 'at > "2000-01-01T00:00:00Z"'

@@ -14,7 +14,7 @@ import pytest
 from covey.bus.messages import Role
 from covey.bus.rpc.services.service import Request
 from covey.components.client import features
-from covey.components.cluster_file.apply import ClusterFileHandlers
+from covey.components.management.cluster_file.apply import ClusterFileHandlers
 from covey.components.registry import administration
 from covey.errors import Denied, InvalidFile, ReservedKey
 from covey.testing import HostedNode, clock, cluster, node

@@ -12,9 +12,9 @@ import pytest
 from covey.cli.diagnostics import explain
 from covey.components.daemon.process.test_harness import HostedCluster
 from covey.components.dcm.plugins.loading import read_declaration, shipped_components
-from covey.components.diagnostics.support.redactor import Redactor
-from covey.components.diagnostics.support.settings import cluster_file_paths, redact_settings
 from covey.components.interfaces.cluster_file import Contributions
+from covey.components.management.diagnostics.support.redactor import Redactor
+from covey.components.management.diagnostics.support.settings import cluster_file_paths, redact_settings
 from covey.config.utilities.known_secrets import REDACTED
 from covey.errors import InvalidFile
 from covey.plugins.discovery import find_plugins

@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 import pytest
 from covey.components.dcm.storage.audit_log import AuditLog
-from covey.components.diagnostics.support.handlers import _read_audit_log
 from covey.components.interfaces.plugins import AuditEntries
+from covey.components.management.diagnostics.support.handlers import _read_audit_log
 from covey.controllers.builtin import process
 from covey.controllers.builtin.exec.formats import parse_json_object
 from covey.controllers.builtin.process.table import MAX_COMMAND_LENGTH, ProcessEntry

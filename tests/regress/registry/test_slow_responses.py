@@ -19,7 +19,7 @@ from covey.bus.rpc.services.service import Request
 from covey.bus.transport.priorities import Priority, mixed_topic
 from covey.bus.virtual_clock import VirtualClockLoop
 from covey.components.client.registry.watch import RegistryWatch
-from covey.components.declared.store.content_store import ContentStore
+from covey.components.management.declared.store.content_store import ContentStore
 from covey.components.registry import messages
 from covey.components.registry.messages import Caller, Leading, Operation
 from covey.components.registry.runtime.forwarding import RequestRouter

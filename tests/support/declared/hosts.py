@@ -5,15 +5,15 @@ A site's text decides how it works: see `Text`. The server reads its sites when 
 
 import math
 
-from covey.components.declared.model.assignment import Assignment
-from covey.components.declared.node.changes import PlannedChange
-from covey.components.declared.node.comparison import assess
-from covey.components.declared.node.convergence import Convergence
-from covey.components.declared.node.declared_class import DeclaredClass
-from covey.components.declared.node.entries import Observation
-from covey.components.declared.node.journal import decode_records, encode_records
-from covey.components.declared.node.undo import note_undo, undo_request
-from covey.components.declared.rollouts.state import Node, Report
+from covey.components.management.declared.model.assignment import Assignment
+from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
+from covey.components.management.declared.node.class_decisions.comparison import assess
+from covey.components.management.declared.node.class_decisions.undo import note_undo, undo_request
+from covey.components.management.declared.node.execution.journal import decode_records, encode_records
+from covey.components.management.declared.node.node_decisions.convergence import Convergence
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import Observation
+from covey.components.management.declared.rollouts.state import Node, Report
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
 from msgspec.structs import replace
 

@@ -9,12 +9,12 @@ import random
 from typing import ClassVar
 
 from covey.bus.messages import Role
-from covey.components.declared.model.declaration import Declaration, RolloutPolicy, Trigger
-from covey.components.declared.model.removals import Removal, Removals
-from covey.components.declared.rollouts import blame, succession, turns
-from covey.components.declared.rollouts.state import Progress, Rollout
-from covey.components.declared.rollouts.status import describe_rollout
-from covey.components.declared.rollouts.stored import Member
+from covey.components.management.declared.model.declaration import Declaration, RolloutPolicy, Trigger
+from covey.components.management.declared.model.removals import Removal, Removals
+from covey.components.management.declared.rollouts import blame, succession, turns
+from covey.components.management.declared.rollouts.state import Progress, Rollout
+from covey.components.management.declared.rollouts.status import describe_rollout
+from covey.components.management.declared.rollouts.stored import Member
 from msgspec.structs import replace
 
 from support.declared.failover import Failover

@@ -16,7 +16,7 @@ from typing import Any
 
 import psutil
 from covey.bus.threads import run_on_daemon_thread
-from covey.components.failover.host.processes import find_processes, kill_processes, service_cgroup
+from covey.components.management.failover.host.processes import find_processes, kill_processes, service_cgroup
 from covey.testing import Cluster, HostedCluster, Node
 
 from support.waiting import block_until
@@ -191,7 +191,7 @@ def kill_guard(state: Path) -> None:
     """Kill the guard of a test's own state directory, if it has one."""
     folder = str(state / "failover")
     for process in psutil.process_iter(["cmdline"]):
-        if (process.info["cmdline"] or [])[-2:] == ["covey.components.failover.guard", folder]:
+        if (process.info["cmdline"] or [])[-2:] == ["covey.components.management.failover.guard", folder]:
             with suppress(ProcessLookupError):
                 os.kill(process.pid, signal.SIGKILL)
 

@@ -6,7 +6,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 
-from covey.components.failover.component import explain
+from covey.components.management.failover.component.explanations import explain
 
 from .model_database import Data
 from .replication_world import Daemon, Host, World

@@ -16,16 +16,16 @@ from random import Random
 from typing import Any, NamedTuple
 
 import covey
-from covey.components.failover.component.agent import KEEP_SECONDS
-from covey.components.failover.component.machine import Decision, ServiceMachine
-from covey.components.failover.guard.replica import Replica
-from covey.components.failover.guard.runner import Runner
-from covey.components.failover.model.messages import Member, Order, Status
-from covey.components.failover.model.placement import Restore, Situation
-from covey.components.failover.model.steps import Cancel, Effect, Kill, Step
-from covey.components.failover.model.worker_messages import Perform, Result
-from covey.components.failover.worker.instance import perform_on_instance
 from covey.components.interfaces.failover import VERSION, Definition, ResourceRef, Roster, State
+from covey.components.management.failover.component.running.agent import KEEP_SECONDS
+from covey.components.management.failover.component.running.machine import Decision, ServiceMachine
+from covey.components.management.failover.guard.replica import Replica
+from covey.components.management.failover.guard.runner import Runner
+from covey.components.management.failover.model.messages import Member, Order, Status
+from covey.components.management.failover.model.placement import Restore, Situation
+from covey.components.management.failover.model.steps import Cancel, Effect, Kill, Step
+from covey.components.management.failover.model.worker_messages import Perform, Result
+from covey.components.management.failover.worker.instance import perform_on_instance
 from msgspec.structs import replace
 
 from .model_database import Data, Database, Databases

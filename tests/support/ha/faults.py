@@ -23,8 +23,8 @@ OBSERVATION_SECONDS = 15
 
 SLOW_STOP_SECONDS = 25
 
-GUARD_MODULE = "covey.components.failover.guard"
-KEEPER_MODULE = "covey.components.failover.keeper"
+GUARD_MODULE = "covey.components.management.failover.guard"
+KEEPER_MODULE = "covey.components.management.failover.keeper"
 DAEMON_MODULE = "covey.cli"
 
 INEFFECTIVE_STOP = """\

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.components.cluster_file.offline_check import OfflineCheck
+from covey.components.management.cluster_file.offline_check import OfflineCheck
 from support.nodes.pages_plugin import install_pages
 
 FILE = """\

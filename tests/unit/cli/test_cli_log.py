@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.node_log import LogFile
-from covey.components.diagnostics.support.handlers import read_log_lines
+from covey.components.management.diagnostics.support.handlers import read_log_lines
 from covey.errors import Denied, Refused
 from support.status import node_status
 

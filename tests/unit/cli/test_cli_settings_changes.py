@@ -10,8 +10,8 @@ from covey.cli.cluster.history import VERSION
 from covey.cli.cluster.settings_file import _render_result, render_changes
 from covey.components.client.operations.removals import resources_to_undefine
 from covey.components.client.operations.settings_change import newer_options
-from covey.components.declared.model.removal_table import Origin, Reason, ability_of, decide
 from covey.components.interfaces.cluster_file import Applied, Change, NodeChange, RolledBack
+from covey.components.management.declared.model.removal_table import Origin, Reason, ability_of, decide
 from covey.config.utilities.text_diff import differing_excerpts
 from covey.controllers.schema.key_notation import UNIT_CLASS
 from covey.errors import BadArguments, Refused

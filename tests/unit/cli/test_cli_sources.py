@@ -10,8 +10,8 @@ import yaml
 from covey import content_reference
 from covey.cli.cluster.settings_file import as_yaml
 from covey.components.client.operations.sources import Sources
-from covey.components.declared.store.content_values import resolve_contents
 from covey.components.interfaces.cluster_file import ContentSource
+from covey.components.management.declared.store.content_values import resolve_contents
 from covey.controllers.schema.content import MAX_CONTENT_BYTES
 
 

@@ -15,8 +15,8 @@ from covey.cli.support import archive
 from covey.components.dcm.join_token import Token
 from covey.components.dcm.plugins.declaration import contributions_of
 from covey.components.dcm.plugins.loading import shipped_components
-from covey.components.diagnostics.support.redactor import Redactor
-from covey.components.diagnostics.support.settings import cluster_file_paths, redact_settings
+from covey.components.management.diagnostics.support.redactor import Redactor
+from covey.components.management.diagnostics.support.settings import cluster_file_paths, redact_settings
 from covey.testing import Answer, run_covey
 from support.nodes.bundles import OpenedBundle
 

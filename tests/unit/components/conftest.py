@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.machine import Address, Asked, Effect, Notify, Received, Reply, Send
-from covey.components.alerts.conditions.transitions import track_alerts
+from covey.components.management.alerts.conditions.transitions import track_alerts
 from covey.components.resources import messages
 from covey.components.resources.machine import ResourcesMachine
 from covey.components.resources.settings import Settings

@@ -8,11 +8,11 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from covey.components.client.groups import GroupEvents
-from covey.components.failover.component.device_checks import DeviceChecks
-from covey.components.failover.component.fencer import Fencer
-from covey.components.failover.component.history import append_event, read_history
-from covey.components.failover.component.inspection import inspect_nodes
-from covey.components.failover.model.messages import Event
+from covey.components.management.failover.component.fencing.fencer import Fencer
+from covey.components.management.failover.component.running.device_checks import DeviceChecks
+from covey.components.management.failover.component.sections.inspection import inspect_nodes
+from covey.components.management.failover.component.shared_state.history import append_event, read_history
+from covey.components.management.failover.model.messages import Event
 from covey.errors import KeyNotFound, NoService, NotFound
 
 MIRROR = SimpleNamespace(nodes={"n2": SimpleNamespace(number=2, name="n2", state="online")}, members={})

@@ -6,15 +6,15 @@ import dataclasses
 from typing import Any
 
 import pytest
-from covey.components.declared.apply.effects import declared_effects
-from covey.components.declared.model.declaration import Declaration, Trigger
-from covey.components.failover.component.effects import predict, without_nodes
-from covey.components.failover.component.hold_plan import steps_after_hold
-from covey.components.failover.model.messages import Member, Status
-from covey.components.failover.model.placement import Situation
-from covey.components.failover.model.settings import depends_on
 from covey.components.interfaces.cluster_file import NodeChange
 from covey.components.interfaces.failover import Definition, ResourceRef, State
+from covey.components.management.declared.apply.effects import declared_effects
+from covey.components.management.declared.model.declaration import Declaration, Trigger
+from covey.components.management.failover.component.commands.effects import predict, without_nodes
+from covey.components.management.failover.component.explanations.hold_plan import steps_after_hold
+from covey.components.management.failover.model.messages import Member, Status
+from covey.components.management.failover.model.placement import Situation
+from covey.components.management.failover.model.settings import depends_on
 
 A, B, C = (ResourceRef("Job", key) for key in "abc")
 BEFORE = Definition((A, B))

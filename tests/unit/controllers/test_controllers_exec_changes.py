@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 from covey.components.client import features
-from covey.components.cluster_file import controller_section
+from covey.components.management.cluster_file import controller_section
 from covey.controllers.api.base import Failed, Resource
 from covey.controllers.builtin.exec import Exec
 from covey.controllers.builtin.exec.description import read_exec_file

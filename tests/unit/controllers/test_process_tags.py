@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import covey
 import psutil
 import pytest
-from covey.components.failover.host.processes import Targets, kill_targets
+from covey.components.management.failover.host.processes import Targets, kill_targets
 from covey.controllers.commands import process_tags
 from support.waiting import block_until
 

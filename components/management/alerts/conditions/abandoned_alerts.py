@@ -10,16 +10,16 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
-from ....bus.rpc.client import Client
-from ....bus.wall_clock import current_timestamp
-from ....controllers.schema.classes import CLUSTER_SCOPE, is_cluster_id, resource_id
-from ....errors import Refused
-from ...client.registry.listing import read_prefix
-from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
-from ...interfaces.registry_keys import NODES_PREFIX
-from ...resources.actors.adoption import replace_entries
-from ...resources.messages import Term
-from ...resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
+from .....bus.rpc.client import Client
+from .....bus.wall_clock import current_timestamp
+from .....controllers.schema.classes import CLUSTER_SCOPE, is_cluster_id, resource_id
+from .....errors import Refused
+from ....client.registry.listing import read_prefix
+from ....interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
+from ....interfaces.registry_keys import NODES_PREFIX
+from ....resources.actors.adoption import replace_entries
+from ....resources.messages import Term
+from ....resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
 from ..definitions import CLEARED_KEY, CLUSTER_RECORDS_PREFIX, RECORDS_PREFIX, Record, record_path
 from ..messages import ConditionsChanged
 

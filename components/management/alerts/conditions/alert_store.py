@@ -14,12 +14,12 @@ from typing import Any
 
 import msgspec
 
-from ....bus.machine import Effect, Notify, Send
-from ....controllers.schema.classes import is_cluster_id
-from ...resources.local.registry_cache import Transaction
-from ...resources.local.registry_writer import REGISTRY, PendingRead, PendingWrite
-from ...resources.messages import CallFailed, ReadStored, StoredItems, Write, Written
-from ...resources.settings import Settings
+from .....bus.machine import Effect, Notify, Send
+from .....controllers.schema.classes import is_cluster_id
+from ....resources.local.registry_cache import Transaction
+from ....resources.local.registry_writer import REGISTRY, PendingRead, PendingWrite
+from ....resources.messages import CallFailed, ReadStored, StoredItems, Write, Written
+from ....resources.settings import Settings
 from ..definitions import (
     BUILT_IN_CONDITIONS,
     CONDITIONS_PREFIX,

@@ -6,21 +6,21 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ....config.built_in_conditions import has_built_in_severity
-from ....config.fields.quantities import format_seconds, validate_duration
-from ....controllers.schema.classes import ClassDescription, from_wire
-from ....controllers.schema.selection import field_types
-from ....errors import Refused
-from ...interfaces.cluster_file import Change
-from ...sections.plan import ClusterFile, Plan, changes_in
-from ...sections.section import Section, SectionPlanner, excuse_missing
+from .....bus.messages import Role
+from .....bus.rpc.client import Client
+from .....config.built_in_conditions import has_built_in_severity
+from .....config.fields.quantities import format_seconds, validate_duration
+from .....controllers.schema.classes import ClassDescription, from_wire
+from .....controllers.schema.selection import field_types
+from .....errors import Refused
+from ....interfaces.cluster_file import Change
+from ....sections.plan import ClusterFile, Plan, changes_in
+from ....sections.section import Section, SectionPlanner, excuse_missing
 from ..definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
 from .response_checks import destination_warnings, exposure_warnings, find_unusable_files, needs_admin, require_support
 
 if TYPE_CHECKING:
-    from ....config.conditions import Attributes
+    from .....config.conditions import Attributes
     from .review import Describe
 
 
@@ -28,7 +28,7 @@ class _DefinitionSection(Section):
     role = Role.OPERATOR
 
     def encode(self, entry: Any) -> Any:
-        from ....config.conditions import stored_form
+        from .....config.conditions import stored_form
 
         return stored_form(entry)
 
@@ -66,9 +66,9 @@ class ConditionSections(SectionPlanner):
         self._delete_records = delete_records
 
     async def plan(self, file: ClusterFile) -> Plan:
-        from ....config.cluster_file import Sections
-        from ....config.conditions import ConditionSection, FileWithConditions, ResponseSection, condition_problems
-        from ....config.loading.error_locator import Problem
+        from .....config.cluster_file import Sections
+        from .....config.conditions import ConditionSection, FileWithConditions, ResponseSection, condition_problems
+        from .....config.loading.error_locator import Problem
         from .review import review_definitions
 
         models: dict[str, Any] = {"conditions": ConditionSection, "responses": ResponseSection}

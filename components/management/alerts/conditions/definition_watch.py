@@ -9,13 +9,13 @@ from typing import Any
 
 import msgspec
 
-from ....bus.rpc.client import Client
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....errors import CoveyError
-from ...client.registry.mirror import RegistryMirror
-from ...client.registry.watch import RegistryBatch, RegistryWatch
-from ...client.trusted_clock import TrustedClock
-from ...interfaces.registry import call_registry, last_recovery_time
+from .....bus.rpc.client import Client
+from .....bus.rpc.timing.retry_delay import RetryDelay
+from .....errors import CoveyError
+from ....client.registry.mirror import RegistryMirror
+from ....client.registry.watch import RegistryBatch, RegistryWatch
+from ....client.trusted_clock import TrustedClock
+from ....interfaces.registry import call_registry, last_recovery_time
 from ..definitions import (
     CLEARED_KEY,
     CONDITIONS_PREFIX,

@@ -17,8 +17,8 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from ....bus.backoff import backoff
-from ....config.expressions.evaluators import parse_timestamp
+from .....bus.backoff import backoff
+from .....config.expressions.evaluators import parse_timestamp
 from ..definitions import UNRESOLVED, Condition, Record, Response, Result, Transition
 from ..messages import ResponsesFinished
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 
-from ....config.utilities.timestamps import format_time
-from ....controllers.schema.queries import Row
-from ...interfaces.conditions import Evaluation
+from .....config.utilities.timestamps import format_time
+from .....controllers.schema.queries import Row
+from ....interfaces.conditions import Evaluation
 from ..definitions import UNRESOLVED, Status
 from .evaluation import Evaluator, Reading, Rule, is_unreliable
 

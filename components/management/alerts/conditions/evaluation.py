@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from ....config.expressions.predicate import NOW, UNREADABLE, Predicate
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.selection import compile_selection
+from .....config.expressions.predicate import NOW, UNREADABLE, Predicate
+from .....controllers.schema.classes import ClassDescription
+from .....controllers.schema.selection import compile_selection
 from ..definitions import Condition, StoredStatus
 
 

@@ -19,16 +19,16 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
-from ....bus import wall_clock
-from ....bus.machine import Effect, Notify, Send
-from ....bus.rpc.client import Client
-from ....bus.rpc.driver import Background, Driver
-from ....config.utilities.atomic_files import write_atomic
-from ....controllers.api.base import Node
-from ....controllers.schema.classes import ClassDescription
-from ...interfaces.conditions import Silence
-from ...resources.messages import ReadStored, StoredItems, Write, Written
-from ...resources.settings import Settings
+from .....bus import wall_clock
+from .....bus.machine import Effect, Notify, Send
+from .....bus.rpc.client import Client
+from .....bus.rpc.driver import Background, Driver
+from .....config.utilities.atomic_files import write_atomic
+from .....controllers.api.base import Node
+from .....controllers.schema.classes import ClassDescription
+from ....interfaces.conditions import Silence
+from ....resources.messages import ReadStored, StoredItems, Write, Written
+from ....resources.settings import Settings
 from ..definitions import BUILT_IN_CONDITIONS, Condition, Record, Response, StoredStatus, Transition, record_path
 from ..messages import ConditionsChanged, ResponsesFinished
 from .alert_store import Alert, AlertStore

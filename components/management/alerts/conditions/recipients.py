@@ -18,10 +18,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ....config.fields.time_windows import is_in_window
-from ....controllers.schema.classes import is_cluster_id
-from ...interfaces.conditions import Silence
-from ...resources.model.health_classes import NODE_HEALTH
+from .....config.fields.time_windows import is_in_window
+from .....controllers.schema.classes import is_cluster_id
+from ....interfaces.conditions import Silence
+from ....resources.model.health_classes import NODE_HEALTH
 from ..definitions import COMMAND_RETRY_SECONDS, UNRESOLVED, Condition, Record, Response, Transition
 from ..messages import ConditionsChanged
 from ..silences import is_silenced, seconds_left

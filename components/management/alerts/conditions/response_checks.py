@@ -7,12 +7,12 @@ import itertools
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ....bus.rpc.client import Client
-from ....config.capabilities import ResourcesCapability
-from ....config.utilities.node_names import NodeNames
-from ....errors import CoveyError, Failed
-from ...client.features import require_feature
-from ...interfaces.dcm import call_dcm
+from .....bus.rpc.client import Client
+from .....config.capabilities import ResourcesCapability
+from .....config.utilities.node_names import NodeNames
+from .....errors import CoveyError, Failed
+from ....client.features import require_feature
+from ....interfaces.dcm import call_dcm
 from ..definitions import Webhook
 from ..messages import call_alert_peer
 
@@ -44,7 +44,7 @@ async def require_support(bus: Client, responses: Definitions) -> None:
 
 def exposure_warnings(responses: Definitions) -> list[str]:
     """Warn about inline values that look like secrets."""
-    from ....config.webhooks import exposed_parts
+    from .....config.webhooks import exposed_parts
 
     return [
         f"the {part} of the response {name} looks like a secret, and every local user can read it; use {{file: PATH}}"

@@ -13,18 +13,18 @@ from datetime import datetime, timedelta
 from typing import Any
 from weakref import WeakValueDictionary
 
-from ....bus.rpc.client import Client
-from ....bus.rpc.driver import Background
-from ....config.fields.time_windows import is_in_window
-from ....controllers.api.base import Node, Resource
-from ....controllers.commands import subprocesses
-from ....controllers.runtime.executor import Executor
-from ....controllers.schema.classes import ClassDescription
-from ....errors import CoveyError, Failed, Timeout
-from ....plugins.tracebacks import PluginRoot
-from ...interfaces.dcm import call_dcm
-from ...interfaces.resources import call_resources
-from ...resources.model.health_classes import NODE_HEALTH
+from .....bus.rpc.client import Client
+from .....bus.rpc.driver import Background
+from .....config.fields.time_windows import is_in_window
+from .....controllers.api.base import Node, Resource
+from .....controllers.commands import subprocesses
+from .....controllers.runtime.executor import Executor
+from .....controllers.schema.classes import ClassDescription
+from .....errors import CoveyError, Failed, Timeout
+from .....plugins.tracebacks import PluginRoot
+from ....interfaces.dcm import call_dcm
+from ....interfaces.resources import call_resources
+from ....resources.model.health_classes import NODE_HEALTH
 from ..definitions import UNRESOLVED, Response, Webhook
 from ..messages import ResponsesFinished
 from .alert_store import RecordedTransition

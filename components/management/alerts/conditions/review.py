@@ -8,13 +8,13 @@ from typing import Any
 
 import msgspec
 
-from ....config.body_templates import JSON, PLACEHOLDER, template_text
-from ....config.built_in_conditions import DEFINITIONS, misspelled_built_in
-from ....config.loading.error_locator import Problem
-from ....config.loading.error_messages import suggestion_hint
-from ....controllers.schema.classes import ClassDescription
-from ....errors import BadExpression, CoveyError
-from ...resources.model.health_classes import HEALTH_CLASSES
+from .....config.body_templates import JSON, PLACEHOLDER, template_text
+from .....config.built_in_conditions import DEFINITIONS, misspelled_built_in
+from .....config.loading.error_locator import Problem
+from .....config.loading.error_messages import suggestion_hint
+from .....controllers.schema.classes import ClassDescription
+from .....errors import BadExpression, CoveyError
+from ....resources.model.health_classes import HEALTH_CLASSES
 from ..definitions import (
     BUILT_IN_CONDITIONS,
     CONDITIONS_PREFIX,

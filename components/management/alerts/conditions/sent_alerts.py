@@ -21,15 +21,15 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from ....bus import wall_clock
-from ....bus.rpc.client import Client
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....bus.wall_clock import current_timestamp
-from ....config.utilities.atomic_files import write_atomic
-from ....errors import CoveyError
-from ...client.registry.listing import read_prefix
-from ...interfaces.registry import Operation, RegistryEntry, call_registry
-from ...resources.model.health_classes import NODE_HEALTH
+from .....bus import wall_clock
+from .....bus.rpc.client import Client
+from .....bus.rpc.timing.retry_delay import RetryDelay
+from .....bus.wall_clock import current_timestamp
+from .....config.utilities.atomic_files import write_atomic
+from .....errors import CoveyError
+from ....client.registry.listing import read_prefix
+from ....interfaces.registry import Operation, RegistryEntry, call_registry
+from ....resources.model.health_classes import NODE_HEALTH
 from ..definitions import CLUSTER_RECORDS_PREFIX, RECORDS_PREFIX, UNRESOLVED, Condition, Record, Response
 from ..messages import ConditionsChanged
 from .abandoned_alerts import put_records

@@ -15,17 +15,17 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ....bus.machine import Effect, Notify
-from ....config.expressions import evaluators
-from ....controllers.schema.classes import CLUSTER_SCOPE, ClassDescription, is_cluster_id, resource_path
-from ....errors import BadExpression
-from ...resources.local.polling import PolledResource, Poller
-from ...resources.local.registry_cache import Resource
-from ...resources.local.supervision import ControllerSupervisor
-from ...resources.local.validation import LocalClass
-from ...resources.machine import ResourcesMachine
-from ...resources.messages import CallFailed, StoredItems, Written
-from ...resources.settings import Settings
+from .....bus.machine import Effect, Notify
+from .....config.expressions import evaluators
+from .....controllers.schema.classes import CLUSTER_SCOPE, ClassDescription, is_cluster_id, resource_path
+from .....errors import BadExpression
+from ....resources.local.polling import PolledResource, Poller
+from ....resources.local.registry_cache import Resource
+from ....resources.local.supervision import ControllerSupervisor
+from ....resources.local.validation import LocalClass
+from ....resources.machine import ResourcesMachine
+from ....resources.messages import CallFailed, StoredItems, Written
+from ....resources.settings import Settings
 from ..definitions import EVERY_CLASS, UNRESOLVED, Record, Status, Transition, record_path
 from ..messages import ConditionsChanged, ResponsesFinished, Undecided
 from .alert_store import Alert, AlertStore

@@ -26,10 +26,10 @@ from typing import NamedTuple
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
-from ....config.fields.field_types import read_secret_file
-from ....config.utilities.tls import client_context
-from ....config.webhooks import header_problem, url_problem
-from ....errors import Failed
+from .....config.fields.field_types import read_secret_file
+from .....config.utilities.tls import client_context
+from .....config.webhooks import header_problem, url_problem
+from .....errors import Failed
 from ..definitions import SecretFile, Webhook
 
 _NAME_MISMATCH_CODES = (62, 64)

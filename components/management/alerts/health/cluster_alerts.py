@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from ....controllers.schema.classes import CLUSTER_SCOPE
-from ...resources.local.registry_cache import Resource
-from ...resources.model.health_classes import FAILOVER_SERVICE, FINDING
-from ...resources.settings import Settings
+from .....controllers.schema.classes import CLUSTER_SCOPE
+from ....resources.local.registry_cache import Resource
+from ....resources.model.health_classes import FAILOVER_SERVICE, FINDING
+from ....resources.settings import Settings
 from ..conditions.alert_store import Alert
 from ..conditions.evaluation import Evaluator, Reading, Rule, evaluate_predicate
 from ..conditions.transitions import AlertTracker, CompiledClass

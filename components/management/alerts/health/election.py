@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ....bus.rpc.client import Client
-from ....errors import NoVerb
-from ...resources.classes.version_exchange import Member
+from .....bus.rpc.client import Client
+from .....errors import NoVerb
+from ....resources.classes.version_exchange import Member
 from ..messages import call_alert_peer
 
 QUERY_TIMEOUT_SECONDS = 2.0

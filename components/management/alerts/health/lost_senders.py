@@ -12,9 +12,9 @@ from collections.abc import Collection
 
 import msgspec
 
-from ....bus.rpc.client import Client
-from ...client.registry.listing import read_prefix
-from ...interfaces.registry import Operation, call_registry
+from .....bus.rpc.client import Client
+from ....client.registry.listing import read_prefix
+from ....interfaces.registry import Operation, call_registry
 from ..conditions.sent_alerts import are_all_lists_kept, read_reports
 
 FIRST_LISTINGS_PREFIX = "/alerts/first-listings/"

@@ -12,15 +12,15 @@ from typing import Any
 
 import msgspec
 
-from ....bus.machine import Abandoned, Asked, Effect, Received, Reply
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.selection import compile_selection
-from ....errors import BadExpression
-from ...resources.local.polling import PolledResource
-from ...resources.local.watch_buffer import WatchBuffer
-from ...resources.messages import WatchLocal
-from ...resources.model.health_classes import CLUSTER_CLASSES
-from ...resources.settings import Settings
+from .....bus.machine import Abandoned, Asked, Effect, Received, Reply
+from .....controllers.schema.classes import ClassDescription
+from .....controllers.schema.selection import compile_selection
+from .....errors import BadExpression
+from ....resources.local.polling import PolledResource
+from ....resources.local.watch_buffer import WatchBuffer
+from ....resources.messages import WatchLocal
+from ....resources.model.health_classes import CLUSTER_CLASSES
+from ....resources.settings import Settings
 from ..messages import ConditionsChanged, ResponsesFinished
 from .cluster_alerts import ClusterAlertTracker
 from .listings import Listing

@@ -11,26 +11,26 @@ from pathlib import Path
 
 import msgspec
 
-from ....bus.rpc.component_context import ComponentContext
-from ....bus.rpc.driver import Background
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....bus.rpc.timing.wakeups import wait_for_event
-from ....controllers.api.base import Node
-from ....errors import CoveyError
-from ...client.registry.listing import read_prefix
-from ...client.registry.watch import RegistryWatch
-from ...client.trusted_clock import TrustedClock
-from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import DEVICE_PROBLEMS, FENCED, PREFIX
-from ...interfaces.registry_keys import NODES_PREFIX
-from ...interfaces.resources import LocalChanges
-from ...interfaces.rollouts import FAILED_STATES
-from ...liveness.departures import DEPARTURES_PREFIX
-from ...liveness.messages import VIEW_TOPIC
-from ...resources.classes.version_exchange import Member
-from ...resources.effects import EffectRunner
-from ...resources.messages import ROLLOUT_KEY, WatchLocal
-from ...resources.model.health_classes import (
+from .....bus.rpc.component_context import ComponentContext
+from .....bus.rpc.driver import Background
+from .....bus.rpc.timing.retry_delay import RetryDelay
+from .....bus.rpc.timing.wakeups import wait_for_event
+from .....controllers.api.base import Node
+from .....errors import CoveyError
+from ....client.registry.listing import read_prefix
+from ....client.registry.watch import RegistryWatch
+from ....client.trusted_clock import TrustedClock
+from ....interfaces.dcm import call_dcm
+from ....interfaces.failover import DEVICE_PROBLEMS, FENCED, PREFIX
+from ....interfaces.registry_keys import NODES_PREFIX
+from ....interfaces.resources import LocalChanges
+from ....interfaces.rollouts import FAILED_STATES
+from ....liveness.departures import DEPARTURES_PREFIX
+from ....liveness.messages import VIEW_TOPIC
+from ....resources.classes.version_exchange import Member
+from ....resources.effects import EffectRunner
+from ....resources.messages import ROLLOUT_KEY, WatchLocal
+from ....resources.model.health_classes import (
     CLUSTER_CLASSES,
     CLUSTER_NODE,
     CLUSTER_REGISTRY,
@@ -39,7 +39,7 @@ from ...resources.model.health_classes import (
     HEALTH_CLASSES,
     NODE_HEALTH,
 )
-from ...resources.settings import Settings
+from ....resources.settings import Settings
 from ..conditions.abandoned_alerts import MOVED_REASON, UNDEFINED_REASON, end_alerts_of_departed_nodes, end_own_alerts
 from ..conditions.local_alerts import LocalAlerts
 from ..conditions.responses import Responder

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.queries import Row
-from ....errors import BadExpression
+from .....controllers.schema.classes import ClassDescription
+from .....controllers.schema.queries import Row
+from .....errors import BadExpression
 from ..conditions.evaluation import Evaluator, Reading, Rule
 from ..conditions.local_alerts import LocalAlerts
 from ..definitions import Condition, StoredStatus

@@ -12,21 +12,21 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
-from ....bus.messages import Role
-from ....bus.rpc.calls.large_results import LargeResults
-from ....bus.rpc.client import Client
-from ....bus.rpc.services.service import Request, verb
-from ....bus.wall_clock import current_timestamp
-from ....config.expressions.predicate import FieldType
-from ....config.utilities.suggestions import closest_match
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.key_notation import Key, names_resource, to_key_text
-from ....controllers.schema.queries import RowListing
-from ....controllers.schema.selection import field_types
-from ....errors import BadExpression, CoveyError, Denied, NotFound, Refused, UsageError
-from ...client.registry.listing import read_prefix
-from ...interfaces.cluster_file import Origin
-from ...interfaces.conditions import (
+from .....bus.messages import Role
+from .....bus.rpc.calls.large_results import LargeResults
+from .....bus.rpc.client import Client
+from .....bus.rpc.services.service import Request, verb
+from .....bus.wall_clock import current_timestamp
+from .....config.expressions.predicate import FieldType
+from .....config.utilities.suggestions import closest_match
+from .....controllers.schema.classes import ClassDescription
+from .....controllers.schema.key_notation import Key, names_resource, to_key_text
+from .....controllers.schema.queries import RowListing
+from .....controllers.schema.selection import field_types
+from .....errors import BadExpression, CoveyError, Denied, NotFound, Refused, UsageError
+from ....client.registry.listing import read_prefix
+from ....interfaces.cluster_file import Origin
+from ....interfaces.conditions import (
     Cleared,
     ClearedAlert,
     ConditionDetails,
@@ -39,16 +39,16 @@ from ...interfaces.conditions import (
     ResponseTrial,
     Undefined,
 )
-from ...interfaces.health import Finding
-from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
-from ...interfaces.resources import Purged
-from ...resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
-from ...resources.rpc.change_router import audit
-from ...resources.rpc.class_variants import Variant
-from ...resources.rpc.cluster_queries import ClusterQueries
-from ...resources.rpc.orphans import defined_nodes, delete_all
-from ...sections.plan import Stored
-from ...sections.service import commit_settings, read_stored, revision_of
+from ....interfaces.health import Finding
+from ....interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
+from ....interfaces.resources import Purged
+from ....resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
+from ....resources.rpc.change_router import audit
+from ....resources.rpc.class_variants import Variant
+from ....resources.rpc.cluster_queries import ClusterQueries
+from ....resources.rpc.orphans import defined_nodes, delete_all
+from ....sections.plan import Stored
+from ....sections.service import commit_settings, read_stored, revision_of
 from ..conditions.abandoned_alerts import end_alerts
 from ..conditions.condition_sections import ConditionSections, definition_changes
 from ..conditions.definition_watch import decode_response
@@ -114,7 +114,7 @@ class ConditionHandlers(SilenceHandlers):
         Replaces existing definitions with the same names. Raises InvalidFile with all findings. `warnings` is present
         if a condition does not fit every node's class or may notify nobody, or a webhook has a problem.
         """
-        from ....config.conditions import classes_in, load_conditions
+        from .....config.conditions import classes_in, load_conditions
         from ..conditions.review import review_definitions
 
         data = text.encode()

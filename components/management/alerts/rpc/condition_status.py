@@ -13,12 +13,12 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import UNSET
 
-from ....bus import wall_clock
-from ....bus.rpc.client import Client
-from ....controllers.schema.classes import CLUSTER_SCOPE
-from ....errors import BadExpression, CoveyError, NoVerb
-from ...client.registry.listing import read_prefix
-from ...interfaces.conditions import (
+from .....bus import wall_clock
+from .....bus.rpc.client import Client
+from .....controllers.schema.classes import CLUSTER_SCOPE
+from .....errors import BadExpression, CoveyError, NoVerb
+from ....client.registry.listing import read_prefix
+from ....interfaces.conditions import (
     Alert,
     AlertHistory,
     AlertTransition,
@@ -32,12 +32,12 @@ from ...interfaces.conditions import (
     ResponseDefinition,
     Silence,
 )
-from ...interfaces.dcm import call_dcm
-from ...liveness.departures import read_departures
-from ...resources.rpc.class_variants import ClassVariants, Variant
-from ...resources.rpc.orphans import Orphan, Orphans, defined_nodes
-from ...resources.settings import Settings
-from ...sections.service import read_stored
+from ....interfaces.dcm import call_dcm
+from ....liveness.departures import read_departures
+from ....resources.rpc.class_variants import ClassVariants, Variant
+from ....resources.rpc.orphans import Orphan, Orphans, defined_nodes
+from ....resources.settings import Settings
+from ....sections.service import read_stored
 from ..conditions.definition_watch import decode_response
 from ..conditions.evaluation import Rule
 from ..definitions import (

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
-from ....config.utilities.node_names import NodeNames
-from ....config.utilities.suggestions import format_some
-from ....controllers.schema.catalog import FILE_CLASS
-from ....controllers.schema.key_notation import key_text
-from ....plugins.discovery import YIELDING, find_plugins
-from ...interfaces.conditions import FailingResponse
-from ...interfaces.health import Finding
-from ...interfaces.resources import ClassSummary
-from ...resources.rpc.orphans import Orphan
+from .....config.utilities.node_names import NodeNames
+from .....config.utilities.suggestions import format_some
+from .....controllers.schema.catalog import FILE_CLASS
+from .....controllers.schema.key_notation import key_text
+from .....plugins.discovery import YIELDING, find_plugins
+from ....interfaces.conditions import FailingResponse
+from ....interfaces.health import Finding
+from ....interfaces.resources import ClassSummary
+from ....resources.rpc.orphans import Orphan
 from ..definitions import BUILT_IN_CONDITIONS, EVERY_CLASS, Record
 from .condition_status import ConditionReport
 

@@ -6,16 +6,16 @@ import asyncio
 
 import msgspec
 
-from ....bus.rpc.client import Client
-from ....controllers.schema.queries import ClassDetails, Row, RowListing
-from ....controllers.schema.selection import compile_selection
-from ....errors import CoveyError, NoVerb, Refused, ResourceNotFound, Unreachable
-from ...interfaces.resources import ClassSummary, LocalChanges
-from ...resources.messages import WatchLocal
-from ...resources.model.class_table import VersionTable
-from ...resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
-from ...resources.model.rows import find_row, sort_rows
-from ...resources.settings import Settings
+from .....bus.rpc.client import Client
+from .....controllers.schema.queries import ClassDetails, Row, RowListing
+from .....controllers.schema.selection import compile_selection
+from .....errors import CoveyError, NoVerb, Refused, ResourceNotFound, Unreachable
+from ....interfaces.resources import ClassSummary, LocalChanges
+from ....resources.messages import WatchLocal
+from ....resources.model.class_table import VersionTable
+from ....resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
+from ....resources.model.rows import find_row, sort_rows
+from ....resources.settings import Settings
 from ..health.monitor import HealthMonitor
 from ..health.sources import DOCTOR_TIMEOUT_SECONDS
 from ..messages import call_alert_peer

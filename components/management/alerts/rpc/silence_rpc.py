@@ -9,21 +9,21 @@ from typing import Any
 
 import msgspec
 
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ....bus.rpc.services.service import Request, verb
-from ....config.capabilities import ResourcesCapability
-from ....config.utilities.timestamps import format_time
-from ....errors import NotFound, Refused, UsageError
-from ...client.features import require_feature
-from ...client.registry.listing import read_prefix
-from ...client.trusted_clock import TrustedClock
-from ...interfaces.conditions import Silence
-from ...interfaces.health import Finding
-from ...interfaces.limits import check_limit
-from ...interfaces.registry import Comparison, Operation
-from ...interfaces.registry_keys import NODES_PREFIX
-from ...resources.model.health_classes import FAILOVER_SERVICE
+from .....bus.messages import Role
+from .....bus.rpc.client import Client
+from .....bus.rpc.services.service import Request, verb
+from .....config.capabilities import ResourcesCapability
+from .....config.utilities.timestamps import format_time
+from .....errors import NotFound, Refused, UsageError
+from ....client.features import require_feature
+from ....client.registry.listing import read_prefix
+from ....client.trusted_clock import TrustedClock
+from ....interfaces.conditions import Silence
+from ....interfaces.health import Finding
+from ....interfaces.limits import check_limit
+from ....interfaces.registry import Comparison, Operation
+from ....interfaces.registry_keys import NODES_PREFIX
+from ....resources.model.health_classes import FAILOVER_SERVICE
 from ..silences import SILENCES_PREFIX, active_silences
 
 MAX_SILENCES = 200

@@ -8,8 +8,8 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from ....config.fields.quantities import format_seconds
-from ....config.utilities.suggestions import format_some
+from .....config.fields.quantities import format_seconds
+from .....config.utilities.suggestions import format_some
 
 Value = TypeVar("Value", bound=Hashable)
 

@@ -11,16 +11,16 @@ from typing import Protocol
 from msgspec import UNSET
 from msgspec.structs import asdict
 
-from ....bus.messages import Role
-from ....bus.rpc.services.service import verb
-from ....bus.rpc.typed.interface import Interface
-from ....errors import CoveyError, NoVerb
-from ...dcm.join_token import NONCE_BYTES
-from ...dcm.node.state import LocalNode
-from ...dcm.status.other_clusters import OtherClusters
-from ...interfaces.cluster_file import Drift, NodeCorrection, NodeDifference
-from ...interfaces.health import Finding
-from ...interfaces.resources import call_resources
+from .....bus.messages import Role
+from .....bus.rpc.services.service import verb
+from .....bus.rpc.typed.interface import Interface
+from .....errors import CoveyError, NoVerb
+from ....dcm.join_token import NONCE_BYTES
+from ....dcm.node.state import LocalNode
+from ....dcm.status.other_clusters import OtherClusters
+from ....interfaces.cluster_file import Drift, NodeCorrection, NodeDifference
+from ....interfaces.health import Finding
+from ....interfaces.resources import call_resources
 from ..hold import describe_hold
 from .comparison import Difference, Report, compare_reports
 from .local_report import CHECK_TIMEOUT_SECONDS, LocalReporter, ResourceCheck

@@ -9,24 +9,24 @@ from typing import Any
 
 import msgspec
 
-from ....bus.rpc.client import Client
-from ....config.utilities.known_secrets import REDACTED
-from ....config.utilities.secret_text import hide_private_keys, is_literal_secret
-from ....controllers.schema.content import REFERENCE_PATTERN
-from ....errors import CoveyError
-from ...client.registry.listing import read_prefix
-from ...dcm.compare_and_swap import submit_transaction
-from ...dcm.lifecycle.driver import Daemon
-from ...dcm.node.state import LocalNode
-from ...dcm.node_transactions import Transaction
+from .....bus.rpc.client import Client
+from .....config.utilities.known_secrets import REDACTED
+from .....config.utilities.secret_text import hide_private_keys, is_literal_secret
+from .....controllers.schema.content import REFERENCE_PATTERN
+from .....errors import CoveyError
+from ....client.registry.listing import read_prefix
+from ....dcm.compare_and_swap import submit_transaction
+from ....dcm.lifecycle.driver import Daemon
+from ....dcm.node.state import LocalNode
+from ....dcm.node_transactions import Transaction
+from ....interfaces.cluster_file import Change
+from ....interfaces.registry import call_registry
+from ....interfaces.resources import call_resources
+from ....sections.service import read_stored, revision_of
+from ....sections.versions import HEAD_KEY
 from ...declared.model.declaration import GUARD_KEY, PREFIX
 from ...declared.rollouts.stored import CHANGES_KEY, decode_changes
 from ...declared.store.content_store import COLLECTED_KEY, DATA_PREFIX, SIZES_PREFIX
-from ...interfaces.cluster_file import Change
-from ...interfaces.registry import call_registry
-from ...interfaces.resources import call_resources
-from ...sections.service import read_stored, revision_of
-from ...sections.versions import HEAD_KEY
 from .recorder import SettingsHistory
 
 log = logging.getLogger(__name__)

@@ -6,12 +6,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ....bus.messages import Role
-from ....bus.rpc.services.service import verb
-from ...dcm.lifecycle.rpc_context import RpcContext
-from ...interfaces.cluster_file import Change, Origin, VersionDiff, VersionSummary
-from ...sections import versions
-from ...sections.owners import list_affected
+from .....bus.messages import Role
+from .....bus.rpc.services.service import verb
+from ....dcm.lifecycle.rpc_context import RpcContext
+from ....interfaces.cluster_file import Change, Origin, VersionDiff, VersionSummary
+from ....sections import versions
+from ....sections.owners import list_affected
 from .contents import show_contents
 from .recorder import SettingsHistory
 from .rollouts import with_rollouts

@@ -19,25 +19,24 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....bus.wall_clock import current_timestamp
-from ....config.utilities.suggestions import closest_match, format_some
-from ....errors import Busy, ChangedMeanwhile, CoveyError, NotFound
-from ...alerts.definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
-from ...client.registry.listing import read_prefix
-from ...client.registry.watch import RegistryBatch, RegistryWatch
-from ...dcm.compare_and_swap import submit_transaction
-from ...dcm.lifecycle.driver import Daemon
-from ...dcm.network.transactions import GUARD_KEY as NETWORKS_GUARD_KEY
-from ...dcm.node.cluster_queries import read_value
-from ...dcm.node.state import LocalNode
-from ...dcm.node_transactions import Transaction
-from ...dcm.settings import LONG_POLL_SECONDS, WATCH_BACKOFF_SECONDS
-from ...interfaces.cluster_file import Change, Origin, VersionSummary
-from ...sections import versions
-from ...sections.owners import OWNERS_KEY, Owners, follow_rename
-from ...sections.plan import GUARDS, OwnersUpdate
-from ...sections.versions import (
+from .....bus.rpc.timing.retry_delay import RetryDelay
+from .....bus.wall_clock import current_timestamp
+from .....config.utilities.suggestions import closest_match, format_some
+from .....errors import Busy, ChangedMeanwhile, CoveyError, NotFound
+from ....client.registry.listing import read_prefix
+from ....client.registry.watch import RegistryBatch, RegistryWatch
+from ....dcm.compare_and_swap import submit_transaction
+from ....dcm.lifecycle.driver import Daemon
+from ....dcm.network.transactions import GUARD_KEY as NETWORKS_GUARD_KEY
+from ....dcm.node.cluster_queries import read_value
+from ....dcm.node.state import LocalNode
+from ....dcm.node_transactions import Transaction
+from ....dcm.settings import LONG_POLL_SECONDS, WATCH_BACKOFF_SECONDS
+from ....interfaces.cluster_file import Change, Origin, VersionSummary
+from ....sections import versions
+from ....sections.owners import OWNERS_KEY, Owners, follow_rename
+from ....sections.plan import GUARDS, OwnersUpdate
+from ....sections.versions import (
     CONTENTS_PREFIX,
     HEAD_KEY,
     SUMMARIES_PREFIX,
@@ -47,6 +46,7 @@ from ...sections.versions import (
     Operation,
     Settings,
 )
+from ...alerts.definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
 
 log = logging.getLogger(__name__)
 

@@ -1,6 +1,6 @@
 """Connects the versions of the history with the endings of their rollouts.
 
-An *ending* is the stored final state of one version's rollout. See `components/declared/model/endings.py`.
+An *ending* is the stored final state of one version's rollout. See `components/management/declared/model/endings.py`.
 """
 
 from __future__ import annotations
@@ -10,16 +10,16 @@ import asyncio
 import msgspec
 from msgspec.structs import replace
 
-from ....bus.rpc.client import Client
-from ....config.capabilities import ResourcesCapability
-from ....errors import CoveyError
-from ...client.features import has_feature
+from .....bus.rpc.client import Client
+from .....config.capabilities import ResourcesCapability
+from .....errors import CoveyError
+from ....client.features import has_feature
+from ....interfaces.cluster_file import VersionSummary
+from ....interfaces.resources import call_resources
+from ....sections.plan import ClusterFile, Plan
 from ...declared.model.declaration import SECTION
 from ...declared.model.endings import ENDINGS_KEY
 from ...declared.store.endings import read_endings
-from ...interfaces.cluster_file import VersionSummary
-from ...interfaces.resources import call_resources
-from ...sections.plan import ClusterFile, Plan
 from .recorder import SettingsHistory
 
 

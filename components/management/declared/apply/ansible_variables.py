@@ -14,7 +14,7 @@ import msgspec
 from ..model.declaration import FILE_CLASS, SECTION, Declaration
 
 if TYPE_CHECKING:
-    from ....config.loading.yaml_tree import Tree
+    from .....config.loading.yaml_tree import Tree
 
 KEY_ORDER = "KeyOrder"
 """Declarations are compared as mappings, without their order. This attribute makes a reordering a change."""
@@ -28,8 +28,8 @@ def read_as_ansible(text: str, entries: dict[str, Any]) -> None:
 
     Their `Variables` are read again by the rules of YAML 1.1, and `KEY_ORDER` is computed anew.
     """
-    from ....config.loading.findings import Source
-    from ....config.loading.yaml_tree import CLUSTER_FILE_LIMITS, parse, subtree
+    from .....config.loading.findings import Source
+    from .....config.loading.yaml_tree import CLUSTER_FILE_LIMITS, parse, subtree
 
     names = [name for name, entry in entries.items() if has_syntax(entry)]
     if not names:
@@ -85,7 +85,7 @@ def _with_yaml_1_1_scalars(value: Any, written: Tree | None) -> Any:
     """
     import yaml
 
-    from ....config.loading.yaml_tree import Scalar, child_of
+    from .....config.loading.yaml_tree import Scalar, child_of
 
     if isinstance(value, dict):
         return {key: _with_yaml_1_1_scalars(item, child_of(written, key)) for key, item in value.items()}

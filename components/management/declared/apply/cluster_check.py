@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ....config.capabilities import DcmCapability, ResourcesCapability
-from ....controllers.runtime.lifecycle import VALIDATION_SECONDS
-from ....controllers.schema.classes import from_wire
-from ....errors import CoveyError, Refused
-from ...client.features import require_feature
-from ...resources.actors.directory import ActorDirectory
-from ...resources.change_roles import requires_admin
-from ...resources.rpc.class_variants import ClassVariants
-from ...sections.plan import ClusterFile
-from ...sections.section import excuse_missing
+from .....bus.messages import Role
+from .....bus.rpc.client import Client
+from .....config.capabilities import DcmCapability, ResourcesCapability
+from .....controllers.runtime.lifecycle import VALIDATION_SECONDS
+from .....controllers.schema.classes import from_wire
+from .....errors import CoveyError, Refused
+from ....client.features import require_feature
+from ....resources.actors.directory import ActorDirectory
+from ....resources.change_roles import requires_admin
+from ....resources.rpc.class_variants import ClassVariants
+from ....sections.plan import ClusterFile
+from ....sections.section import excuse_missing
 from ..model.actors import Actors
 from ..model.declaration import MAX_DECLARATIONS, MAX_SECTION_BYTES, SECTION
 from ..model.selectors import LabelsByNode, bind_selectors
@@ -30,7 +30,7 @@ from .validation import classes_to_know
 from .validators import run_validator, warn_unchecked
 
 if TYPE_CHECKING:
-    from ....config.loading.error_locator import Problem
+    from .....config.loading.error_locator import Problem
 
 _Classes = Mapping[str, Sequence[ClassVersion]]
 

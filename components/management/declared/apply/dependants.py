@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from ....config.utilities.suggestions import format_some
-from ...interfaces.cluster_file import NodeChange
-from ...interfaces.declarations import controller_of
-from ...sections.plan import ClusterFile
+from .....config.utilities.suggestions import format_some
+from ....interfaces.cluster_file import NodeChange
+from ....interfaces.declarations import controller_of
+from ....sections.plan import ClusterFile
 from ..model.declaration import SECTION, Declaration
 from ..model.removals import Removal
 from .removal_plan import Classes, PlacedResource, declared_resources

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from ...interfaces.cluster_file import Effect, NodeChange
+from ....interfaces.cluster_file import Effect, NodeChange
 from ..model.declaration import Declaration
 
 INTERRUPTING_ACTIONS = {"Restart": "restart", "Stop": "stop"}

@@ -11,11 +11,11 @@ from collections.abc import Collection, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from ....bus.rpc.client import Client
-from ....config.capabilities import ResourcesCapability
-from ...client.features import has_feature
-from ...sections.owners import entry_path
-from ...sections.plan import ClusterFile, Plan
+from .....bus.rpc.client import Client
+from .....config.capabilities import ResourcesCapability
+from ....client.features import has_feature
+from ....sections.owners import entry_path
+from ....sections.plan import ClusterFile, Plan
 from ..model.declaration import GUARD_KEY, SECTION, Declaration
 from ..rollouts.stored import MAX_CHANGES_BYTES
 from ..store.leftovers import LEFTOVERS_KEY, Leftovers, pack_declarations, read_leftovers

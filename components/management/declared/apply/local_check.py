@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
-from ....controllers.schema.classes import ClassDescription, from_wire
-from ....controllers.schema.queries import AssignedResource
-from ....controllers.schema.values import octal_warnings
-from ...interfaces.declarations import list_places
-from ...sections.plan import ClusterFile
-from ...sections.section import unverified
+from .....controllers.schema.classes import ClassDescription, from_wire
+from .....controllers.schema.queries import AssignedResource
+from .....controllers.schema.values import octal_warnings
+from ....interfaces.declarations import list_places
+from ....sections.plan import ClusterFile
+from ....sections.section import unverified
 from ..model.declaration import SECTION, Declaration
 from ..store.content_values import resolve_contents, warn_about_secrets
 from .parsing import Entries, as_declarations, parse_section
@@ -18,8 +18,8 @@ from .resource_checks import ClassVersion, find_problems
 from .validators import as_problems, list_candidates
 
 if TYPE_CHECKING:
-    from ....config.loading.error_locator import Problem
-    from ....config.loading.findings import Finding
+    from .....config.loading.error_locator import Problem
+    from .....config.loading.findings import Finding
 
 Validate = Callable[[ClassDescription, list[AssignedResource], Mapping[str, bytes]], list[str]]
 """Returns a validator's message for each resource, given the contents by reference."""

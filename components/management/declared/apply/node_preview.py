@@ -17,19 +17,19 @@ from typing import Protocol
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ....bus.rpc.typed.interface import Interface
-from ....config.utilities.suggestions import format_some
-from ....controllers.schema.content import is_content_reference
-from ....errors import BadAttribute, CoveyError, NoVerb, ResourceNotFound, Timeout
-from ...interfaces.cluster_file import NODE_IS_OFFLINE, RETURNS_FROM_COPY, NodeChange
-from ...interfaces.declarations import controller_of
-from ...interfaces.resources import DeclaredChange
-from ...resources.actors.directory import ActorDirectory
-from ...resources.change_roles import requires_admin
-from ...resources.messages import SERVICE
-from ...sections.plan import ClusterFile
+from .....bus.messages import Role
+from .....bus.rpc.client import Client
+from .....bus.rpc.typed.interface import Interface
+from .....config.utilities.suggestions import format_some
+from .....controllers.schema.content import is_content_reference
+from .....errors import BadAttribute, CoveyError, NoVerb, ResourceNotFound, Timeout
+from ....interfaces.cluster_file import NODE_IS_OFFLINE, RETURNS_FROM_COPY, NodeChange
+from ....interfaces.declarations import controller_of
+from ....interfaces.resources import DeclaredChange
+from ....resources.actors.directory import ActorDirectory
+from ....resources.change_roles import requires_admin
+from ....resources.messages import SERVICE
+from ....sections.plan import ClusterFile
 from ..model.actors import Actors, actor_definitions
 from ..model.compatibility import may_have_diffs
 from ..model.declaration import SECTION, Declaration

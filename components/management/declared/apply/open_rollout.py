@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from ....bus.rpc.client import Client
-from ...interfaces.rollouts import FAILED_STATES
-from ...sections.service import read_stored
+from .....bus.rpc.client import Client
+from ....interfaces.rollouts import FAILED_STATES
+from ....sections.service import read_stored
 from ..model.declaration import Declaration
 from ..model.removals import Removal
 from ..model.selectors import LabelsByNode, bind_selectors

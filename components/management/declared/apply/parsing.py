@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...sections.plan import ClusterFile
+from ....sections.plan import ClusterFile
 from ..model.declaration import SECTION, Declaration
 from ..model.selectors import encode_selector
 from .ansible_variables import read_as_ansible
 
 if TYPE_CHECKING:
-    from ....config.cluster_file import Sections
-    from ....config.loading.error_locator import Problem
+    from .....config.cluster_file import Sections
+    from .....config.loading.error_locator import Problem
 
 Entries = Mapping[str, Any]
 """Declarations as plain data, by name and in the form that the registry stores."""
@@ -25,8 +25,8 @@ Entries = Mapping[str, Any]
 
 def parse_section(file: ClusterFile) -> tuple[Sections, dict[str, Any]]:
     """Return the parsed section, and its valid entries."""
-    from ....config.cluster_file import Sections
-    from ....config.declared_resources import DeclarationEntry
+    from .....config.cluster_file import Sections
+    from .....config.declared_resources import DeclarationEntry
 
     parsed = Sections(file.text, file.name, {SECTION: DeclarationEntry})
     models = parsed.entries[SECTION]
@@ -43,7 +43,7 @@ def as_declarations(entries: Entries) -> dict[str, Declaration]:
 
 def problem_at(path: Sequence[Any], message: str, hint: str = "") -> Problem:
     """Return an error at a path within the section."""
-    from ....config.loading.error_locator import Problem
+    from .....config.loading.error_locator import Problem
 
     return Problem((SECTION, *path), "refused", message, hint)
 

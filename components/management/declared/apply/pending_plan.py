@@ -17,13 +17,13 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ....bus.rpc.client import Client
-from ....config.capabilities import ResourcesCapability
-from ...client.features import has_feature
-from ...interfaces.cluster_file import NodeChange
-from ...interfaces.hold import REMOVALS_KEY
-from ...resources.rpc.class_variants import ClassVariants
-from ...sections.plan import ClusterFile, Plan
+from .....bus.rpc.client import Client
+from .....config.capabilities import ResourcesCapability
+from ....client.features import has_feature
+from ....interfaces.cluster_file import NodeChange
+from ....interfaces.hold import REMOVALS_KEY
+from ....resources.rpc.class_variants import ClassVariants
+from ....sections.plan import ClusterFile, Plan
 from ..model.declaration import FILE_CLASS, SECTION, Declaration
 from ..model.removal_table import Decision, Origin, Reason, ability_of, decide, mark_lost_copies
 from ..model.removals import Removal, Removals

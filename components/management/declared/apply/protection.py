@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from ....controllers.schema.file_declarations import is_absence
-from ....errors import Refused
+from .....controllers.schema.file_declarations import is_absence
+from .....errors import Refused
 from ..model.declaration import Declaration
 from .dependants import Dependants
 from .removal_plan import Classes, PlacedResource, declared_resources

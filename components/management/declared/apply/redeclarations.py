@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
-from ....bus.rpc.client import Client
-from ...sections.plan import ClusterFile
-from ...sections.service import read_stored
-from ...sections.versions import CONTENTS_PREFIX, decode_content
+from .....bus.rpc.client import Client
+from ....sections.plan import ClusterFile
+from ....sections.service import read_stored
+from ....sections.versions import CONTENTS_PREFIX, decode_content
 from ..model.declaration import SECTION, Declaration
 from .removal_plan import Classes
 from .slips import list_resources

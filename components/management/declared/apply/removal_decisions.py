@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 
 from msgspec import UNSET
 
-from ....bus.rpc.client import Client
-from ....config.capabilities import ResourcesCapability
-from ....errors import ChangedMeanwhile, Refused
-from ...client.features import has_feature
-from ...interfaces.cluster_file import MAY_NOT_EXIST, NOT_REMOVABLE, NodeChange
-from ...interfaces.resources import DeclaredChange
-from ...sections.plan import ClusterFile
+from .....bus.rpc.client import Client
+from .....config.capabilities import ResourcesCapability
+from .....errors import ChangedMeanwhile, Refused
+from ....client.features import has_feature
+from ....interfaces.cluster_file import MAY_NOT_EXIST, NOT_REMOVABLE, NodeChange
+from ....interfaces.resources import DeclaredChange
+from ....sections.plan import ClusterFile
 from ..model.compatibility import is_built_in_file, is_restorable
 from ..model.removal_table import (
     MISSED_RELEASE,

@@ -12,22 +12,22 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ....config.capabilities import ResourcesCapability
-from ....config.utilities.suggestions import format_some
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.file_declarations import ABSENT, is_absence
-from ....controllers.schema.key_notation import key_text
-from ....errors import ChangedMeanwhile, Refused, Unsupported
-from ...client.features import has_feature, require_feature
-from ...client.registry.listing import read_prefix
-from ...interfaces.cluster_file import CancelledRemoval, NodeChange
-from ...interfaces.hold import REMOVALS_KEY
-from ...interfaces.registry_keys import NODES_PREFIX
-from ...resources.rpc.class_variants import ClassVariants
-from ...sections.plan import ClusterFile, Plan
-from ...sections.service import read_stored
+from .....bus.messages import Role
+from .....bus.rpc.client import Client
+from .....config.capabilities import ResourcesCapability
+from .....config.utilities.suggestions import format_some
+from .....controllers.schema.classes import ClassDescription
+from .....controllers.schema.file_declarations import ABSENT, is_absence
+from .....controllers.schema.key_notation import key_text
+from .....errors import ChangedMeanwhile, Refused, Unsupported
+from ....client.features import has_feature, require_feature
+from ....client.registry.listing import read_prefix
+from ....interfaces.cluster_file import CancelledRemoval, NodeChange
+from ....interfaces.hold import REMOVALS_KEY
+from ....interfaces.registry_keys import NODES_PREFIX
+from ....resources.rpc.class_variants import ClassVariants
+from ....sections.plan import ClusterFile, Plan
+from ....sections.service import read_stored
 from ..model.actors import Actors, actor_definitions
 from ..model.compatibility import is_restorable
 from ..model.declaration import (

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from ....config.labels import matches
-from ....config.utilities.suggestions import closest_match, format_some
-from ....controllers.schema.classes import ClassDescription, resource_id
-from ....controllers.schema.file_declarations import find_forbidden_overrides
-from ....errors import BadAttribute
-from ...sections.section import unverified
+from .....config.labels import matches
+from .....config.utilities.suggestions import closest_match, format_some
+from .....controllers.schema.classes import ClassDescription, resource_id
+from .....controllers.schema.file_declarations import find_forbidden_overrides
+from .....errors import BadAttribute
+from ....sections.section import unverified
 from ..model.declaration import SECTION, Declaration, interpret, split_by_node
 from .parsing import problem_at, warning_at
 from .scope_checks import find_scope_mistakes
 from .validation import find_mistakes
 
 if TYPE_CHECKING:
-    from ....config.loading.error_locator import Problem
+    from .....config.loading.error_locator import Problem
 
 CONFIGURED_RESOURCES = {"exec": "`exec.resources` in its class", "ocf": "`controllers.ocf.options.agents`"}
 """The controllers whose resources are listed in their settings, and where.
@@ -171,7 +171,7 @@ def _place_error(
 
 def _check_nodes(name: str, declaration: Declaration, nodes: Sequence[str]) -> Iterator[Problem]:
     """Report the entries of `nodes` that name no node, or that are repeated."""
-    from ....config.declared_resources import ALL_NODES_HINT
+    from .....config.declared_resources import ALL_NODES_HINT
 
     for index, node in enumerate(declaration.named_nodes):
         if node not in nodes:

@@ -15,20 +15,20 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ....config.capabilities import ResourcesCapability
-from ....controllers.schema.classes import ClassDescription, Field, from_wire
-from ....controllers.schema.file_declarations import is_absence, without_empty_bodies
-from ....controllers.schema.key_notation import key_text
-from ....controllers.schema.values import format_value, octal_warnings
-from ....errors import Refused
-from ...client.features import has_feature, require_feature
-from ...resources.change_roles import requires_admin
-from ...resources.rpc.class_variants import ClassVariants
-from ...sections.node_names import with_matching_nodes
-from ...sections.plan import ClusterFile, Plan, Stored
-from ...sections.service import read_stored
+from .....bus.messages import Role
+from .....bus.rpc.client import Client
+from .....config.capabilities import ResourcesCapability
+from .....controllers.schema.classes import ClassDescription, Field, from_wire
+from .....controllers.schema.file_declarations import is_absence, without_empty_bodies
+from .....controllers.schema.key_notation import key_text
+from .....controllers.schema.values import format_value, octal_warnings
+from .....errors import Refused
+from ....client.features import has_feature, require_feature
+from ....resources.change_roles import requires_admin
+from ....resources.rpc.class_variants import ClassVariants
+from ....sections.node_names import with_matching_nodes
+from ....sections.plan import ClusterFile, Plan, Stored
+from ....sections.service import read_stored
 from ..model.actors import assign_to_actors
 from ..model.compatibility import is_restorable
 from ..model.declaration import SECTION, Declaration, declared_key
@@ -39,7 +39,7 @@ from .parsing import Entries, as_declarations, problem_at
 from .validation import needs_admin
 
 if TYPE_CHECKING:
-    from ....config.loading.error_locator import Problem
+    from .....config.loading.error_locator import Problem
 
 MAX_WARNINGS = 20
 """The warnings of a review that an apply prints."""

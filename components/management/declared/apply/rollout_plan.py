@@ -12,16 +12,16 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from ....bus.rpc.client import Client
-from ....config.capabilities import ResourcesCapability
-from ....controllers.schema.classes import ClassDescription, resource_id
-from ....errors import BadAttribute, CoveyError, Refused, TooLarge
-from ...client.features import require_feature
-from ...client.registry.listing import read_prefix
-from ...interfaces.rollouts import FAILED_STATES
-from ...resources.rpc.class_variants import ClassVariants
-from ...sections.owners import entry_path
-from ...sections.plan import ClusterFile, Plan, Stored
+from .....bus.rpc.client import Client
+from .....config.capabilities import ResourcesCapability
+from .....controllers.schema.classes import ClassDescription, resource_id
+from .....errors import BadAttribute, CoveyError, Refused, TooLarge
+from ....client.features import require_feature
+from ....client.registry.listing import read_prefix
+from ....interfaces.rollouts import FAILED_STATES
+from ....resources.rpc.class_variants import ClassVariants
+from ....sections.owners import entry_path
+from ....sections.plan import ClusterFile, Plan, Stored
 from ..model.actors import Actors
 from ..model.declaration import SECTION, Declaration, interpret, source_name
 from ..model.linked_secrets import with_shared_rollouts

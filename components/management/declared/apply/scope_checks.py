@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 
-from ....config.utilities.suggestions import format_some
+from .....config.utilities.suggestions import format_some
 from ..model.actors import Actors
 from ..model.declaration import Declaration
 from .validation import Mistake

@@ -23,20 +23,20 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ....bus.rpc.typed.interface import OneWay
-from ....errors import CoveyError
-from ...client.registry.listing import read_prefix
-from ...interfaces.cluster_file import Change, NodeChange
-from ...interfaces.nodes import NodeDefinition
-from ...interfaces.registry_keys import NODES_PREFIX
-from ...interfaces.rollouts import FAILED_STATES
-from ...resources.actors.directory import ActorDirectory
-from ...resources.rpc.class_variants import ClassVariants
-from ...sections.node_names import find_former_names, warn_of_former_names
-from ...sections.plan import ClusterFile, Plan
-from ...sections.section import Section, SectionPlanner, StoredSections
+from .....bus.messages import Role
+from .....bus.rpc.client import Client
+from .....bus.rpc.typed.interface import OneWay
+from .....errors import CoveyError
+from ....client.registry.listing import read_prefix
+from ....interfaces.cluster_file import Change, NodeChange
+from ....interfaces.nodes import NodeDefinition
+from ....interfaces.registry_keys import NODES_PREFIX
+from ....interfaces.rollouts import FAILED_STATES
+from ....resources.actors.directory import ActorDirectory
+from ....resources.rpc.class_variants import ClassVariants
+from ....sections.node_names import find_former_names, warn_of_former_names
+from ....sections.plan import ClusterFile, Plan
+from ....sections.section import Section, SectionPlanner, StoredSections
 from ..model.actors import Actors, actor_name, assign_to_actors
 from ..model.declaration import GUARD_KEY, PREFIX, SECTION, Declaration
 from ..model.selectors import LabelsByNode, bind_selectors
@@ -64,8 +64,8 @@ from .slips import Claims, explain_slips, find_renames, find_unmatched, plan_cla
 from .validation import needs_admin
 
 if TYPE_CHECKING:
-    from ....config.cluster_file import Sections
-    from ....config.loading.error_locator import Problem
+    from .....config.cluster_file import Sections
+    from .....config.loading.error_locator import Problem
 
 
 class _Resources(Section):

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
-from ....bus.rpc.client import Client
-from ....config.labels import explain_no_match
-from ....config.utilities.suggestions import format_some
-from ...client.registry.listing import read_prefix
-from ...resources.messages import APPLIED_PREFIX
-from ...sections.plan import Plan
+from .....bus.rpc.client import Client
+from .....config.labels import explain_no_match
+from .....config.utilities.suggestions import format_some
+from ....client.registry.listing import read_prefix
+from ....resources.messages import APPLIED_PREFIX
+from ....sections.plan import Plan
 from ..model.declaration import Declaration
 from ..model.selectors import LabelsByNode, bind_to
 from ..rollouts.stored import Applied
 from .parsing import warning_at
 
 if TYPE_CHECKING:
-    from ....config.loading.error_locator import Problem
+    from .....config.loading.error_locator import Problem
 
 
 def warn_of_unmatched(

@@ -11,14 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ....config.capabilities import ResourcesCapability
-from ....controllers.schema.key_notation import key_text
-from ...client.features import has_feature
-from ...sections.owners import entry_path
-from ...sections.plan import ClusterFile, Plan
-from ...sections.service import read_stored
+from .....bus.messages import Role
+from .....bus.rpc.client import Client
+from .....config.capabilities import ResourcesCapability
+from .....controllers.schema.key_notation import key_text
+from ....client.features import has_feature
+from ....sections.owners import entry_path
+from ....sections.plan import ClusterFile, Plan
+from ....sections.service import read_stored
 from ..model.declaration import SECTION, Declaration, declared_key
 from ..model.selectors import bind_to
 from .removal_plan import Classes, Resource, declared_resources

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ....config.utilities.suggestions import closest_match
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.conformance import checked_arguments, unknown_action_error
-from ....controllers.schema.key_notation import OTHER_UNIT_SUFFIXES, UNIT_CLASS
-from ....errors import BadAttribute, CoveyError
+from .....config.utilities.suggestions import closest_match
+from .....controllers.schema.classes import ClassDescription
+from .....controllers.schema.conformance import checked_arguments, unknown_action_error
+from .....controllers.schema.key_notation import OTHER_UNIT_SUFFIXES, UNIT_CLASS
+from .....errors import BadAttribute, CoveyError
 from ..model.declaration import Declaration, Trigger, has_reference
 from ..model.order import find_cycle
-from ..node.controller_view import parse_key
+from ..node.reporting.controller_view import parse_key
 
 
 class Mistake(NamedTuple):

@@ -11,18 +11,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from ....bus.rpc.client import Client
-from ....config.utilities.suggestions import format_some
-from ....controllers.runtime.interface import call_controller
-from ....controllers.runtime.lifecycle import VALIDATION_SECONDS, WARNING_PREFIX
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.queries import AssignedResource
-from ....errors import CoveyError, Timeout
+from .....bus.rpc.client import Client
+from .....config.utilities.suggestions import format_some
+from .....controllers.runtime.interface import call_controller
+from .....controllers.runtime.lifecycle import VALIDATION_SECONDS, WARNING_PREFIX
+from .....controllers.schema.classes import ClassDescription
+from .....controllers.schema.queries import AssignedResource
+from .....errors import CoveyError, Timeout
 from ..model.declaration import Declaration, interpret, split_by_node
 from .parsing import problem_at, warning_at
 
 if TYPE_CHECKING:
-    from ....config.loading.error_locator import Problem
+    from .....config.loading.error_locator import Problem
 
 BATCH_SIZE = 100
 """The resources per call of a validator. If the time runs out, the results of the earlier calls remain."""

@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ...interfaces.declarations import ACTOR_NAME_PREFIX
+from ....interfaces.declarations import ACTOR_NAME_PREFIX
 from .declaration import Declaration
 
 ACTORS_PREFIX = "/declared-actors/"

@@ -11,8 +11,8 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from ....controllers.schema.catalog import FILE_CLASS
-from ....controllers.schema.classes import ClassDescription
+from .....controllers.schema.catalog import FILE_CLASS
+from .....controllers.schema.classes import ClassDescription
 from .declaration import Declaration, RolloutPolicy, Tombstone, Trigger
 from .units import Units
 

@@ -9,19 +9,19 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from ....bus.messages import Role
-from ....config.fields.quantity_text import parse_seconds
-from ....config.labels import NO_NODE
-from ....controllers.schema.classes import ClassDescription, Field
-from ....controllers.schema.conformance import (
+from .....bus.messages import Role
+from .....config.fields.quantity_text import parse_seconds
+from .....config.labels import NO_NODE
+from .....controllers.schema.classes import ClassDescription, Field
+from .....controllers.schema.conformance import (
     checked_definition,
     redact_attributes,
 )
-from ....controllers.schema.values import from_text
-from ....errors import BadAttribute, CoveyError
-from ...interfaces.declarations import ACTOR_NAME_PREFIX, RESOURCES_SECTION
-from ...resources.change_roles import requires_admin
-from ...sections.plan import GUARDS
+from .....controllers.schema.values import from_text
+from .....errors import BadAttribute, CoveyError
+from ....interfaces.declarations import ACTOR_NAME_PREFIX, RESOURCES_SECTION
+from ....resources.change_roles import requires_admin
+from ....sections.plan import GUARDS
 from .units import parse_quantities
 
 SECTION = RESOURCES_SECTION

@@ -13,8 +13,8 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
-from ...interfaces.cluster_file import VersionSummary
-from ...interfaces.rollouts import FAILED_STATES, RolloutStatus
+from ....interfaces.cluster_file import VersionSummary
+from ....interfaces.rollouts import FAILED_STATES, RolloutStatus
 from .declaration import SECTION
 from .removals import Removal
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from enum import Enum
 from typing import Literal, NamedTuple
 
-from ....controllers.schema.key_notation import UNIT_CLASS
-from ...interfaces.cluster_file import NOT_REMOVABLE
+from .....controllers.schema.key_notation import UNIT_CLASS
+from ....interfaces.cluster_file import NOT_REMOVABLE
 
 
 class Reason(Enum):

@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from ....bus.messages import Role
-from ....controllers.schema.classes import ClassDescription
-from ...resources.change_roles import requires_admin
+from .....bus.messages import Role
+from .....controllers.schema.classes import ClassDescription
+from ....resources.change_roles import requires_admin
 from .declaration import (
     Declaration,
     RolloutPolicy,

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ....config.labels import NO_NODE, matches
+from .....config.labels import NO_NODE, matches
 from .declaration import Declaration
 
 LabelsByNode = Mapping[str, Mapping[str, str]]

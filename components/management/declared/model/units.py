@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from ....config.loading.yaml_scalars import resolve
-from ....controllers.schema.classes import ClassDescription, Field
-from ....controllers.schema.values import from_text
+from .....config.loading.yaml_scalars import resolve
+from .....controllers.schema.classes import ClassDescription, Field
+from .....controllers.schema.values import from_text
 
 UNITS_PREFIX = "/declared-units/"
 """The `Units` of each class."""

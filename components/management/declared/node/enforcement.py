@@ -13,24 +13,24 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from ....bus.rpc.component_context import ComponentContext
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.queries import AssignedResources, Row
-from ....errors import Retry
-from ...interfaces.registry import Comparison
-from ...interfaces.resources import ActionOutcome, DeclaredDifference, DeclaredStatus, DeclaredValues
-from ...resources.actors.directory import ActorDirectory
-from ...resources.effects import EffectRunner
-from ...resources.machine import ResourcesMachine
-from ...resources.messages import ChangeRequest, ClassesDeclared, Term
-from ...resources.rpc.class_variants import ClassVariants
+from .....bus.rpc.component_context import ComponentContext
+from .....controllers.schema.classes import ClassDescription
+from .....controllers.schema.queries import AssignedResources, Row
+from .....errors import Retry
+from ....interfaces.registry import Comparison
+from ....interfaces.resources import ActionOutcome, DeclaredDifference, DeclaredStatus, DeclaredValues
+from ....resources.actors.directory import ActorDirectory
+from ....resources.effects import EffectRunner
+from ....resources.machine import ResourcesMachine
+from ....resources.messages import ChangeRequest, ClassesDeclared, Term
+from ....resources.rpc.class_variants import ClassVariants
 from ..model.actors import actor_name, actor_number
 from ..model.declaration import source_name
 from ..model.removals import Removal
 from ..store.actors import fetch_actors, store_actors
 from ..store.content_store import ContentStore
 from ..store.removals import drop_removals
-from .journal import FileJournal, RegistryJournal
+from .execution.journal import FileJournal, RegistryJournal
 from .manager import DeclaredResources, Identity
 
 log = logging.getLogger(__name__)

@@ -13,16 +13,16 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ....bus.rpc.component_context import ComponentContext
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....bus.rpc.timing.wakeups import wait_for_event
-from ....controllers.api.base import Node
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.queries import Row
-from ....errors import CoveyError, Timeout
-from ...interfaces.catch_up import DECLARATIONS_GUARD_KEY, CaughtUp, Prerequisites
-from ...interfaces.registry import Comparison
-from ...interfaces.resources import (
+from .....bus.rpc.component_context import ComponentContext
+from .....bus.rpc.timing.retry_delay import RetryDelay
+from .....bus.rpc.timing.wakeups import wait_for_event
+from .....controllers.api.base import Node
+from .....controllers.schema.classes import ClassDescription
+from .....controllers.schema.queries import Row
+from .....errors import CoveyError, Timeout
+from ....interfaces.catch_up import DECLARATIONS_GUARD_KEY, CaughtUp, Prerequisites
+from ....interfaces.registry import Comparison
+from ....interfaces.resources import (
     ActionOutcome,
     DeclaredChange,
     DeclaredCorrection,
@@ -30,10 +30,10 @@ from ...interfaces.resources import (
     DeclaredStatus,
     DeclaredValues,
 )
-from ...resources.effects import EffectRunner
-from ...resources.machine import ResourcesMachine
-from ...resources.messages import ChangeRequest
-from ...resources.rpc.class_variants import ClassVariants
+from ....resources.effects import EffectRunner
+from ....resources.machine import ResourcesMachine
+from ....resources.messages import ChangeRequest
+from ....resources.rpc.class_variants import ClassVariants
 from ..model.actors import actor_name
 from ..model.declaration import Declaration
 from ..model.removals import Removal
@@ -43,21 +43,21 @@ from ..rollouts.stored import Applied
 from ..store.content_store import ContentStore
 from ..store.removals import drop_removals
 from ..store.unit_record import UnitRecord
-from . import reports
-from .backlog import BacklogBasis, find_backlog
-from .controller_view import ControllerView
-from .convergence import Convergence, Step
-from .declared_class import DeclaredClass
-from .entries import CLOCK_TICK_SECONDS
-from .follow_up import Postponed, run_job
-from .jobs import Job
-from .journal import Journal
-from .labels import list_selected, update_caught_up
-from .previews import NodePreview
-from .reconciler import ClassReconciler
-from .sender import ChangeSender
-from .status import NodeStatus
-from .surroundings import RETRY_SECONDS, Surroundings, now
+from .class_decisions import reports
+from .execution.change_sender import ChangeSender
+from .execution.class_reconciler import ClassReconciler
+from .execution.follow_up import Postponed, run_job
+from .execution.journal import Journal
+from .execution.surroundings import RETRY_SECONDS, Surroundings, now
+from .node_decisions.actions_and_checks import Job
+from .node_decisions.convergence import Convergence, Step
+from .reporting.backlog import BacklogBasis, find_backlog
+from .reporting.controller_view import ControllerView
+from .reporting.labels import list_selected, update_caught_up
+from .reporting.previews import NodePreview
+from .reporting.status import NodeStatus
+from .state.declared_class import DeclaredClass
+from .state.entries import CLOCK_TICK_SECONDS
 
 log = logging.getLogger(__name__)
 

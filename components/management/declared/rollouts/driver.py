@@ -19,25 +19,25 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ....bus.rpc.client import Client
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....bus.rpc.timing.wakeups import wait_for_event
-from ....bus.wall_clock import current_timestamp
-from ....errors import Busy, CoveyError, Timeout
-from ...client.registry.listing import read_prefix
-from ...client.registry.mirror import RegistryMirror
-from ...client.registry.watch import RegistryWatch
-from ...interfaces.dcm import call_dcm
-from ...interfaces.declarations import controller_of
-from ...interfaces.health import Finding
-from ...interfaces.hold import HELD
-from ...interfaces.registry import Comparison, Operation, call_registry
-from ...interfaces.resources import DeclaredDifference
-from ...interfaces.rollouts import FAILED_STATES, RolloutNode, RolloutStatus
-from ...resources.actors.directory import ActorDirectory
-from ...resources.messages import SERVICE
-from ...resources.model.class_table import VersionTable
-from ...resources.rpc.change_router import audit
+from .....bus.rpc.client import Client
+from .....bus.rpc.timing.retry_delay import RetryDelay
+from .....bus.rpc.timing.wakeups import wait_for_event
+from .....bus.wall_clock import current_timestamp
+from .....errors import Busy, CoveyError, Timeout
+from ....client.registry.listing import read_prefix
+from ....client.registry.mirror import RegistryMirror
+from ....client.registry.watch import RegistryWatch
+from ....interfaces.dcm import call_dcm
+from ....interfaces.declarations import controller_of
+from ....interfaces.health import Finding
+from ....interfaces.hold import HELD
+from ....interfaces.registry import Comparison, Operation, call_registry
+from ....interfaces.resources import DeclaredDifference
+from ....interfaces.rollouts import FAILED_STATES, RolloutNode, RolloutStatus
+from ....resources.actors.directory import ActorDirectory
+from ....resources.messages import SERVICE
+from ....resources.model.class_table import VersionTable
+from ....resources.rpc.change_router import audit
 from ..model.actors import Actors, actor_number, assign_to_actors, read_actors
 from ..model.declaration import GUARD_KEY, Declaration, source_name
 from ..model.linked_secrets import with_shared_rollouts

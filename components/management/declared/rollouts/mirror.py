@@ -12,19 +12,19 @@ from typing import Any
 
 import msgspec
 
-from ....bus.rpc.client import Client
-from ....errors import ChangedMeanwhile
-from ...client.registry.listing import read_prefix
-from ...client.registry.mirror import RegistryMirror
-from ...client.registry.watch import RegistryBatch, RegistryWatch
-from ...interfaces import failover
-from ...interfaces.catch_up import CAUGHT_UP_PREFIX, PREREQUISITES_PREFIX, CaughtUp, Prerequisites
-from ...interfaces.hold import HOLD_KEY, REMOVALS_KEY
-from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
-from ...interfaces.registry_keys import NODES_PREFIX
-from ...resources.messages import APPLIED_PREFIX
-from ...sections.owners import OWNERS_KEY, entry_path
-from ...sections.versions import HEAD_KEY, Head
+from .....bus.rpc.client import Client
+from .....errors import ChangedMeanwhile
+from ....client.registry.listing import read_prefix
+from ....client.registry.mirror import RegistryMirror
+from ....client.registry.watch import RegistryBatch, RegistryWatch
+from ....interfaces import failover
+from ....interfaces.catch_up import CAUGHT_UP_PREFIX, PREREQUISITES_PREFIX, CaughtUp, Prerequisites
+from ....interfaces.hold import HOLD_KEY, REMOVALS_KEY
+from ....interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
+from ....interfaces.registry_keys import NODES_PREFIX
+from ....resources.messages import APPLIED_PREFIX
+from ....sections.owners import OWNERS_KEY, entry_path
+from ....sections.versions import HEAD_KEY, Head
 from ..model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
 from ..model.assignment import Assignment, Outcome, Turn
 from ..model.declaration import GUARD_KEY, PREFIX, Declaration

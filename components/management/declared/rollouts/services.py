@@ -10,9 +10,9 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from ....controllers.schema.key_notation import to_key_text, value_text
-from ...interfaces.catch_up import CAUGHT_UP_PREFIX
-from ...interfaces.failover import (
+from .....controllers.schema.key_notation import to_key_text, value_text
+from ....interfaces.catch_up import CAUGHT_UP_PREFIX
+from ....interfaces.failover import (
     MEMBERS,
     SERVICES,
     STANDBY,
@@ -23,7 +23,7 @@ from ...interfaces.failover import (
     ServiceRecords,
     State,
 )
-from ...interfaces.label_states import read_label_states
+from ....interfaces.label_states import read_label_states
 from ..model.declaration import Declaration
 
 SERVICE_PREFIXES = (SERVICES, STATES, MEMBERS, STANDBY, CAUGHT_UP_PREFIX)

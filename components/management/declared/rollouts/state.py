@@ -26,8 +26,8 @@ from typing import Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from ....config.labels import matches
-from ...interfaces.declarations import ACTOR_NAME_PREFIX
+from .....config.labels import matches
+from ....interfaces.declarations import ACTOR_NAME_PREFIX
 from ..model.assignment import Assignment, Turn
 from ..model.compatibility import is_reversible
 from ..model.declaration import Declaration

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ....config.utilities.suggestions import format_some
-from ...interfaces.rollouts import OwnerFailure, RolloutNode, RolloutStatus
+from .....config.utilities.suggestions import format_some
+from ....interfaces.rollouts import OwnerFailure, RolloutNode, RolloutStatus
 from ..model.assignment import NEW_AND_STAYING
 from ..model.declaration import source_name
 from .blame import find_failed_changes

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ....config.capabilities import DcmCapability, ResourcesCapability
-from ...client.features import FEATURES_PREFIX
-from ...interfaces.registry_keys import NODES_PREFIX
-from ...resources.messages import APPLIED_PREFIX, ROLLOUT_KEY
-from ...sections.owners import OWNERS_KEY, split_path
+from .....config.capabilities import DcmCapability, ResourcesCapability
+from ....client.features import FEATURES_PREFIX
+from ....interfaces.registry_keys import NODES_PREFIX
+from ....resources.messages import APPLIED_PREFIX, ROLLOUT_KEY
+from ....sections.owners import OWNERS_KEY, split_path
 from ..model.actors import ACTORS_PREFIX, actor_definitions, read_actors
 from ..model.declaration import SECTION, Declaration
 from .services import SERVICE_PREFIXES

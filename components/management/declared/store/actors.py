@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from ....bus.rpc.client import Client
-from ....controllers.schema.classes import from_wire
-from ...interfaces.registry import Operation, RegistryEntry, call_registry
-from ...resources.model.class_table import VersionTable
-from ...sections.plan import Plan, PlannedClass
-from ...sections.service import read_stored
+from .....bus.rpc.client import Client
+from .....controllers.schema.classes import from_wire
+from ....interfaces.registry import Operation, RegistryEntry, call_registry
+from ....resources.model.class_table import VersionTable
+from ....sections.plan import Plan, PlannedClass
+from ....sections.service import read_stored
 from ..model.actors import ACTORS_PREFIX, JOURNALS_PREFIX, Actors
 
 

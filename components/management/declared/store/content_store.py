@@ -19,26 +19,26 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
-from ....bus.rpc.client import Client
-from ....config.capabilities import ResourcesCapability
-from ....controllers.schema.classes import ClassDescription, from_wire
-from ....controllers.schema.content import (
+from .....bus.rpc.client import Client
+from .....config.capabilities import ResourcesCapability
+from .....controllers.schema.classes import ClassDescription, from_wire
+from .....controllers.schema.content import (
     MAX_CONTENT_BYTES,
     MAX_STAGED_BYTES,
     as_text,
     content_reference,
     is_content_reference,
 )
-from ....controllers.schema.values import format_value
-from ....errors import BadAttribute, Busy, CoveyError, Failed, KeyNotFound, QuotaExceeded, Refused, TooLarge
-from ...client.features import require_feature
-from ...interfaces.cluster_file import Change
-from ...interfaces.declarations import TOO_LARGE, Place, list_places
-from ...interfaces.registry import Consistency, Operation, call_registry
-from ...interfaces.registry_keys import CONTENT_PREFIX
-from ...resources.rpc.class_variants import ClassVariants
-from ...sections.plan import ClusterFile, Plan
-from ...sections.service import read_stored, revision_of
+from .....controllers.schema.values import format_value
+from .....errors import BadAttribute, Busy, CoveyError, Failed, KeyNotFound, QuotaExceeded, Refused, TooLarge
+from ....client.features import require_feature
+from ....interfaces.cluster_file import Change
+from ....interfaces.declarations import TOO_LARGE, Place, list_places
+from ....interfaces.registry import Consistency, Operation, call_registry
+from ....interfaces.registry_keys import CONTENT_PREFIX
+from ....resources.rpc.class_variants import ClassVariants
+from ....sections.plan import ClusterFile, Plan
+from ....sections.service import read_stored, revision_of
 from ..model.declaration import SECTION
 from .content_values import Resolved, resolve_contents, warn_about_secrets
 

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.content import MAX_CONTENT_BYTES, content_reference, is_content_reference
-from ...interfaces.cluster_file import ContentSource
-from ...interfaces.declarations import (
+from .....controllers.schema.classes import ClassDescription
+from .....controllers.schema.content import MAX_CONTENT_BYTES, content_reference, is_content_reference
+from ....interfaces.cluster_file import ContentSource
+from ....interfaces.declarations import (
     PRIVATE_KEY_PATTERN,
     TOO_LARGE,
     Place,
@@ -26,7 +26,7 @@ from ...interfaces.declarations import (
 from ..model.declaration import has_reference
 
 if TYPE_CHECKING:
-    from ....config.loading.error_locator import Problem
+    from .....config.loading.error_locator import Problem
 
 
 _MODE_PATTERN = re.compile("[0-7]{3,5}")

@@ -10,9 +10,9 @@ from collections.abc import Collection
 
 import msgspec
 
-from ....bus.rpc.client import Client
-from ...interfaces.registry import Comparison, Operation, call_registry
-from ...sections.service import read_stored
+from .....bus.rpc.client import Client
+from ....interfaces.registry import Comparison, Operation, call_registry
+from ....sections.service import read_stored
 from ..model.endings import ENDINGS_KEY, Endings
 from ..model.removals import Removal
 

@@ -12,9 +12,9 @@ from collections.abc import Mapping
 
 import msgspec
 
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ...sections.service import read_stored
+from .....bus.messages import Role
+from .....bus.rpc.client import Client
+from ....sections.service import read_stored
 from ..model.declaration import Declaration
 
 LEFTOVERS_KEY = "/declared-leftovers"

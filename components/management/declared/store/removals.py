@@ -8,17 +8,17 @@ from contextlib import suppress
 
 import msgspec
 
-from ....bus.rpc.client import Client
-from ....controllers.schema.classes import CLUSTER_SCOPE, resource_id
-from ....controllers.schema.key_notation import names_resource
-from ....errors import CoveyError, Denied, KeyNotFound, ResourceNotFound
-from ...interfaces.cluster_file import VersionSummary
-from ...interfaces.declarations import controller_of
-from ...interfaces.hold import REMOVALS_KEY
-from ...interfaces.registry import Comparison, Operation, call_registry
-from ...interfaces.resources import DeclaredDifference, KeptResource, call_resources
-from ...sections.service import read_stored
-from ...sections.versions import SUMMARIES_PREFIX
+from .....bus.rpc.client import Client
+from .....controllers.schema.classes import CLUSTER_SCOPE, resource_id
+from .....controllers.schema.key_notation import names_resource
+from .....errors import CoveyError, Denied, KeyNotFound, ResourceNotFound
+from ....interfaces.cluster_file import VersionSummary
+from ....interfaces.declarations import controller_of
+from ....interfaces.hold import REMOVALS_KEY
+from ....interfaces.registry import Comparison, Operation, call_registry
+from ....interfaces.resources import DeclaredDifference, KeptResource, call_resources
+from ....sections.service import read_stored
+from ....sections.versions import SUMMARIES_PREFIX
 from ..model.removals import Removal, Removals
 from .endings import note_skipped
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ....bus.rpc.client import Client
-from ....controllers.schema.classes import ClassDescription
-from ...interfaces.registry import Comparison, Operation, call_registry
-from ...resources.rpc.class_variants import ClassVariants
-from ...sections.service import read_stored
+from .....bus.rpc.client import Client
+from .....controllers.schema.classes import ClassDescription
+from ....interfaces.registry import Comparison, Operation, call_registry
+from ....resources.rpc.class_variants import ClassVariants
+from ....sections.service import read_stored
 from ..model.units import UNITS_PREFIX, Units, units_in_use
 
 

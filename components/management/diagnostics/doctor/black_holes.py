@@ -14,11 +14,11 @@ import termios
 from collections.abc import Mapping
 from contextlib import suppress
 
-from ....bus.messages import SubnetRoute
-from ....bus.transport.prefix_table import Prefixes
-from ....bus.transport.traffic import host_of, is_loopback
-from ...dcm.network.path_mtu import COMMON_MTUS
-from ...interfaces.health import BlackHole, NodeReport, ProbeResult
+from .....bus.messages import SubnetRoute
+from .....bus.transport.prefix_table import Prefixes
+from .....bus.transport.traffic import host_of, is_loopback
+from ....dcm.network.path_mtu import COMMON_MTUS
+from ....interfaces.health import BlackHole, NodeReport, ProbeResult
 
 FIRST_WAIT_SECONDS = 0.4
 """Seconds to wait for the first full packet, which ends the test on a path that works."""

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from ....bus.rpc.calls.fan_out import call_each
-from ...interfaces.health import Health
+from .....bus.rpc.calls.fan_out import call_each
+from ....interfaces.health import Health
 from .checks import Survey
 
 

@@ -7,18 +7,18 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from ....bus.rpc.calls.fan_out import call_each
-from ....bus.rpc.client import Client
-from ....config.capabilities import GroupsCapability
-from ....errors import CoveyError, NoVerb
-from ...dcm.settings import HEALTH_TIMEOUT_SECONDS
-from ...groups.messages import FORGETTING_KEY
-from ...groups.settings import Settings
-from ...interfaces.dcm import call_dcm
-from ...interfaces.groups import call_groups
-from ...interfaces.health import Finding
-from ...interfaces.limits import check_limit
-from ...interfaces.registry import call_registry
+from .....bus.rpc.calls.fan_out import call_each
+from .....bus.rpc.client import Client
+from .....config.capabilities import GroupsCapability
+from .....errors import CoveyError, NoVerb
+from ....dcm.settings import HEALTH_TIMEOUT_SECONDS
+from ....groups.messages import FORGETTING_KEY
+from ....groups.settings import Settings
+from ....interfaces.dcm import call_dcm
+from ....interfaces.groups import call_groups
+from ....interfaces.health import Finding
+from ....interfaces.limits import check_limit
+from ....interfaces.registry import call_registry
 from .checks import Survey
 
 LIMITS = Settings()

@@ -9,28 +9,28 @@ from contextlib import suppress
 
 import msgspec
 
-from ....bus.messages import Role
-from ....bus.rpc.services.service import verb
-from ....bus.transport.prefix_table import Prefixes
-from ....bus.transport.traffic import host_of
-from ....config.host.adapter_selection import is_fixed
-from ....errors import CoveyError, NoVerb, Timeout
-from ...dcm.endpoints import peer_endpoints
-from ...dcm.lifecycle.crash_records import find_crash_loops
-from ...dcm.lifecycle.rpc_context import RpcContext
-from ...dcm.membership import preflight_probes
-from ...dcm.network.routes import compute_paths
-from ...dcm.node.cluster_queries import online_members
-from ...dcm.plugins.declaration import YIELDING_SECTIONS
-from ...dcm.plugins.hosted import HostedComponents
-from ...dcm.plugins.status import PluginList
-from ...dcm.settings import HEALTH_TIMEOUT_SECONDS, PROBED_NEIGHBOURS
-from ...interfaces.dcm import call_dcm
-from ...interfaces.health import ClusterStatus, DoctorReport, Finding, Health, NodeReport, call_finding_source
-from ...interfaces.networks import Distance
-from ...interfaces.queue import SERVICE as QUEUE_SERVICE
-from ...interfaces.resources import call_resources
-from ...sections.plan import APPLICATIONS_SECTION, FUNCTION, hidden_sections
+from .....bus.messages import Role
+from .....bus.rpc.services.service import verb
+from .....bus.transport.prefix_table import Prefixes
+from .....bus.transport.traffic import host_of
+from .....config.host.adapter_selection import is_fixed
+from .....errors import CoveyError, NoVerb, Timeout
+from ....dcm.endpoints import peer_endpoints
+from ....dcm.lifecycle.crash_records import find_crash_loops
+from ....dcm.lifecycle.rpc_context import RpcContext
+from ....dcm.membership import preflight_probes
+from ....dcm.network.routes import compute_paths
+from ....dcm.node.cluster_queries import online_members
+from ....dcm.plugins.declaration import YIELDING_SECTIONS
+from ....dcm.plugins.hosted import HostedComponents
+from ....dcm.plugins.status import PluginList
+from ....dcm.settings import HEALTH_TIMEOUT_SECONDS, PROBED_NEIGHBOURS
+from ....interfaces.dcm import call_dcm
+from ....interfaces.health import ClusterStatus, DoctorReport, Finding, Health, NodeReport, call_finding_source
+from ....interfaces.networks import Distance
+from ....interfaces.queue import SERVICE as QUEUE_SERVICE
+from ....interfaces.resources import call_resources
+from ....sections.plan import APPLICATIONS_SECTION, FUNCTION, hidden_sections
 from ..link_loads import fetch_own_loads
 from . import checks, probes, systemd_unit, udp_paths
 from .black_holes import find_black_holes

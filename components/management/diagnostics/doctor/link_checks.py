@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from ....bus.counters import LinkLoad
-from ....config.utilities.suggestions import format_some
-from ...interfaces.health import Finding, Health, ProbeResult
+from .....bus.counters import LinkLoad
+from .....config.utilities.suggestions import format_some
+from ....interfaces.health import Finding, Health, ProbeResult
 from ..link_loads import format_rate, format_topics
 
 MAX_LISTED = 4

@@ -15,17 +15,17 @@ from typing import Any
 
 import msgspec
 
-from ....bus.rpc.client import Client
-from ....bus.rpc.typed.interface import ping
-from ....bus.server.interface import call_broker
-from ....config.host import interfaces
-from ....errors import CoveyError, LocalDamaged
-from ...dcm.membership import preflight_probes
-from ...dcm.network.path_mtu import measure_path_mtu
-from ...dcm.settings import PROBE_TIMEOUT_SECONDS
-from ...dcm.storage.layout import Layout
-from ...dcm.storage.store import Store, read_document
-from ...interfaces.health import Finding, MtuMismatch, NodeReport, ProbeResult
+from .....bus.rpc.client import Client
+from .....bus.rpc.typed.interface import ping
+from .....bus.server.interface import call_broker
+from .....config.host import interfaces
+from .....errors import CoveyError, LocalDamaged
+from ....dcm.membership import preflight_probes
+from ....dcm.network.path_mtu import measure_path_mtu
+from ....dcm.settings import PROBE_TIMEOUT_SECONDS
+from ....dcm.storage.layout import Layout
+from ....dcm.storage.store import Store, read_document
+from ....interfaces.health import Finding, MtuMismatch, NodeReport, ProbeResult
 from .checks import check_disk_space, check_file_limit
 
 MAX_PACKET_BYTES = 65535

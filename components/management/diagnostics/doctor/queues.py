@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from ....bus.rpc.client import Client
-from ....errors import CoveyError
-from ...dcm.settings import HEALTH_TIMEOUT_SECONDS
-from ...interfaces.dcm import call_dcm
-from ...interfaces.health import Finding
-from ...interfaces.queue import PREFIX, SERVICE, call_queue, explain_plugin_fault
-from ...interfaces.registry import call_registry
+from .....bus.rpc.client import Client
+from .....errors import CoveyError
+from ....dcm.settings import HEALTH_TIMEOUT_SECONDS
+from ....interfaces.dcm import call_dcm
+from ....interfaces.health import Finding
+from ....interfaces.queue import PREFIX, SERVICE, call_queue, explain_plugin_fault
+from ....interfaces.registry import call_registry
 from .checks import Survey
 
 

@@ -6,19 +6,19 @@ import asyncio
 
 import msgspec
 
-from ....bus.rpc.client import Client
-from ....errors import CoveyError
+from .....bus.rpc.client import Client
+from .....errors import CoveyError
+from ....dcm.node.applications import APPLICATIONS_PREFIX
+from ....interfaces.health import Finding
+from ....interfaces.limits import check_limit
+from ....interfaces.registry_keys import MAX_VALUE_BYTES
+from ....sections.owners import OWNERS_KEY
+from ....sections.service import read_stored
 from ...cluster_file.application_section import MAX_APPLICATIONS
-from ...dcm.node.applications import APPLICATIONS_PREFIX
 from ...declared.model.actors import JOURNALS_PREFIX
 from ...declared.model.declaration import MAX_DECLARATIONS, MAX_SECTION_BYTES, PREFIX
-from ...declared.node.journal import MAX_STORED_BYTES
+from ...declared.node.execution.journal import MAX_STORED_BYTES
 from ...declared.store.removals import read_removals
-from ...interfaces.health import Finding
-from ...interfaces.limits import check_limit
-from ...interfaces.registry_keys import MAX_VALUE_BYTES
-from ...sections.owners import OWNERS_KEY
-from ...sections.service import read_stored
 
 READ_TIMEOUT_SECONDS = 8.0
 """The time for all reads together. On a faulty path, they must not use up the timeout of `covey doctor`."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 
-from ....bus.rpc.client import Client
-from ....bus.transport.traffic import host_of
-from ....config.utilities.suggestions import format_some
-from ....errors import CoveyError
-from ...interfaces.health import Finding
-from ...interfaces.liveness import call_liveness
+from .....bus.rpc.client import Client
+from .....bus.transport.traffic import host_of
+from .....config.utilities.suggestions import format_some
+from .....errors import CoveyError
+from ....interfaces.health import Finding
+from ....interfaces.liveness import call_liveness
 from .checks import Survey
 
 PATHS_TIMEOUT_SECONDS = 3.0

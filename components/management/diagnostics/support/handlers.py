@@ -10,14 +10,14 @@ from typing import Any
 
 import msgspec
 
-from ....bus.messages import Role
-from ....bus.rpc.services.service import verb
-from ....config.expressions.predicate import FieldType, compile_predicate
-from ....errors import BadArguments, CoveyError
-from ...dcm.node.state import LocalNode
-from ...dcm.storage.audit_log import AuditLog
-from ...dcm.storage.node_log import LEVELS, read_log
-from ...interfaces.plugins import AuditEntries, AuditEntry, BrokenLink, LogLines, SupportReport
+from .....bus.messages import Role
+from .....bus.rpc.services.service import verb
+from .....config.expressions.predicate import FieldType, compile_predicate
+from .....errors import BadArguments, CoveyError
+from ....dcm.node.state import LocalNode
+from ....dcm.storage.audit_log import AuditLog
+from ....dcm.storage.node_log import LEVELS, read_log
+from ....interfaces.plugins import AuditEntries, AuditEntry, BrokenLink, LogLines, SupportReport
 
 AUDIT_FIELDS: Mapping[str, FieldType] = {
     "at": FieldType("time"),

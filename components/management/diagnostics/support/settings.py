@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from ....config.fields.setting_marks import public_paths
-from ....config.node import ControllerSettings, NodeConfig
-from ....config.utilities.known_secrets import REDACTED
-from ...dcm.plugins.loading import public_section_paths, shipped_components
-from ...interfaces.cluster_file import Contributions
+from .....config.fields.setting_marks import public_paths
+from .....config.node import ControllerSettings, NodeConfig
+from .....config.utilities.known_secrets import REDACTED
+from ....dcm.plugins.loading import public_section_paths, shipped_components
+from ....interfaces.cluster_file import Contributions
 from .redactor import Redactor
 
 Path = tuple[str, ...]
@@ -26,7 +26,7 @@ def _paths(texts: Iterable[str]) -> tuple[Path, ...]:
 
 
 def _controller_paths() -> list[str]:
-    from ....controllers.builtin.ocf.options import OcfOptions
+    from .....controllers.builtin.ocf.options import OcfOptions
 
     return [*public_paths(ControllerSettings, "controllers.*"), *public_paths(OcfOptions, "controllers.ocf.options")]
 
@@ -38,8 +38,8 @@ def node_file_paths() -> tuple[Path, ...]:
 
 def cluster_file_paths(components: Iterable[Contributions]) -> tuple[Path, ...]:
     """Return the settings of the cluster file that are shown. Nothing in the first four sections is secret."""
-    from ....config.conditions import ResponseSection
-    from ....config.declared_resources import DeclarationEntry
+    from .....config.conditions import ResponseSection
+    from .....config.declared_resources import DeclarationEntry
     from ...cluster_file.application_section import ApplicationEntry
 
     paths = ["covey", "networks", "subnets", "conditions", *_controller_paths()]

@@ -13,9 +13,9 @@ import covey
 import msgspec
 from msgspec.structs import asdict, replace
 
-from ...interfaces.cluster_file import Effect
-from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import (
+from ....interfaces.cluster_file import Effect
+from ....interfaces.dcm import call_dcm
+from ....interfaces.failover import (
     SERVICES,
     STANDBY,
     STATES,
@@ -28,11 +28,11 @@ from ...interfaces.failover import (
     State,
     has_guard,
 )
-from ...interfaces.hold import HELD, ServiceStep
-from ...interfaces.limits import check_limit
-from ...interfaces.registry import call_registry
-from ...interfaces.resources import call_resources
-from ...interfaces.shutdown import Remainder
+from ....interfaces.hold import HELD, ServiceStep
+from ....interfaces.limits import check_limit
+from ....interfaces.registry import call_registry
+from ....interfaces.resources import call_resources
+from ....interfaces.shutdown import Remainder
 from ..host.check_command import run_check
 from ..host.watchdog import is_watchdog_running
 from ..interface import (
@@ -48,21 +48,22 @@ from ..interface import (
 from ..model.messages import HISTORY, RECOVERIES, Device, Status
 from ..model.placement import Situation
 from ..model.settings import depends_on
-from . import backlogs, explain, outcomes, planned_stops
-from .definition import MAX_SERVICES
-from .device_checks import DeviceChecks, device_findings
-from .device_section import MAX_DEVICES, inspect_devices
-from .effects import Prediction, predict, predict_relabelling, without_nodes
-from .fencer import Fencer
-from .hazards import collect_hazards, inspect_own_host, inspect_settings, inspect_units
-from .history import new_event, read_history, record_event
-from .hold_plan import steps_after_hold
-from .longest_pause import explain_longest_pause
-from .mirror import WRITE_TIMEOUT_SECONDS, Mirror
-from .requirements import suggest_requirement
-from .restart_pauses import RestartPauses, check_restartable, is_owner_ready
-from .section import FailoverSection
-from .shutdown import find_remainders
+from .commands import outcomes, planned_stops
+from .commands.effects import Prediction, predict, predict_relabelling, without_nodes
+from .commands.restart_pauses import RestartPauses, check_restartable, is_owner_ready
+from .commands.shutdown import find_remainders
+from .explanations import backlogs, explain
+from .explanations.hold_plan import steps_after_hold
+from .explanations.longest_pause import explain_longest_pause
+from .fencing.fencer import Fencer
+from .running.device_checks import DeviceChecks, device_findings
+from .running.hazards import collect_hazards, inspect_own_host, inspect_settings, inspect_units
+from .sections.definition import MAX_SERVICES
+from .sections.device_section import MAX_DEVICES, inspect_devices
+from .sections.requirements import suggest_requirement
+from .sections.section import FailoverSection
+from .shared_state.history import new_event, read_history, record_event
+from .shared_state.mirror import WRITE_TIMEOUT_SECONDS, Mirror
 
 log = logging.getLogger(__name__)
 

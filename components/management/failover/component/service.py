@@ -7,18 +7,18 @@ from contextlib import nullcontext
 
 import covey
 
-from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import has_guard
-from .device_checks import DeviceChecks
-from .device_section import FencingSection
-from .fencer import Fencer
-from .manager import Manager
-from .mirror import Mirror
-from .planner import NodeRenamed
-from .restart_pauses import RestartPauses
-from .restore_marker import RestoreMarker
+from ....interfaces.dcm import call_dcm
+from ....interfaces.failover import has_guard
+from .commands.restart_pauses import RestartPauses
+from .fencing.fencer import Fencer
 from .rpc import FailoverService
-from .section import FailoverSection
+from .running.device_checks import DeviceChecks
+from .running.manager import Manager
+from .running.planner import NodeRenamed
+from .sections.device_section import FencingSection
+from .sections.section import FailoverSection
+from .shared_state.mirror import Mirror
+from .shared_state.restore_marker import RestoreMarker
 
 
 async def main(context: covey.ComponentContext) -> None:

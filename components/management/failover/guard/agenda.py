@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...interfaces.failover import Definition, ResourceRef
+from ....interfaces.failover import Definition, ResourceRef
 from ..model.steps import Step
 
 STANDBY_PROBE_SECONDS = 30.0

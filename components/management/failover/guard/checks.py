@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 import covey
 
-from ...interfaces.failover import Definition, ResourceRef
+from ....interfaces.failover import Definition, ResourceRef
 from ..model.steps import Operation, Outcome, Step
 
 TOLERANCE_SECONDS = 10.0

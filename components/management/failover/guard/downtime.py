@@ -6,7 +6,7 @@ failure, is *stalled*: the service then counts as down.
 
 from __future__ import annotations
 
-from ...interfaces.failover import Definition
+from ....interfaces.failover import Definition
 from .checks import STALLED_START_SECONDS
 from .stopping import StopSequence
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...interfaces.failover import ResourceRef
+from ....interfaces.failover import ResourceRef
 from ..model.steps import Operation, Outcome, Step
 
 

@@ -14,7 +14,7 @@ from urllib.parse import quote
 import covey
 import msgspec
 
-from ...interfaces.failover import START_SUFFIX, ResourceRef, StartSummary, read_start_records
+from ....interfaces.failover import START_SUFFIX, ResourceRef, StartSummary, read_start_records
 from ..model.messages import Plan
 
 log = logging.getLogger("covey.failover.guard")

@@ -22,10 +22,10 @@ import covey
 import psutil
 from msgspec.structs import replace
 
-from ....config.host.cgroups import cgroup_root
-from ....controllers.commands.service_processes import service_tag
-from ...interfaces.failover import Phase, ResourceRef
-from ...interfaces.resource_states import is_unit
+from .....config.host.cgroups import cgroup_root
+from .....controllers.commands.service_processes import service_tag
+from ....interfaces.failover import Phase, ResourceRef
+from ....interfaces.resource_states import is_unit
 from ..host.processes import Targets, find_leaders, find_orphans, find_processes, find_sessions
 from ..model.messages import Hazard, Order, Plan, SlowStart, Source, Status
 from ..model.resources import observed_hazards

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import psutil
 
-from ....config.utilities.thread_reserve import PoolWithReserve
+from .....config.utilities.thread_reserve import PoolWithReserve
 from ..host.processes import Targets, kill_targets, service_cgroup
 from ..model.worker_messages import FORK_OPTION, OWN_WORKER, SHARED_WORKER
 
-KEEPER_MODULE = "covey.components.failover.keeper"
+KEEPER_MODULE = "covey.components.management.failover.keeper"
 
 EXIT_TIMEOUT_SECONDS = 1.0
 

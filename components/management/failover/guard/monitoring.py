@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from ...interfaces.failover import Definition, ResourceRef
+from ....interfaces.failover import Definition, ResourceRef
 from ..model.steps import Operation, Outcome, Step
 from .checks import Check
 

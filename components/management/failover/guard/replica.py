@@ -16,7 +16,7 @@ from typing import Literal, NamedTuple
 import covey
 from msgspec.structs import replace
 
-from ...interfaces.failover import ResourceRef
+from ....interfaces.failover import ResourceRef
 from ..model.messages import Assignment, Instance
 from ..model.steps import Cancel, Operation, Step
 from ..model.worker_messages import Result

@@ -33,7 +33,7 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
-from ...interfaces.failover import Definition, Phase, ResourceRef
+from ....interfaces.failover import Definition, Phase, ResourceRef
 from ..model.messages import FOUND_ACTIVE, NO_RENEWAL, Order, Status, common_prefix
 from ..model.steps import Effect, Kill, Outcome, Step
 from .agenda import Agenda

@@ -19,8 +19,8 @@ from pathlib import Path
 import covey
 import msgspec
 
-from ....config.utilities.thread_reserve import PoolWithReserve
-from ...interfaces.failover import GUARD_SOCKET, VERSION
+from .....config.utilities.thread_reserve import PoolWithReserve
+from ....interfaces.failover import GUARD_SOCKET, VERSION
 from ..host.watchdog import FEED_INTERVAL_SECONDS, Watchdog, is_watchdog_running
 from ..lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, encode_line, read_lines
 from ..model.messages import Command, Order, Report

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, TypeVar
 
-from ...interfaces.failover import Phase, ResourceRef
+from ....interfaces.failover import Phase, ResourceRef
 from ..model.messages import Plan, Source
 from ..model.steps import Step
 from ..model.worker_messages import Result

@@ -13,7 +13,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from ...interfaces.failover import Definition, ResourceRef
+from ....interfaces.failover import Definition, ResourceRef
 from ..model.messages import Order
 from ..model.steps import Cancel, Effect, Kill, Outcome, Step
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import psutil
 
-from ...interfaces.failover import ResourceRef
+from ....interfaces.failover import ResourceRef
 from ..lines import HEARTBEAT_SECONDS, HUNG_HEARTBEATS, MAX_LINE_BYTES, PeerHung, encode_line, read_timely_lines
 from ..model.messages import Source
 from ..model.steps import Step

@@ -23,9 +23,9 @@ from pathlib import Path
 import covey
 import psutil
 
-from ....config.host.cgroups import delegated_cgroup
-from ....controllers.commands.process_tags import find_by_tag_variable
-from ....controllers.commands.service_processes import service_tag
+from .....config.host.cgroups import delegated_cgroup
+from .....controllers.commands.process_tags import find_by_tag_variable
+from .....controllers.commands.service_processes import service_tag
 from ..model.worker_messages import KEEPER_NAME
 from .mounts import find_mount_users
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import psutil
 
-from ....config.host.cgroups import cgroup_root
+from .....config.host.cgroups import cgroup_root
 
 MEMBERSHIPS = Path("/proc/self/cgroup")
 

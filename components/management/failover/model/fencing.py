@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from itertools import groupby, takewhile
 from typing import Literal
 
-from ...interfaces.failover import State
+from ....interfaces.failover import State
 from .messages import Device
 from .placement import Situation
 

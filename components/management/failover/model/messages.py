@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from ...interfaces.failover import PREFIX, Definition, MemberSummary, ResourceRef, StatusSummary
+from ....interfaces.failover import PREFIX, Definition, MemberSummary, ResourceRef, StatusSummary
 
 RECOVERIES = PREFIX + "recoveries/"
 """For each service, the last `Event` of the kind `RECOVERED`."""

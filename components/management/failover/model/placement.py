@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
-from ...interfaces.failover import ONLY_A_STOP, FailoverCapability, FailoverVersion, ServiceRecords
-from ...interfaces.shutdown import SHUTDOWN
+from ....interfaces.failover import ONLY_A_STOP, FailoverCapability, FailoverVersion, ServiceRecords
+from ....interfaces.shutdown import SHUTDOWN
 from .messages import Event, Member, Mode, Order, Status
 from .replication import Replication
 

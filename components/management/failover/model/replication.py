@@ -54,7 +54,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ...interfaces.failover import Definition, Roster, State
+from ....interfaces.failover import Definition, Roster, State
 from .messages import Assignment, Instance
 
 NOBODY = "nobody"

@@ -18,7 +18,7 @@ from pathlib import Path
 import covey
 import msgspec
 
-from ...interfaces.resource_states import is_unit
+from ....interfaces.resource_states import is_unit
 from ..host.check_command import run_check
 from ..host.memory_shortage import count_oom_kills, is_near_commit_limit
 from ..host.processes import enter_cgroup

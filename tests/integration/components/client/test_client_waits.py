@@ -8,9 +8,9 @@ import pytest
 import yaml
 from covey.bus.rpc.client import connect
 from covey.components.client.operations import corrections
-from covey.components.declared.node.status import NodeStatus
 from covey.components.interfaces.hold import HOLD_KEY
 from covey.components.interfaces.resources import DeclaredDifference, DeclaredStatus
+from covey.components.management.declared.node.reporting.status import NodeStatus
 from covey.errors import Failed
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package

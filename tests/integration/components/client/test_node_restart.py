@@ -12,9 +12,9 @@ import pytest
 from covey import Lease
 from covey.components.client.operations.logged import LoggedOperation
 from covey.components.client.operations.restart import Restart, Restarted
-from covey.components.diagnostics.readiness import wait_until_ready
-from covey.components.failover.component import restart_pauses
-from covey.components.failover.component.manager import Manager
+from covey.components.management.diagnostics.readiness import wait_until_ready
+from covey.components.management.failover.component.commands import restart_pauses
+from covey.components.management.failover.component.running.manager import Manager
 from covey.errors import CoveyError, Refused, RestartPostponed
 from covey.testing import HostedCluster, HostedNode, clock, cluster
 from support.failover.pumps import SERVICE, pumps, wait_for_state

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 
 import pytest
-from covey.components.diagnostics.doctor import settings_limits
-from covey.components.failover.component import rpc
 from covey.components.interfaces.nodes import FORMER_NAMES_PREFIX
+from covey.components.management.diagnostics.doctor import settings_limits
+from covey.components.management.failover.component import rpc
 from covey.components.sections import node_names
 from covey.errors import InvalidFile, NodeOnline, NotFound, Refused
 from covey.testing import clock, cluster

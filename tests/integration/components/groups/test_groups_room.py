@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import partial
 
 import pytest
-from covey.components.diagnostics.doctor import groups as doctor
 from covey.components.groups import service
 from covey.components.groups.settings import Settings
+from covey.components.management.diagnostics.doctor import groups as doctor
 from covey.testing import HostedCluster, clock, cluster
 
 __all__ = ["clock", "cluster"]  # fixtures

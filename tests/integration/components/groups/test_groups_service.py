@@ -17,13 +17,13 @@ from covey.bus.nesting import PORTABLE_DEPTH
 from covey.bus.rpc.client import Client, connect
 from covey.components.client import groups as groups_client
 from covey.components.client.groups import Group, GroupEvent, GroupEvents, GroupProposal
-from covey.components.diagnostics.doctor import groups as doctor
 from covey.components.groups import service as groups_service
 from covey.components.groups.messages import FORGETTING_KEY
 from covey.components.groups.pollers import Pollers
 from covey.components.groups.requests import JoinGroup
 from covey.components.groups.settings import Settings
 from covey.components.liveness import service as liveness_service
+from covey.components.management.diagnostics.doctor import groups as doctor
 from covey.components.registry import service as registry_service
 from covey.components.registry.messages import ReadSystem
 from covey.components.registry.system_log import SystemLog

@@ -10,7 +10,7 @@ import pytest
 import yaml
 from covey.components.client.locks.client import Lock
 from covey.components.client.locks.lease_machine import default_margin
-from covey.components.declared.node import turn
+from covey.components.management.declared.node.node_decisions import turn_outcome
 from covey.components.resources.actors import candidacy
 from covey.errors import Refused
 from covey.testing import clock, cluster
@@ -229,7 +229,7 @@ def test_a_turn_goes_on_after_a_takeover_and_can_be_undone_there(nodes, backend,
 def test_an_actor_that_has_not_noticed_the_loss_of_its_lock_cannot_report_on_a_turn(backend, cluster, monkeypatch):
     """A Resource Manager that thaws sees its calls time out before it sees that the lock has passed on."""
     monkeypatch.setattr(Lock, "lost", lambda _: asyncio.Event().wait())
-    monkeypatch.setattr(turn, "UNKNOWN_GRACE_SECONDS", 1.0)
+    monkeypatch.setattr(turn_outcome, "UNKNOWN_GRACE_SECONDS", 1.0)
     nodes = cluster(2, controllers=ZONES)
     first = nodes.actor("zones")
     second = nodes.take_over("zones")

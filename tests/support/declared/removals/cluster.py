@@ -9,19 +9,19 @@ import msgspec
 from covey.bus.messages import Role
 from covey.components.client import features
 from covey.components.client.operations.removals import resources_to_undefine
-from covey.components.declared.apply import node_preview, removal_plan, review, section, selector_plan
-from covey.components.declared.apply.parsing import as_declarations
-from covey.components.declared.model.actors import actor_number, assign_to_actors
-from covey.components.declared.model.declaration import GUARD_KEY, SECTION
-from covey.components.declared.model.removals import Removals
-from covey.components.declared.model.selectors import list_unmatched
-from covey.components.declared.rollouts import succession, turns
-from covey.components.declared.rollouts.state import Progress, Rollout
-from covey.components.declared.rollouts.status import describe_rollout
-from covey.components.declared.rollouts.stored import CHANGES_KEY, PROGRESS_KEY, Member, encode_rollout
-from covey.components.declared.store.leftovers import LEFTOVERS_KEY
 from covey.components.interfaces.hold import REMOVALS_KEY
 from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.management.declared.apply import node_preview, removal_plan, review, section, selector_plan
+from covey.components.management.declared.apply.parsing import as_declarations
+from covey.components.management.declared.model.actors import actor_number, assign_to_actors
+from covey.components.management.declared.model.declaration import GUARD_KEY, SECTION
+from covey.components.management.declared.model.removals import Removals
+from covey.components.management.declared.model.selectors import list_unmatched
+from covey.components.management.declared.rollouts import succession, turns
+from covey.components.management.declared.rollouts.state import Progress, Rollout
+from covey.components.management.declared.rollouts.status import describe_rollout
+from covey.components.management.declared.rollouts.stored import CHANGES_KEY, PROGRESS_KEY, Member, encode_rollout
+from covey.components.management.declared.store.leftovers import LEFTOVERS_KEY
 from covey.components.resources.messages import APPLIED_PREFIX
 from covey.components.sections import service, versions
 from covey.components.sections.owners import entry_path

@@ -6,16 +6,17 @@ from enum import Enum
 from types import SimpleNamespace
 from typing import NamedTuple
 
-from covey.components.declared.model.removal_table import FORGOTTEN_ATTEMPT
-from covey.components.declared.node import previews, sender
-from covey.components.declared.node.changes import PlannedChange
-from covey.components.declared.node.comparison import assess
-from covey.components.declared.node.convergence import Convergence
-from covey.components.declared.node.declared_class import DeclaredClass
-from covey.components.declared.node.entries import Observation
-from covey.components.declared.node.journal import decode_records, encode_records
-from covey.components.declared.node.labels import list_selected
-from covey.components.declared.rollouts.state import Node, Report
+from covey.components.management.declared.model.removal_table import FORGOTTEN_ATTEMPT
+from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
+from covey.components.management.declared.node.class_decisions.comparison import assess
+from covey.components.management.declared.node.execution import change_sender
+from covey.components.management.declared.node.execution.journal import decode_records, encode_records
+from covey.components.management.declared.node.node_decisions.convergence import Convergence
+from covey.components.management.declared.node.reporting import previews
+from covey.components.management.declared.node.reporting.labels import list_selected
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import Observation
+from covey.components.management.declared.rollouts.state import Node, Report
 from covey.components.resources.local.absences import Absences
 from covey.errors import Failed, Retry, Timeout
 from msgspec.structs import replace
@@ -90,12 +91,12 @@ def connect_hosts(monkeypatch, clock):
     async def return_zero(*_):
         return 0
 
-    monkeypatch.setattr(sender, "now", clock)
-    monkeypatch.setattr(sender, "audit", return_zero)
-    monkeypatch.setattr(sender, "revision_of", return_zero)
-    monkeypatch.setattr(sender, "note_declined", Host.note_declined)
-    monkeypatch.setattr(sender.ChangeSender, "_is_spared", return_zero)  # No removal here comes from 0.6.0.
-    monkeypatch.setattr(sender, "call_controller", lambda host, **_: host)
+    monkeypatch.setattr(change_sender, "now", clock)
+    monkeypatch.setattr(change_sender, "audit", return_zero)
+    monkeypatch.setattr(change_sender, "revision_of", return_zero)
+    monkeypatch.setattr(change_sender, "note_declined", Host.note_declined)
+    monkeypatch.setattr(change_sender.ChangeSender, "_is_spared", return_zero)  # No removal here comes from 0.6.0.
+    monkeypatch.setattr(change_sender, "call_controller", lambda host, **_: host)
     monkeypatch.setattr(previews, "now", clock)
     monkeypatch.setattr(previews, "CLOCK_TICK_SECONDS", 0)
     monkeypatch.setattr(previews, "call_controller", lambda host, **_: host)
@@ -240,7 +241,7 @@ class Host:
     async def _reconcile(self, cls, declared):
         observation = await self.observe_with_secrets(cls, declared)
         work = self.convergence.plan(self._clock(), cls, observation)
-        calls = sender.ChangeSender(cls, declared, self, [])
+        calls = change_sender.ChangeSender(cls, declared, self, [])
         if work.undos:
             await calls.undo(*work.undos)
         elif work.due:

@@ -20,10 +20,10 @@ import random
 from collections import defaultdict
 from typing import NamedTuple
 
-from covey.components.declared.apply.review import as_written
-from covey.components.declared.model.actors import actor_name, actor_number
-from covey.components.declared.model.declaration import SECTION
-from covey.components.declared.model.selectors import encode_selector
+from covey.components.management.declared.apply.review import as_written
+from covey.components.management.declared.model.actors import actor_name, actor_number
+from covey.components.management.declared.model.declaration import SECTION
+from covey.components.management.declared.model.selectors import encode_selector
 from covey.components.sections.owners import entry_path
 from covey.errors import Refused
 

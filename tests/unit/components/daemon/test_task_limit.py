@@ -17,8 +17,8 @@ import pytest
 from covey.bus import threads
 from covey.components.daemon.process.control_channel import read_lines, write_line
 from covey.components.daemon.process.supervisor import MAX_CRASHES, Supervisor
-from covey.components.failover.guard.launcher import Launcher
-from covey.components.failover.host.processes import Targets
+from covey.components.management.failover.guard.launcher import Launcher
+from covey.components.management.failover.host.processes import Targets
 from covey.config.utilities.thread_reserve import PoolWithReserve
 
 

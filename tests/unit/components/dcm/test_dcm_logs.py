@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.node_log import LogFile
-from covey.components.diagnostics.support.handlers import LogHandlers, read_log_lines
+from covey.components.management.diagnostics.support.handlers import LogHandlers, read_log_lines
 from covey.errors import BadArguments, BadExpression
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from covey.components.alerts.health.listings import finding_listing
 from covey.components.interfaces.health import Finding
 from covey.components.interfaces.queue import QueueStats, Stats
+from covey.components.management.alerts.health.listings import finding_listing
 from covey.plugins.builtin.queue.findings import check_queues
 
 

@@ -10,16 +10,16 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from ....config.utilities.known_secrets import scrub
-from ....controllers.api.abilities import SavePoint
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.conformance import checked_changes
-from ....controllers.schema.content import is_content_reference
-from ....controllers.schema.values import format_value
-from ....errors import BadAttribute, CoveyError, OtherKey
-from ...resources.messages import ChangeRequest
-from ..model.declaration import Secrets, resolve
-from ..model.removal_table import (
+from ......config.utilities.known_secrets import scrub
+from ......controllers.api.abilities import SavePoint
+from ......controllers.schema.classes import ClassDescription
+from ......controllers.schema.conformance import checked_changes
+from ......controllers.schema.content import is_content_reference
+from ......controllers.schema.values import format_value
+from ......errors import BadAttribute, CoveyError, OtherKey
+from .....resources.messages import ChangeRequest
+from ...model.declaration import Secrets, resolve
+from ...model.removal_table import (
     FORGOTTEN_ATTEMPT,
     MISSED_RELEASE,
     OTHER_OPTIONS,
@@ -30,12 +30,12 @@ from ..model.removal_table import (
     decide,
     has_missed_release,
 )
-from ..model.units import units_in_use
-from .declared_class import DeclaredClass
-from .entries import Assessment, Entry, ExpectedResult, Observation
-from .record import Record
-from .states import Changing, Failed, Ineffective, Restore, SetBack, Settled, State, Undefine, Undo
-from .transitions import ChangeBegun, ChangeWithdrawn, RemovalSeen, ResourceChanged
+from ...model.units import units_in_use
+from ..state.declared_class import DeclaredClass
+from ..state.entries import Assessment, Entry, ExpectedResult, Observation
+from ..state.record import Record
+from ..state.states import Changing, Failed, Ineffective, Restore, SetBack, Settled, State, Undefine, Undo
+from ..state.transitions import ChangeBegun, ChangeWithdrawn, RemovalSeen, ResourceChanged
 
 
 class PlannedChange:

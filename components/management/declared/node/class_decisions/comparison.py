@@ -15,19 +15,19 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from ....config.utilities.known_secrets import scrub
-from ....config.utilities.secret_text import hide_private_keys
-from ....config.utilities.text_diff import differing_excerpts
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.content import EXPOSED_PREFIX, FOUND_PREFIX, OUTDATED_PREFIX, is_content_reference
-from ....controllers.schema.key_notation import names_resource
-from ....controllers.schema.values import format_value
-from ...resources.rpc.failover_rules import ManagedResource, is_unit_class, unit_conflict
-from ..model.declaration import Secrets, Target
-from ..model.removal_table import OTHER_OPTIONS
-from .declared_class import DeclaredClass
-from .entries import OUTSTANDING, Assessment, Entry, Observation
-from .states import Changing
+from ......config.utilities.known_secrets import scrub
+from ......config.utilities.secret_text import hide_private_keys
+from ......config.utilities.text_diff import differing_excerpts
+from ......controllers.schema.classes import ClassDescription
+from ......controllers.schema.content import EXPOSED_PREFIX, FOUND_PREFIX, OUTDATED_PREFIX, is_content_reference
+from ......controllers.schema.key_notation import names_resource
+from ......controllers.schema.values import format_value
+from .....resources.rpc.failover_rules import ManagedResource, is_unit_class, unit_conflict
+from ...model.declaration import Secrets, Target
+from ...model.removal_table import OTHER_OPTIONS
+from ..state.declared_class import DeclaredClass
+from ..state.entries import OUTSTANDING, Assessment, Entry, Observation
+from ..state.states import Changing
 
 MAX_WHOLE_TEXT_CHARACTERS = 75
 """Of a longer text, a message quotes only the part that differs."""

@@ -13,10 +13,9 @@ from __future__ import annotations
 
 import math
 
-from ....errors import Failed
-from .comparison import AWAITS_TURN, DRIFT_IS_REPORTED, FAILING_OBSTACLES, MATCHES, assess, unsent_secrets
-from .declared_class import DeclaredClass
-from .entries import (
+from ......errors import Failed
+from ..state.declared_class import DeclaredClass
+from ..state.entries import (
     CLOCK_TICK_SECONDS,
     OUTSTANDING,
     PATIENT_ATTEMPTS,
@@ -27,9 +26,9 @@ from .entries import (
     Standing,
     Work,
 )
-from .record import Record
-from .states import Applying, Changing, Ineffective, Settled, Verifying
-from .transitions import (
+from ..state.record import Record
+from ..state.states import Applying, Changing, Ineffective, Settled, Verifying
+from ..state.transitions import (
     ChangeBegun,
     DifferenceTolerated,
     RemovalSeen,
@@ -39,6 +38,7 @@ from .transitions import (
     VerificationWaived,
     is_unverified,
 )
+from .comparison import AWAITS_TURN, DRIFT_IS_REPORTED, FAILING_OBSTACLES, MATCHES, assess, unsent_secrets
 from .undo import review_records
 
 CLASS_GRACE_SECONDS = 3.0

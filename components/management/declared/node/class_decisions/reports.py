@@ -11,16 +11,16 @@ from collections.abc import Container, Iterable, Iterator
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ....config.utilities.known_secrets import scrub
-from ....config.utilities.secret_text import hide_private_keys
-from ....config.utilities.text_diff import is_long_text, unified_diff
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.key_notation import key_text
-from ....controllers.schema.queries import Row
-from ....controllers.schema.values import format_value
-from ...interfaces.cluster_file import KEY_DOES_NOT_FIT, PASSES_OVER_COPY, RETURNS_FROM_COPY
-from ...interfaces.hold import HELD
-from ...interfaces.resources import (
+from ......config.utilities.known_secrets import scrub
+from ......config.utilities.secret_text import hide_private_keys
+from ......config.utilities.text_diff import is_long_text, unified_diff
+from ......controllers.schema.classes import ClassDescription
+from ......controllers.schema.key_notation import key_text
+from ......controllers.schema.queries import Row
+from ......controllers.schema.values import format_value
+from .....interfaces.cluster_file import KEY_DOES_NOT_FIT, PASSES_OVER_COPY, RETURNS_FROM_COPY
+from .....interfaces.hold import HELD
+from .....interfaces.resources import (
     CORRECTING_HINT,
     FIRST_ATTEMPT_HINT,
     NOT_REMOVED,
@@ -30,16 +30,16 @@ from ...interfaces.resources import (
     DeclaredCorrection,
     DeclaredDifference,
 )
-from ...resources.messages import ChangeRequest
-from ..model.declaration import Declaration, Target, source_name
-from ..model.removal_table import Origin
-from .changes import secret_problem
+from .....resources.messages import ChangeRequest
+from ...model.declaration import Declaration, Target, source_name
+from ...model.removal_table import Origin
+from ..state.declared_class import DeclaredClass, dropped_attributes
+from ..state.entries import Assessment, Entry, Observation
+from ..state.record import OUTDATED_COPY, Record
+from ..state.states import Changing, GivenUp, RunningActions
+from ..state.transitions import is_unverified
+from .change_requests import secret_problem
 from .comparison import AWAITS_TURN, FAILING_OBSTACLES, KEY_CHANGES, assess
-from .declared_class import DeclaredClass, dropped_attributes
-from .entries import Assessment, Entry, Observation
-from .record import OUTDATED_COPY, Record
-from .states import Changing, GivenUp, RunningActions
-from .transitions import is_unverified
 
 HINTS = {
     "invalid": "change the declaration, or install the same plugin version on all nodes",

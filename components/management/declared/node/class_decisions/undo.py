@@ -11,18 +11,27 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.file_declarations import is_absence
-from ....errors import CoveyError, ResourceStays
-from ...resources.messages import ChangeRequest
-from ..model.declaration import source_name
-from ..model.removal_table import OTHER_OPTIONS
-from ..model.units import parse_quantities, units_in_use, with_units
-from .declared_class import DeclaredClass
-from .entries import OUTSTANDING, PATIENT_ATTEMPTS, Entry, ExpectedResult, Observation, Work, digest, is_comparable
-from .record import Record
-from .states import Applying, Changing, Failed, Failure, GivenUp, Restore, Reverting, SetBack, Settled, Undefine
-from .transitions import (
+from ......controllers.schema.classes import ClassDescription
+from ......controllers.schema.file_declarations import is_absence
+from ......errors import CoveyError, ResourceStays
+from .....resources.messages import ChangeRequest
+from ...model.declaration import source_name
+from ...model.removal_table import OTHER_OPTIONS
+from ...model.units import parse_quantities, units_in_use, with_units
+from ..state.declared_class import DeclaredClass
+from ..state.entries import (
+    OUTSTANDING,
+    PATIENT_ATTEMPTS,
+    Entry,
+    ExpectedResult,
+    Observation,
+    Work,
+    digest,
+    is_comparable,
+)
+from ..state.record import Record
+from ..state.states import Applying, Changing, Failed, Failure, GivenUp, Restore, Reverting, SetBack, Settled, Undefine
+from ..state.transitions import (
     ActionsLeft,
     ChangeAbandoned,
     ChangeBegun,

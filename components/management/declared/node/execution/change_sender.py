@@ -11,32 +11,32 @@ from collections.abc import MutableSequence, Sequence
 from contextlib import suppress
 from typing import get_args
 
-from ....bus.wall_clock import current_timestamp
-from ....controllers.api.abilities import SavePoint
-from ....controllers.api.base import requested_pause
-from ....controllers.runtime.interface import call_controller
-from ....controllers.runtime.rpc import CALL_TIMEOUT_SECONDS
-from ....controllers.schema.key_notation import names_resource
-from ....controllers.schema.queries import AssignedResource, Row
-from ....errors import Busy, CoveyError, Failed, Gone, PluginError, Refused, ResourceStays, ServiceDied, Timeout
-from ...interfaces.resources import DeclaredCorrection
-from ...resources.local.changes import was_unavailable
-from ...resources.messages import SERVICE, ChangeRequest
-from ...resources.rpc.change_router import audit
-from ...resources.rpc.failover_rules import used_resources
-from ...sections.service import revision_of
-from ..model.declaration import source_name
-from ..model.removal_table import NOT_CREATED
-from ..model.removals import CONTROLLERS_PREFIX
-from ..store.removals import is_from_rollback, note_declined
-from .changes import PlannedChange
-from .comparison import assess
-from .declared_class import DeclaredClass
-from .entries import Observation
-from .reports import status_item
-from .states import Reverting, SetBack
+from ......bus.wall_clock import current_timestamp
+from ......controllers.api.abilities import SavePoint
+from ......controllers.api.base import requested_pause
+from ......controllers.runtime.interface import call_controller
+from ......controllers.runtime.rpc import CALL_TIMEOUT_SECONDS
+from ......controllers.schema.key_notation import names_resource
+from ......controllers.schema.queries import AssignedResource, Row
+from ......errors import Busy, CoveyError, Failed, Gone, PluginError, Refused, ResourceStays, ServiceDied, Timeout
+from .....interfaces.resources import DeclaredCorrection
+from .....resources.local.changes import was_unavailable
+from .....resources.messages import SERVICE, ChangeRequest
+from .....resources.rpc.change_router import audit
+from .....resources.rpc.failover_rules import used_resources
+from .....sections.service import revision_of
+from ...model.declaration import source_name
+from ...model.removal_table import NOT_CREATED
+from ...model.removals import CONTROLLERS_PREFIX
+from ...store.removals import is_from_rollback, note_declined
+from ..class_decisions.change_requests import PlannedChange
+from ..class_decisions.comparison import assess
+from ..class_decisions.reports import status_item
+from ..class_decisions.undo import note_undo, note_undo_error, undo_request
+from ..state.declared_class import DeclaredClass
+from ..state.entries import Observation
+from ..state.states import Reverting, SetBack
 from .surroundings import Surroundings, now
-from .undo import note_undo, note_undo_error, undo_request
 
 log = logging.getLogger(__name__)
 

@@ -9,17 +9,17 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....bus.rpc.timing.wakeups import wait_for_event
-from ....controllers.schema.content import is_content_reference
-from ....errors import Busy, CoveyError
-from ...interfaces.dcm import call_dcm
-from .changes import PlannedChange, secret_problem
-from .comparison import assess
-from .convergence import Convergence
-from .entries import Entry, Observation
-from .sender import ChangeSender
-from .states import Failed
+from ......bus.rpc.timing.retry_delay import RetryDelay
+from ......bus.rpc.timing.wakeups import wait_for_event
+from ......controllers.schema.content import is_content_reference
+from ......errors import Busy, CoveyError
+from .....interfaces.dcm import call_dcm
+from ..class_decisions.change_requests import PlannedChange, secret_problem
+from ..class_decisions.comparison import assess
+from ..node_decisions.convergence import Convergence
+from ..state.entries import Entry, Observation
+from ..state.states import Failed
+from .change_sender import ChangeSender
 from .surroundings import RETRY_SECONDS, Surroundings, now
 
 log = logging.getLogger(__name__)

@@ -6,20 +6,20 @@ import asyncio
 import threading
 from pathlib import Path
 
-from ....bus.messages import Role
-from ....config.utilities.known_secrets import scrub
-from ....controllers.api.base import Node
-from ....controllers.commands.service_processes import service_tag
-from ....controllers.commands.subprocesses import CommandResult, environment, run_command
-from ....controllers.schema.key_notation import to_key_text
-from ....errors import CoveyError, Failed, Refused, ResourceNotFound, ServiceDied
-from ...interfaces.failover import GUARD_DIRECTORY
-from ...resources.local.changes import was_unavailable
-from ...resources.messages import SERVICE, ChangeRequest
-from ...resources.rpc.change_router import audit
-from ..model.declaration import Trigger, source_name
-from .entries import Observation
-from .jobs import Job
+from ......bus.messages import Role
+from ......config.utilities.known_secrets import scrub
+from ......controllers.api.base import Node
+from ......controllers.commands.service_processes import service_tag
+from ......controllers.commands.subprocesses import CommandResult, environment, run_command
+from ......controllers.schema.key_notation import to_key_text
+from ......errors import CoveyError, Failed, Refused, ResourceNotFound, ServiceDied
+from .....interfaces.failover import GUARD_DIRECTORY
+from .....resources.local.changes import was_unavailable
+from .....resources.messages import SERVICE, ChangeRequest
+from .....resources.rpc.change_router import audit
+from ...model.declaration import Trigger, source_name
+from ..node_decisions.actions_and_checks import Job
+from ..state.entries import Observation
 from .surroundings import Surroundings, now
 
 TARGET_WAIT_SECONDS = 10.0

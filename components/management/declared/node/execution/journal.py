@@ -14,18 +14,18 @@ from typing import Final, Literal, TypeVar
 
 import msgspec
 
-from ....bus.rpc.client import Client
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....config.capabilities import ResourcesCapability
-from ....config.utilities.atomic_files import write_atomic
-from ....errors import ChangedMeanwhile
-from ...client.features import has_feature
-from ...interfaces.registry import Comparison, Operation, call_registry
-from ...resources.messages import Term
-from ...sections.service import read_stored, revision_of
-from ..model.actors import JOURNALS_PREFIX
-from ..model.compatibility import ReleasedJournal, upgrade_journal
-from .record import Records
+from ......bus.rpc.client import Client
+from ......bus.rpc.timing.retry_delay import RetryDelay
+from ......config.capabilities import ResourcesCapability
+from ......config.utilities.atomic_files import write_atomic
+from ......errors import ChangedMeanwhile
+from .....client.features import has_feature
+from .....interfaces.registry import Comparison, Operation, call_registry
+from .....resources.messages import Term
+from .....sections.service import read_stored, revision_of
+from ...model.actors import JOURNALS_PREFIX
+from ...model.compatibility import ReleasedJournal, upgrade_journal
+from ..state.record import Records
 
 log = logging.getLogger(__name__)
 

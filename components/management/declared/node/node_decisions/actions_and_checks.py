@@ -9,14 +9,14 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from ....controllers.schema.key_notation import to_key_text
-from ..model.declaration import Trigger
-from .declared_class import DeclaredClass
-from .record import Attempts, Record
-from .states import Changing, Checking, Failed, GivenUp, Reverting, RunningActions
-from .transitions import ActionsLeft, CheckOver, ErrorNoted
-from .turn import LocalTurn
-from .workload import Workload
+from ......controllers.schema.key_notation import to_key_text
+from ...model.declaration import Trigger
+from ..state.declared_class import DeclaredClass
+from ..state.record import Attempts, Record
+from ..state.states import Changing, Checking, Failed, GivenUp, Reverting, RunningActions
+from ..state.transitions import ActionsLeft, CheckOver, ErrorNoted
+from ..state.workload import Workload
+from .turn_outcome import LocalTurn
 
 CHECK_INTERVAL_SECONDS = 1.0
 

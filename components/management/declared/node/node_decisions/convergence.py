@@ -16,19 +16,19 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from ..model.assignment import Assignment, Outcome, Turn
-from ..model.declaration import source_name
-from . import planner
-from .declared_class import DeclaredClass
-from .entries import CLOCK_TICK_SECONDS, Observation, Work
-from .jobs import CHECK_INTERVAL_SECONDS, Job, JobScheduler
-from .record import Records
-from .reports import KEEPS_CHANGING
-from .states import Applying, Failed, Failure, Passed, Restore, Reverting, Settled, Undefine, Undo, Verifying
-from .transitions import UndoReplaced, is_undo_unverified, missed_of
-from .turn import LocalTurn, blame
+from ...model.assignment import Assignment, Outcome, Turn
+from ...model.declaration import source_name
+from ..class_decisions import due_changes
+from ..class_decisions.reports import KEEPS_CHANGING
+from ..state.declared_class import DeclaredClass
+from ..state.entries import CLOCK_TICK_SECONDS, Observation, Work
+from ..state.record import Records
+from ..state.states import Applying, Failed, Failure, Passed, Restore, Reverting, Settled, Undefine, Undo, Verifying
+from ..state.transitions import UndoReplaced, is_undo_unverified, missed_of
+from ..state.workload import Workload
+from .actions_and_checks import CHECK_INTERVAL_SECONDS, Job, JobScheduler
+from .turn_outcome import LocalTurn, blame
 from .waits import find_unsettled_changes, update_waits
-from .workload import Workload
 
 
 @dataclass
@@ -135,7 +135,7 @@ class Convergence:
             for other in self.workload.classes:
                 if description := self.workload.observe(other).description:
                     self.workload.learn_dependencies(other, description.depends)
-        work = planner.plan(now, declared, observation)
+        work = due_changes.plan(now, declared, observation)
         update_waits(self.workload, self._turn)
         # The new waits may hold a due change up, or require a newer discovery for it.
         due = ((name, declared.entries[name]) for name in work.due)

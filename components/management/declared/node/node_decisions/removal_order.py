@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from .entries import Entry
-from .workload import Workload
+from ..state.entries import Entry
+from ..state.workload import Workload
 
 
 def find_early_removals(workload: Workload, names_in_turn: Collection[str]) -> set[str]:

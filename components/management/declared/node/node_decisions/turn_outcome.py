@@ -20,15 +20,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from ....config.utilities.suggestions import format_some
-from ..model.assignment import Outcome, Turn
-from ..model.compatibility import is_reversible
-from ..model.declaration import Declaration, RolloutPolicy
-from .record import Record
-from .reports import turn_warnings
-from .states import Applying, Changing, Failed, Failure, GivenUp, Passed, Undoing
-from .transitions import RemovalSeen, ResourceChanged, TurnPassed, is_unverified
-from .workload import Workload
+from ......config.utilities.suggestions import format_some
+from ...model.assignment import Outcome, Turn
+from ...model.compatibility import is_reversible
+from ...model.declaration import Declaration, RolloutPolicy
+from ..class_decisions.reports import turn_warnings
+from ..state.record import Record
+from ..state.states import Applying, Changing, Failed, Failure, GivenUp, Passed, Undoing
+from ..state.transitions import RemovalSeen, ResourceChanged, TurnPassed, is_unverified
+from ..state.workload import Workload
 
 UNKNOWN_GRACE_SECONDS = 8.0
 """How long a turn keeps quiet about a resource that cannot be checked, since the next discovery may succeed."""

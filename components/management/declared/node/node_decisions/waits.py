@@ -15,7 +15,7 @@ resources may be unrelated, so a failure holds up less: see `_GroupWaits`.
 A `Wait` has the name and the state (`standing`) of the awaited work. The state "busy" means about to finish. In any
 other state, the wait is *stuck*. A *group* is either all changes or all removals of one class.
 
-A *turn* is this node's step in a rollout (see `turn.py`). `names_in_turn` are the names of the declarations that the
+A *turn* is this node's step in a rollout (see `turn_outcome.py`). `names_in_turn` are the names of the declarations that the
 current turn applies. Without a turn, there are none.
 """
 
@@ -24,12 +24,12 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable
 
-from ..model.compatibility import is_reversible
-from .entries import Entry, Wait
+from ...model.compatibility import is_reversible
+from ..state.entries import Entry, Wait
+from ..state.states import Passed, Settled
+from ..state.workload import Workload
 from .removal_order import find_early_removals, find_late_removals
-from .states import Passed, Settled
-from .turn import LocalTurn, is_rename
-from .workload import Workload
+from .turn_outcome import LocalTurn, is_rename
 
 
 def update_waits(workload: Workload, turn: LocalTurn | None) -> None:

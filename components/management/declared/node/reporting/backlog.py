@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from ...interfaces.catch_up import Backlog
-from .states import Passed, Settled
-from .workload import Workload
+from .....interfaces.catch_up import Backlog
+from ..state.states import Passed, Settled
+from ..state.workload import Workload
 
 MAX_LISTED = 20
 """The declarations that a backlog names for each service."""

@@ -14,21 +14,21 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ....bus.rpc.timing.wakeups import wait_for_event
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.conformance import checked_key
-from ....controllers.schema.key_notation import ID_PATTERN, key_text, to_key_text
-from ....controllers.schema.queries import AssignedResource, AssignedResources, ClusterMember
-from ....controllers.schema.values import from_text
-from ....errors import CoveyError, NoQuorum, Retry
-from ...interfaces.dcm import call_dcm
-from ...interfaces.health import main_address
-from ...resources.change_roles import requires_admin
-from ..model.declaration import Declaration, interpret
-from ..model.units import Units, with_units
-from ..store.unit_record import UnitRecord
+from ......bus.messages import Role
+from ......bus.rpc.client import Client
+from ......bus.rpc.timing.wakeups import wait_for_event
+from ......controllers.schema.classes import ClassDescription
+from ......controllers.schema.conformance import checked_key
+from ......controllers.schema.key_notation import ID_PATTERN, key_text, to_key_text
+from ......controllers.schema.queries import AssignedResource, AssignedResources, ClusterMember
+from ......controllers.schema.values import from_text
+from ......errors import CoveyError, NoQuorum, Retry
+from .....interfaces.dcm import call_dcm
+from .....interfaces.health import main_address
+from .....resources.change_roles import requires_admin
+from ...model.declaration import Declaration, interpret
+from ...model.units import Units, with_units
+from ...store.unit_record import UnitRecord
 
 FIRST_LISTING_SECONDS = 1.0
 """How long a controller waits for the declarations at a join, since both are loaded at the same time."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from ....config.labels import matches
-from ...interfaces.catch_up import CaughtUp, Prerequisites
-from .states import Applying, Passed, Settled
-from .workload import Workload
+from ......config.labels import matches
+from .....interfaces.catch_up import CaughtUp, Prerequisites
+from ..state.states import Applying, Passed, Settled
+from ..state.workload import Workload
 
 
 def update_caught_up(

@@ -15,25 +15,25 @@ from dataclasses import replace as replace_fields
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ....bus.rpc.client import Client
-from ....controllers.runtime.interface import ReportedPreview, call_controller
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.file_declarations import without_empty_bodies
-from ....controllers.schema.key_notation import key_text
-from ....controllers.schema.queries import AssignedResource
-from ....errors import CoveyError
-from ...interfaces.cluster_file import NOT_REMOVABLE, PASSES_OVER_COPY, RETURNS_FROM_COPY
-from ...interfaces.resources import DeclaredChange
-from ...resources.change_roles import requires_admin
-from ..model.declaration import Declaration, interpret
-from ..model.removal_table import Ability, Origin, ability_of
-from . import reports
+from ......bus.rpc.client import Client
+from ......controllers.runtime.interface import ReportedPreview, call_controller
+from ......controllers.schema.classes import ClassDescription
+from ......controllers.schema.file_declarations import without_empty_bodies
+from ......controllers.schema.key_notation import key_text
+from ......controllers.schema.queries import AssignedResource
+from ......errors import CoveyError
+from .....interfaces.cluster_file import NOT_REMOVABLE, PASSES_OVER_COPY, RETURNS_FROM_COPY
+from .....interfaces.resources import DeclaredChange
+from .....resources.change_roles import requires_admin
+from ...model.declaration import Declaration, interpret
+from ...model.removal_table import Ability, Origin, ability_of
+from ..class_decisions import reports
+from ..execution.surroundings import Surroundings, now
+from ..state.declared_class import DeclaredClass
+from ..state.entries import CLOCK_TICK_SECONDS, Entry, Observation
+from ..state.workload import Workload
 from .controller_view import parse_key
-from .declared_class import DeclaredClass
-from .entries import CLOCK_TICK_SECONDS, Entry, Observation
 from .status import find_exempt
-from .surroundings import Surroundings, now
-from .workload import Workload
 
 PREVIEW_TIMEOUT_SECONDS = 3.0
 """How long a controller may take for one request about a class. A plan has 10 s for the whole node."""

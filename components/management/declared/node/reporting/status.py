@@ -9,20 +9,20 @@ from dataclasses import replace
 
 import msgspec
 
-from ....controllers.schema.key_notation import key_text
-from ...client.registry.listing import read_prefix
-from ...interfaces.hold import HELD
-from ...interfaces.registry_keys import NODES_PREFIX
-from ...interfaces.resources import DeclaredCorrection, DeclaredDifference, DeclaredStatus
-from ...interfaces.rollouts import FAILED_STATES
-from ..model.declaration import source_name
-from ..rollouts.blame import is_held_up
-from . import reports
-from .declared_class import DeclaredClass
-from .entries import Entry
-from .states import Passed, Settled
-from .surroundings import Surroundings, now
-from .workload import Workload
+from ......controllers.schema.key_notation import key_text
+from .....client.registry.listing import read_prefix
+from .....interfaces.hold import HELD
+from .....interfaces.registry_keys import NODES_PREFIX
+from .....interfaces.resources import DeclaredCorrection, DeclaredDifference, DeclaredStatus
+from .....interfaces.rollouts import FAILED_STATES
+from ...model.declaration import source_name
+from ...rollouts.blame import is_held_up
+from ..class_decisions import reports
+from ..execution.surroundings import Surroundings, now
+from ..state.declared_class import DeclaredClass
+from ..state.entries import Entry
+from ..state.states import Passed, Settled
+from ..state.workload import Workload
 
 MAX_LISTED_ADJUSTMENTS = 100
 """The values that a status lists because a controller has returned others than were declared."""

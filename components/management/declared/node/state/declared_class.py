@@ -6,13 +6,13 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.file_declarations import is_absence
-from ....controllers.schema.key_notation import key_text
-from ....errors import BadAttribute
-from ..model.compatibility import is_built_in_file, is_reversible
-from ..model.declaration import Declaration, Target, declared_key, interpret
-from ..model.units import Units, parse_quantities, with_units
+from ......controllers.schema.classes import ClassDescription
+from ......controllers.schema.file_declarations import is_absence
+from ......controllers.schema.key_notation import key_text
+from ......errors import BadAttribute
+from ...model.compatibility import is_built_in_file, is_reversible
+from ...model.declaration import Declaration, Target, declared_key, interpret
+from ...model.units import Units, parse_quantities, with_units
 from .entries import Entry, ExpectedResult, Wait, is_comparable
 from .record import Record
 from .states import Applying, Failure, Settled

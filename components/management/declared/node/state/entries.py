@@ -10,14 +10,14 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.content import FOUND_PREFIX
-from ....controllers.schema.file_declarations import is_absence
-from ....controllers.schema.key_notation import key_text
-from ....errors import CoveyError
-from ...resources.rpc.failover_rules import ManagedResource
-from ..model.compatibility import released_part
-from ..model.declaration import Declaration, Secrets, Target, list_references
+from ......controllers.schema.classes import ClassDescription
+from ......controllers.schema.content import FOUND_PREFIX
+from ......controllers.schema.file_declarations import is_absence
+from ......controllers.schema.key_notation import key_text
+from ......errors import CoveyError
+from .....resources.rpc.failover_rules import ManagedResource
+from ...model.compatibility import released_part
+from ...model.declaration import Declaration, Secrets, Target, list_references
 
 ATTEMPT_MEMORY_SECONDS = 300.0
 """The back-off starts over after this long without an attempt. A success does not reset it, so that covey does not

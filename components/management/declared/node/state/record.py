@@ -10,9 +10,9 @@ from typing import Any
 
 import msgspec
 
-from ..model.assignment import NEW_AND_STAYING
-from ..model.declaration import Declaration, RolloutPolicy, Trigger, source_name
-from ..model.removal_table import Origin
+from ...model.assignment import NEW_AND_STAYING
+from ...model.declaration import Declaration, RolloutPolicy, Trigger, source_name
+from ...model.removal_table import Origin
 from . import transitions
 from .states import Change, Changing, GivenUp, Restore, SetBack, Settled, State, Undefine, Undo, Undoing
 from .transitions import (

@@ -40,8 +40,8 @@ from typing import Any
 
 import msgspec
 
-from ..model.declaration import RolloutPolicy, Trigger
-from ..model.units import Units
+from ...model.declaration import RolloutPolicy, Trigger
+from ...model.units import Units
 from .entries import ExpectedResult
 
 

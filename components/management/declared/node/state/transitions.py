@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ....bus.machine import ImpossibleTransition
-from ..model.declaration import RolloutPolicy, Trigger
+from ......bus.machine import ImpossibleTransition
+from ...model.declaration import RolloutPolicy, Trigger
 from .entries import ExpectedResult
 from .states import (
     Applying,

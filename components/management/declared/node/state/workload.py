@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple
 
-from ....controllers.schema.key_notation import names_resource, to_key_text
-from ..model.assignment import Assignment
-from ..model.declaration import Declaration, removal_group, source_name
-from ..model.order import stages
+from ......controllers.schema.key_notation import names_resource, to_key_text
+from ...model.assignment import Assignment
+from ...model.declaration import Declaration, removal_group, source_name
+from ...model.order import stages
 from .declared_class import DeclaredClass
 from .entries import Entry, Observation
 from .record import Record, Records

@@ -8,13 +8,13 @@ from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from ...interfaces.failover import Definition, ResourceRef
-from ...interfaces.label_states import LabelState
-from ..model.messages import Member, Status, common_prefix
-from ..model.placement import Situation
-from .backlogs import describe_loss
-from .copies import keeping_up
-from .machine import ServiceMachine
+from .....interfaces.failover import Definition, ResourceRef
+from .....interfaces.label_states import LabelState
+from ...model.messages import Member, Status, common_prefix
+from ...model.placement import Situation
+from ..explanations.backlogs import describe_loss
+from ..explanations.copies import keeping_up
+from ..running.machine import ServiceMachine
 from .planned_stops import unfit_reason
 
 

@@ -10,10 +10,10 @@ from collections.abc import Iterable
 
 import covey
 
-from ...interfaces.failover import StartOutcome
-from ...interfaces.hold import HELD
-from ..model.placement import Situation
-from . import explain
+from .....interfaces.failover import StartOutcome
+from .....interfaces.hold import HELD
+from ...model.placement import Situation
+from ..explanations import explain
 
 # --- before a command ---------------------------------------------------------------------------------------------
 

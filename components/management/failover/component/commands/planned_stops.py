@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import covey
 
-from ..model.placement import Situation
+from ...model.placement import Situation
 
 
 def check_move(situation: Situation, target: str) -> None:

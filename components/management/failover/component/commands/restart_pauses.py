@@ -14,11 +14,11 @@ from functools import partial
 
 import covey
 
-from ...interfaces.failover import FailoverCapability
-from ..model.placement import Situation
-from . import explain
-from .history import new_event, record_event
-from .mirror import RETRY, Mirror
+from .....interfaces.failover import FailoverCapability
+from ...model.placement import Situation
+from ..explanations import explain
+from ..shared_state.history import new_event, record_event
+from ..shared_state.mirror import RETRY, Mirror
 
 log = logging.getLogger(__name__)
 

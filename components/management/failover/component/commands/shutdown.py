@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ...interfaces.shutdown import Remainder
-from ..model.messages import Status
-from ..model.placement import Situation
+from .....interfaces.shutdown import Remainder
+from ...model.messages import Status
+from ...model.placement import Situation
 
 
 def find_remainders(situation: Situation) -> Iterator[Remainder]:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import covey
 from msgspec.structs import replace
 
-from ..model.placement import Situation
+from ...model.placement import Situation
 
 
 def exempting(situation: Situation, node: str) -> Situation:

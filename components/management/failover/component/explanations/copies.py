@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import covey
 
-from ...interfaces.failover import ServiceInstance, ServiceReplication
-from ...interfaces.health import Severity
-from ..interface import describe_loss
-from ..model.placement import Situation
-from ..model.replication import Replication
+from .....interfaces.failover import ServiceInstance, ServiceReplication
+from .....interfaces.health import Severity
+from ...interface import describe_loss
+from ...model.placement import Situation
+from ...model.replication import Replication
 
 ROLE_PHRASES = {
     "primary": "has the primary",

@@ -10,14 +10,14 @@ from typing import NamedTuple
 import covey
 import msgspec
 
-from ....config.labels import explain_no_match, format_labels
-from ...interfaces.failover import FailoverCapability, Service, ServiceResource
-from ...interfaces.health import Severity
-from ...interfaces.hold import HELD
-from ...interfaces.shutdown import SHUTDOWN
-from ..model.messages import Hazard, SlowStart, Status, Wait
-from ..model.placement import ACTIVITY, Situation
-from ..model.settings import compare_settings
+from ......config.labels import explain_no_match, format_labels
+from .....interfaces.failover import FailoverCapability, Service, ServiceResource
+from .....interfaces.health import Severity
+from .....interfaces.hold import HELD
+from .....interfaces.shutdown import SHUTDOWN
+from ...model.messages import Hazard, SlowStart, Status, Wait
+from ...model.placement import ACTIVITY, Situation
+from ...model.settings import compare_settings
 from . import backlogs, copies
 
 WITNESS_HINT = (

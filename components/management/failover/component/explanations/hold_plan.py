@@ -10,10 +10,10 @@ from dataclasses import replace
 
 import msgspec
 
-from ...interfaces.hold import ServiceStep
-from ...interfaces.label_states import LabelState
-from ..model.messages import Status
-from ..model.placement import Situation
+from .....interfaces.hold import ServiceStep
+from .....interfaces.label_states import LabelState
+from ...model.messages import Status
+from ...model.placement import Situation
 from .explain import awaits_fencing, is_owner_lost, summarize_without_candidate, summary
 
 

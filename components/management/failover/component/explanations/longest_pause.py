@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ...interfaces.failover import Definition, FailoverCapability
-from ..model.fencing import Target
-from ..model.placement import Situation
+from .....interfaces.failover import Definition, FailoverCapability
+from ...model.fencing import Target
+from ...model.placement import Situation
 
 SHARE_LEFT_AT_RENEWAL = 0.75
 """The share of the time from a renewal to the guard's deadline that is left when the next renewal is due."""

@@ -16,8 +16,8 @@ from xml.etree import ElementTree
 import covey
 from pydantic import TypeAdapter, ValidationError
 
-from ..model.fencing import FenceCommand
-from ..model.messages import Device
+from ...model.fencing import FenceCommand
+from ...model.messages import Device
 
 AGENT_DIRECTORIES = "/usr/sbin:/sbin"
 """Where agents are looked for after `PATH`."""

@@ -13,15 +13,15 @@ from typing import Any, TypeVar
 import covey
 import msgspec
 
-from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import CHECKING, FENCED, FENCING, LOCKS, MEMBERS, Fenced
-from ...interfaces.liveness import call_liveness
-from ...interfaces.registry import call_registry
-from ..model.fencing import Attempt, FenceCommand, FenceMachine, Level, Method, Target, released_services
-from ..model.messages import Device
+from .....interfaces.dcm import call_dcm
+from .....interfaces.failover import CHECKING, FENCED, FENCING, LOCKS, MEMBERS, Fenced
+from .....interfaces.liveness import call_liveness
+from .....interfaces.registry import call_registry
+from ...model.fencing import Attempt, FenceCommand, FenceMachine, Level, Method, Target, released_services
+from ...model.messages import Device
+from ..shared_state.history import new_event, record_event
+from ..shared_state.mirror import RETRY, Mirror
 from .fence import Metadata, read_metadata, run_agent, run_fence_command
-from .history import new_event, record_event
-from .mirror import RETRY, Mirror
 
 log = logging.getLogger(__name__)
 

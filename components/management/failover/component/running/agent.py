@@ -12,16 +12,16 @@ from functools import partial
 import covey
 from msgspec.structs import replace
 
-from ...interfaces.failover import LOCKS, State
-from ...interfaces.registry import call_registry
-from ..model.fencing import RETRY_SECONDS
-from ..model.messages import RECOVERED, Order, Plan
-from .fencer import Fencer
+from .....interfaces.failover import LOCKS, State
+from .....interfaces.registry import call_registry
+from ...model.fencing import RETRY_SECONDS
+from ...model.messages import RECOVERED, Order, Plan
+from ..fencing.fencer import Fencer
+from ..shared_state.history import History
+from ..shared_state.mirror import RETRY, Mirror
+from ..shared_state.takers import Taker
 from .guard_link import GuardLink
-from .history import History
 from .machine import Decision, ServiceMachine
-from .mirror import RETRY, Mirror
-from .takers import Taker
 
 log = logging.getLogger(__name__)
 

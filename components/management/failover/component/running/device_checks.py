@@ -8,13 +8,13 @@ from functools import partial
 
 import covey
 
-from ...interfaces.failover import CHECKING, DEVICE_PROBLEMS, LOCKS
-from ..interface import DeviceStatus
-from ..model.messages import Device
-from .fencer import LOCK_TTL_SECONDS, Fencer
-from .former_nodes import delete_keys_of_former_nodes
+from .....interfaces.failover import CHECKING, DEVICE_PROBLEMS, LOCKS
+from ...interface import DeviceStatus
+from ...model.messages import Device
+from ..fencing.fencer import LOCK_TTL_SECONDS, Fencer
+from ..shared_state.former_nodes import delete_keys_of_former_nodes
+from ..shared_state.mirror import Mirror
 from .manager import MEMBER_TTL_SECONDS
-from .mirror import Mirror
 
 log = logging.getLogger(__name__)
 

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import msgspec
 
-from ....config.host.guard_process import read_guard_pid
-from ...interfaces.failover import GUARD_DIRECTORY, GUARD_SOCKET, VERSION
-from ..lines import MAX_LINE_BYTES, PeerHung, encode_line, read_timely_lines
-from ..model.messages import Command, Order, Plan, Report, Status
+from ......config.host.guard_process import read_guard_pid
+from .....interfaces.failover import GUARD_DIRECTORY, GUARD_SOCKET, VERSION
+from ...lines import MAX_LINE_BYTES, PeerHung, encode_line, read_timely_lines
+from ...model.messages import Command, Order, Plan, Report, Status
 
 log = logging.getLogger(__name__)
 
@@ -156,7 +156,7 @@ class GuardLink:
 
     def _spawn(self) -> str:
         """Start a guard, which detaches itself. Return what went wrong, or ""."""
-        words = [sys.executable, "-P", "-m", "covey.components.failover.guard", str(self._folder)]
+        words = [sys.executable, "-P", "-m", "covey.components.management.failover.guard", str(self._folder)]
         try:
             self._folder.mkdir(mode=0o700, exist_ok=True)
             self._folder.chmod(0o700)

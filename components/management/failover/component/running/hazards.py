@@ -12,15 +12,15 @@ from dataclasses import dataclass, replace
 import covey
 import msgspec
 
-from ....config.host.cgroups import cgroup_root, delegated_cgroup
-from ...interfaces.failover import Definition, ResourceRef
-from ...interfaces.resource_states import is_unit
-from ...interfaces.resources import call_resources
-from ..host.watchdog import inspect_watchdog
-from ..model.messages import Digests, Hazard, Status
-from ..model.placement import Situation
-from ..model.resources import is_address, is_delegated, is_mount, narrow_source, observe_unit, observed_hazards
-from ..model.settings import digest_settings
+from ......config.host.cgroups import cgroup_root, delegated_cgroup
+from .....interfaces.failover import Definition, ResourceRef
+from .....interfaces.resource_states import is_unit
+from .....interfaces.resources import call_resources
+from ...host.watchdog import inspect_watchdog
+from ...model.messages import Digests, Hazard, Status
+from ...model.placement import Situation
+from ...model.resources import is_address, is_delegated, is_mount, narrow_source, observe_unit, observed_hazards
+from ...model.settings import digest_settings
 
 SHOW_TIMEOUT_SECONDS = 3.0
 

@@ -20,10 +20,10 @@ from typing import Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from ...interfaces.failover import ONLY_A_STOP, VERSION, FailoverCapability, State
-from ...interfaces.shutdown import SHUTDOWN
-from ..model.messages import FOUND_ACTIVE, NO_RENEWAL, ORDERED, Member, Mode, Status
-from ..model.placement import Situation
+from .....interfaces.failover import ONLY_A_STOP, VERSION, FailoverCapability, State
+from .....interfaces.shutdown import SHUTDOWN
+from ...model.messages import FOUND_ACTIVE, NO_RENEWAL, ORDERED, Member, Mode, Status
+from ...model.placement import Situation
 
 PREPARE_TIMEOUT_SECONDS = 1.0
 """How long a healthy owner goes on serving while its successor loads the controllers."""

@@ -14,19 +14,19 @@ import covey
 import msgspec
 from msgspec.structs import replace
 
-from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import MEMBERS, VERSION
-from ...interfaces.liveness import call_liveness
-from ..model.messages import ORDERED, VERSIONS, Member, Status
+from .....interfaces.dcm import call_dcm
+from .....interfaces.failover import MEMBERS, VERSION
+from .....interfaces.liveness import call_liveness
+from ...model.messages import ORDERED, VERSIONS, Member, Status
+from ..fencing.fencer import Fencer
+from ..shared_state.former_nodes import delete_keys_of_former_nodes
+from ..shared_state.history import History, describe_change
+from ..shared_state.mirror import RETRY, Mirror
+from ..shared_state.takers import Taker
 from .agent import Agent, Shared
-from .fencer import Fencer
-from .former_nodes import delete_keys_of_former_nodes
 from .guard_link import GuardLink
 from .hazards import HostFacts, collect_hazards
-from .history import History, describe_change
-from .mirror import RETRY, Mirror
 from .planner import Planner
-from .takers import Taker
 
 log = logging.getLogger(__name__)
 

@@ -11,14 +11,14 @@ from contextlib import suppress
 
 import covey
 
-from ....controllers.schema.queries import ControllerSummary
-from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import Definition, ResourceRef
-from ...interfaces.resources import call_resources
-from ..model.messages import Plan, Source, Wait
-from ..model.resources import narrow_source, only_adds_files
+from ......controllers.schema.queries import ControllerSummary
+from .....interfaces.dcm import call_dcm
+from .....interfaces.failover import Definition, ResourceRef
+from .....interfaces.resources import call_resources
+from ...model.messages import Plan, Source, Wait
+from ...model.resources import narrow_source, only_adds_files
+from ..shared_state.mirror import Mirror
 from .hazards import HostFacts, inspect_own_host
-from .mirror import Mirror
 
 log = logging.getLogger(__name__)
 

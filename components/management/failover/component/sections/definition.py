@@ -8,10 +8,10 @@ import covey
 import msgspec
 from pydantic import ConfigDict, Field, TypeAdapter, field_validator
 
-from ....config.fields import strict_model
-from ....config.fields.label_types import Selector, validate_selector
-from ....config.labels import NO_NODE
-from ...interfaces.failover import Definition, FailoverCapability, ResourceRef
+from ......config.fields import strict_model
+from ......config.fields.label_types import Selector, validate_selector
+from ......config.labels import NO_NODE
+from .....interfaces.failover import Definition, FailoverCapability, ResourceRef
 
 MAX_SERVICES = 100
 MAX_RESOURCES = 32

@@ -11,15 +11,15 @@ import covey
 import msgspec
 from pydantic import Field
 
-from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import DEVICES, FailoverCapability
-from ...interfaces.registry import call_registry
-from ..interface import DeviceProblem, call_failover
-from ..model.messages import Device
+from .....interfaces.dcm import call_dcm
+from .....interfaces.failover import DEVICES, FailoverCapability
+from .....interfaces.registry import call_registry
+from ...interface import DeviceProblem, call_failover
+from ...model.messages import Device
+from ..fencing.fence import Metadata, node_parameters, read_metadata, read_secret
+from ..shared_state.mirror import Mirror
 from .definition import PUBLIC, StrictModel
-from .fence import Metadata, node_parameters, read_metadata, read_secret
 from .inspection import INSPECT_TIMEOUT_SECONDS
-from .mirror import Mirror
 
 MAX_DEVICES = 256
 MAX_PARAMETERS = 64

@@ -8,9 +8,9 @@ from typing import Any
 
 import covey
 
-from ...interfaces.failover import ResourceRef
-from ...interfaces.resource_states import RUNNING, STOPPED, is_unit, state_attribute
-from ..model.resources import is_agent
+from .....interfaces.failover import ResourceRef
+from .....interfaces.resource_states import RUNNING, STOPPED, is_unit, state_attribute
+from ...model.resources import is_agent
 
 UNIT_VALUES = {
     "ActiveState": (

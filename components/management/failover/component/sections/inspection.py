@@ -7,11 +7,11 @@ from contextlib import suppress
 
 import covey
 
-from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import Definition
-from ...interfaces.health import NodeStatus
-from ..interface import Inspection, call_failover
-from .mirror import Mirror
+from .....interfaces.dcm import call_dcm
+from .....interfaces.failover import Definition
+from .....interfaces.health import NodeStatus
+from ...interface import Inspection, call_failover
+from ..shared_state.mirror import Mirror
 
 INSPECT_TIMEOUT_SECONDS = 10.0
 """How long a node may take to start its component, and again to respond."""

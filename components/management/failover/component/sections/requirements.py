@@ -8,9 +8,9 @@ from ipaddress import ip_address, ip_interface
 import covey
 import msgspec
 
-from ...interfaces.failover import Definition, ResourceRef
-from ...interfaces.resources import call_resources
-from ..model.resources import interpret, is_address
+from .....interfaces.failover import Definition, ResourceRef
+from .....interfaces.resources import call_resources
+from ...model.resources import interpret, is_address
 
 LIST_TIMEOUT_SECONDS = 3.0
 FRESH_TIMEOUT_SECONDS = 8.0

@@ -10,20 +10,18 @@ from typing import Any
 import covey
 import msgspec
 
-from ....config.labels import LABELS_FEATURE
-from ...interfaces.failover import OTHER_UNIT_SUFFIXES, SERVICES, STATES, Definition, FailoverCapability, ResourceRef
-from ...interfaces.registry import call_registry
-from ...interfaces.resource_states import is_unit, state_attribute
-from ...interfaces.resources import call_resources
-from ..interface import Inspection, describe_loss
-from ..model.messages import HISTORY, RECOVERIES, Hazard
-from ..model.placement import Situation
-from ..model.resources import is_agent
-from ..model.settings import compare_settings
-from .definition import MAX_SERVICES, ServiceEntry, as_file_entry, lease_fits, shortest_lease
-from .device_section import FencingSection
-from .effects import predict, with_unmet
-from .explain import (
+from ......config.labels import LABELS_FEATURE
+from .....interfaces.failover import OTHER_UNIT_SUFFIXES, SERVICES, STATES, Definition, FailoverCapability, ResourceRef
+from .....interfaces.registry import call_registry
+from .....interfaces.resource_states import is_unit, state_attribute
+from .....interfaces.resources import call_resources
+from ...interface import Inspection, describe_loss
+from ...model.messages import HISTORY, RECOVERIES, Hazard
+from ...model.placement import Situation
+from ...model.resources import is_agent
+from ...model.settings import compare_settings
+from ..commands.effects import predict, with_unmet
+from ..explanations.explain import (
     NO_FENCE_DEVICE,
     OLD_RELEASE,
     describe_no_match,
@@ -32,10 +30,12 @@ from .explain import (
     new_terms_hint,
     old_terms,
 )
+from ..running.hazards import missing_check
+from ..shared_state.mirror import UNDEFINED, Mirror
+from .definition import MAX_SERVICES, ServiceEntry, as_file_entry, lease_fits, shortest_lease
+from .device_section import FencingSection
 from .expressions import find_misspelling
-from .hazards import missing_check
 from .inspection import inspect_nodes
-from .mirror import UNDEFINED, Mirror
 from .requirements import read_requirement, suggest_requirement
 from .trial_checks import Trial, try_new_checks
 

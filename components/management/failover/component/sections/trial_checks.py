@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 
 import covey
 
-from ...interfaces.failover import Definition, ResourceRef
-from ..host.check_command import CHECK_TIMEOUT_SECONDS
-from ..interface import call_failover
-from .mirror import UNDEFINED, Mirror
+from .....interfaces.failover import Definition, ResourceRef
+from ...host.check_command import CHECK_TIMEOUT_SECONDS
+from ...interface import call_failover
+from ..shared_state.mirror import UNDEFINED, Mirror
 
 TRIAL_TIMEOUT_SECONDS = 2 * CHECK_TIMEOUT_SECONDS
 """How long a node may take to run the new checks."""

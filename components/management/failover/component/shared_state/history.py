@@ -12,8 +12,8 @@ from functools import partial
 import covey
 import msgspec
 
-from ...interfaces.failover import SERVICES
-from ..model.messages import HISTORY, RECOVERED, RECOVERIES, Event, Recovery, Status
+from .....interfaces.failover import SERVICES
+from ...model.messages import HISTORY, RECOVERED, RECOVERIES, Event, Recovery, Status
 from .mirror import RETRY
 
 log = logging.getLogger(__name__)

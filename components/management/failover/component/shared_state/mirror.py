@@ -10,9 +10,9 @@ from typing import Any
 import covey
 import msgspec
 
-from ...interfaces.catch_up import DECLARATIONS_GUARD_KEY
-from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import (
+from .....interfaces.catch_up import DECLARATIONS_GUARD_KEY
+from .....interfaces.dcm import call_dcm
+from .....interfaces.failover import (
     DEVICES,
     FENCING,
     LOCKS,
@@ -26,14 +26,14 @@ from ...interfaces.failover import (
     ResourceRef,
     State,
 )
-from ...interfaces.health import ClusterStatus, NodeStatus, main_address
-from ...interfaces.hold import HOLD_KEY, ROSTERS_KEY
-from ...interfaces.label_states import LABEL_PREFIXES, LabelState, read_label_states
-from ...interfaces.registry import Comparison, Operation, call_registry
-from ...interfaces.shutdown import SHUTDOWN_KEY
-from ..model.fencing import Target
-from ..model.messages import RECOVERIES, Device, Event, Member
-from ..model.placement import Restore, Situation
+from .....interfaces.health import ClusterStatus, NodeStatus, main_address
+from .....interfaces.hold import HOLD_KEY, ROSTERS_KEY
+from .....interfaces.label_states import LABEL_PREFIXES, LabelState, read_label_states
+from .....interfaces.registry import Comparison, Operation, call_registry
+from .....interfaces.shutdown import SHUTDOWN_KEY
+from ...model.fencing import Target
+from ...model.messages import RECOVERIES, Device, Event, Member
+from ...model.placement import Restore, Situation
 
 log = logging.getLogger(__name__)
 

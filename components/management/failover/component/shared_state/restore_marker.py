@@ -8,7 +8,7 @@ from functools import partial
 
 import covey
 
-from ...interfaces.failover import RESTORED_KEY
+from .....interfaces.failover import RESTORED_KEY
 from .mirror import RETRY, Mirror
 
 log = logging.getLogger(__name__)

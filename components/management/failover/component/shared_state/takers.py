@@ -14,9 +14,9 @@ from pathlib import Path
 
 import covey
 
-from ...interfaces.failover import GUARD_DIRECTORY, started_services
-from ...interfaces.registry import call_registry
-from ..model.messages import TAKERS
+from .....interfaces.failover import GUARD_DIRECTORY, started_services
+from .....interfaces.registry import call_registry
+from ...model.messages import TAKERS
 
 READ_TIMEOUT_SECONDS = 3.0
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import yaml
 from covey.bus import wall_clock
-from covey.components.alerts.conditions import definition_watch
 from covey.components.client import features
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
+from covey.components.management.alerts.conditions import definition_watch
 from covey.components.resources.settings import Settings
 from covey.errors import NotFound, Refused, UsageError
 from covey.testing import clock, cluster
@@ -72,7 +72,7 @@ def test_a_time_window_lets_through_only_the_end_of_an_alert_that_it_let_start(
 
 
 def test_doctor_warns_before_silences_or_resources_are_refused(cluster: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.components.alerts.rpc.silence_rpc.MAX_SILENCES", 1)
+    monkeypatch.setattr("covey.components.management.alerts.rpc.silence_rpc.MAX_SILENCES", 1)
     monkeypatch.setattr(
         "covey.components.daemon.wiring.resources.settings_from_node_config", lambda *_: Settings(max_resources=1)
     )

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from covey.bus import wall_clock
 from covey.bus.wall_clock import current_timestamp
-from covey.components.alerts.conditions.payloads import build_payload, webhook_body
-from covey.components.alerts.definitions import Condition, Record, Transition, Webhook
 from covey.components.client import features
 from covey.components.dcm.storage.store import write_document
+from covey.components.management.alerts.conditions.payloads import build_payload, webhook_body
+from covey.components.management.alerts.definitions import Condition, Record, Transition, Webhook
 from covey.errors import InvalidFile, QuotaExceeded, Refused
 from covey.testing import HostedNode, clock, cluster, node
 from support.http_receiver import Receiver, http_receiver

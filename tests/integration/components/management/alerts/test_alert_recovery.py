@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 import pytest
 import yaml
 from covey.bus import wall_clock
-from covey.components.alerts.conditions import definition_watch, sent_alerts
-from covey.components.alerts.health import lost_senders
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
+from covey.components.management.alerts.conditions import definition_watch, sent_alerts
+from covey.components.management.alerts.health import lost_senders
 from covey.testing import clock, cluster
 from support.http_receiver import Receiver, http_receiver
 

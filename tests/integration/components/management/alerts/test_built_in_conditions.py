@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 import yaml
-from covey.components.alerts.conditions.condition_sections import written_form
-from covey.components.alerts.definitions import BUILT_IN_CONDITIONS
+from covey.components.management.alerts.conditions.condition_sections import written_form
+from covey.components.management.alerts.definitions import BUILT_IN_CONDITIONS
 from covey.errors import InvalidFile
 from covey.testing import HostedCluster, HostedNode, clock, cluster
 

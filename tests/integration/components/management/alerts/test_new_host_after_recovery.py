@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 import covey
 import pytest
-from covey.components.alerts.conditions import definition_watch, sent_alerts
-from covey.components.alerts.conditions.sent_alerts import SenderReport, is_recovery_settled
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
+from covey.components.management.alerts.conditions import definition_watch, sent_alerts
+from covey.components.management.alerts.conditions.sent_alerts import SenderReport, is_recovery_settled
 from covey.testing import clock, cluster
 from support.http_receiver import http_receiver
 

@@ -18,15 +18,15 @@ from covey.bus.messages import Role
 from covey.bus.rpc.driver import Background
 from covey.bus.rpc.services.service import Request
 from covey.bus.wall_clock import current_timestamp
-from covey.components.alerts.conditions.local_alerts import LocalAlerts
-from covey.components.alerts.conditions.payloads import build_payload, webhook_body
-from covey.components.alerts.conditions.webhook import post
-from covey.components.alerts.definitions import Condition, Record, Response, Transition, Webhook
-from covey.components.alerts.messages import ConditionsChanged
-from covey.components.alerts.rpc import condition_rpc
 from covey.components.client import features
-from covey.components.cluster_file.apply import ClusterFileHandlers
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
+from covey.components.management.alerts.conditions.local_alerts import LocalAlerts
+from covey.components.management.alerts.conditions.payloads import build_payload, webhook_body
+from covey.components.management.alerts.conditions.webhook import post
+from covey.components.management.alerts.definitions import Condition, Record, Response, Transition, Webhook
+from covey.components.management.alerts.messages import ConditionsChanged
+from covey.components.management.alerts.rpc import condition_rpc
+from covey.components.management.cluster_file.apply import ClusterFileHandlers
 from covey.controllers.api.base import Node
 from covey.errors import Denied, InvalidFile, Refused
 from covey.testing import clock, cluster

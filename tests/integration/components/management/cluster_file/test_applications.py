@@ -17,9 +17,9 @@ from covey.components.client import features
 from covey.components.client.registry.api import Registry
 from covey.components.daemon.process.test_harness import MAX_CLOCK_SPEEDUP, HostedCluster, HostedNode
 from covey.components.dcm.node import applications
-from covey.components.diagnostics.support.redactor import Redactor
-from covey.components.diagnostics.support.settings import cluster_file_paths, redact_settings
 from covey.components.interfaces import failover
+from covey.components.management.diagnostics.support.redactor import Redactor
+from covey.components.management.diagnostics.support.settings import cluster_file_paths, redact_settings
 from covey.errors import Denied, InvalidFile
 from covey.testing import Clock, clock, cluster, node
 from support.bus.other_users import AS_OPERATOR, AS_USER, UID, USER, other_users

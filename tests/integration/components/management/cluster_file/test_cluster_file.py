@@ -15,8 +15,8 @@ from covey.bus.rpc.services import service
 from covey.bus.server.grants import Grants
 from covey.bus.server.routing.names import check_names
 from covey.cli.cluster.settings_file import as_yaml
-from covey.components.cluster_file.apply import ClusterFileHandlers
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
+from covey.components.management.cluster_file.apply import ClusterFileHandlers
 from covey.config.loading.finding_codes import FINDINGS
 from covey.errors import Busy, Denied, InvalidFile, Refused
 from covey.testing import clock, cluster

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from covey.bus.messages import Role
 from covey.bus.rpc.services import service
-from covey.components.cluster_file.apply import ClusterFileHandlers
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
+from covey.components.management.cluster_file.apply import ClusterFileHandlers
 from covey.components.sections import versions
 from covey.errors import ChangedMeanwhile, Denied, NotFound, Refused
 from covey.testing import clock, cluster

@@ -6,9 +6,9 @@ import pytest
 import yaml
 from covey.bus.messages import Role
 from covey.bus.rpc.services.service import Request
-from covey.components.cluster_file.apply import ClusterFileHandlers
-from covey.components.cluster_file.history.recorder import SettingsHistory
 from covey.components.daemon.hosting.feature_handlers import FeatureHandlers
+from covey.components.management.cluster_file.apply import ClusterFileHandlers
+from covey.components.management.cluster_file.history.recorder import SettingsHistory
 from covey.components.sections.owners import OWNERS_KEY
 from covey.errors import Denied, InvalidFile, NotFound, Refused
 from covey.testing import clock, cluster

@@ -1,7 +1,7 @@
 """The version that a rollback's plan reports, for `--if-version`."""
 
 import pytest
-from covey.components.cluster_file.apply import ClusterFileHandlers
+from covey.components.management.cluster_file.apply import ClusterFileHandlers
 from covey.testing import clock, cluster
 
 __all__ = ["clock", "cluster"]  # fixtures

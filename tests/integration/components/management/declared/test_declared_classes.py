@@ -13,10 +13,10 @@ import msgspec
 import pytest
 import yaml
 from covey.bus.messages import Role
-from covey.components.cluster_file.apply import ClusterFileHandlers
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
-from covey.components.declared.apply.review import Review
 from covey.components.interfaces.cluster_file import NOT_REMOVABLE
+from covey.components.management.cluster_file.apply import ClusterFileHandlers
+from covey.components.management.declared.apply.review import Review
 from covey.components.resources.rpc.change_router import ChangeRouter
 from covey.components.resources.rpc.class_variants import ClassVariants
 from covey.errors import ChangedMeanwhile, Denied, InvalidFile, ResourceNotFound

@@ -13,9 +13,9 @@ from typing import Any
 import covey
 import pytest
 import yaml
-from covey.components.cluster_file.history import contents
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
-from covey.components.declared.store.content_store import DATA_PREFIX, SIZES_PREFIX, ContentStore
+from covey.components.management.cluster_file.history import contents
+from covey.components.management.declared.store.content_store import DATA_PREFIX, SIZES_PREFIX, ContentStore
 from covey.components.sections import versions
 from covey.controllers.schema.content import MAX_CONTENT_BYTES
 from covey.errors import BadAttribute, Failed, InvalidFile, QuotaExceeded
@@ -157,7 +157,7 @@ def test_an_apply_stores_a_content_again_that_was_collected_meanwhile(
 
 def test_a_damaged_content_is_not_returned(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("covey.components.declared.store.content_store.base64.b64encode", _encode_damaged)
+        patch.setattr("covey.components.management.declared.store.content_store.base64.b64encode", _encode_damaged)
         apply(node, page("good"))
     with pytest.raises(Failed, match="does not match its digest"):
         node.call("resources", "content", reference=reference("good"))

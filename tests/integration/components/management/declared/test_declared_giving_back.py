@@ -134,7 +134,9 @@ def test_a_declaration_that_cancels_the_removal_of_a_rollback_gives_back_what_it
     version = site.apply(site.file("other"))["current_version"]
     site.apply(site.file("other") | site.file("found", Mode="0600", Content="ours"))
     with monkeypatch.context() as patch:
-        patch.setattr("covey.components.declared.node.planner._Planner._schedule", lambda *_: None)
+        patch.setattr(
+            "covey.components.management.declared.node.class_decisions.due_changes._Planner._schedule", lambda *_: None
+        )
         site.undefine("cluster_rollback", version=version)
         assert site.state("found") == ("ours", 0o600)
         site.apply(site.file("found", Content="newer"), wait="1s")
@@ -159,7 +161,7 @@ def test_a_type_that_does_not_stay_gives_no_warning(site, before, after):
 def test_a_change_whose_check_no_node_has_run_is_unchecked_until_one_does(site, monkeypatch):
     checked = site.file("new", {"rollout": {"check": ["true"]}}, Content="text")
     with monkeypatch.context() as patch:
-        patch.setattr("covey.components.declared.node.workload.Workload.is_stopped", lambda *_: True)
+        patch.setattr("covey.components.management.declared.node.state.workload.Workload.is_stopped", lambda *_: True)
         site.apply(checked)
         site.apply(checked | site.file("other"))
         assert (site.rollout["state"], site.rollout["unchecked"]) == ("waiting", ["new"])

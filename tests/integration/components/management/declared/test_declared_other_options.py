@@ -1,8 +1,8 @@
 """Other options may select another backend, so what a node knows about a resource may not apply to its namesake."""
 
 import pytest
-from covey.components.declared.model.removal_table import OTHER_OPTIONS
-from covey.components.declared.node import undo
+from covey.components.management.declared.model.removal_table import OTHER_OPTIONS
+from covey.components.management.declared.node.class_decisions import undo
 from covey.errors import Failed
 from covey.testing import clock, cluster
 from support.declared.stores import CLASSES, column, site

@@ -8,11 +8,12 @@ import pytest
 import yaml
 from covey.cli.cluster.node_changes import render_node_changes
 from covey.components.client.operations.removals import mark_undefined, resources_to_undefine
-from covey.components.declared.apply import cluster_check, removal_plan
-from covey.components.declared.apply.removal_decisions import RemovalDecisions
-from covey.components.declared.node import journal, undo
-from covey.components.declared.node.previews import UNKNOWN_COPIES_WARNING
 from covey.components.interfaces.cluster_file import PASSES_OVER_COPY, RETURNS_FROM_COPY, RolledBack
+from covey.components.management.declared.apply import cluster_check, removal_plan
+from covey.components.management.declared.apply.removal_decisions import RemovalDecisions
+from covey.components.management.declared.node.class_decisions import undo
+from covey.components.management.declared.node.execution import journal
+from covey.components.management.declared.node.reporting.previews import UNKNOWN_COPIES_WARNING
 from covey.controllers.api.abilities import Restorable
 from covey.controllers.builtin.file import File
 from covey.errors import CoveyError, Failed, Refused

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 import yaml
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
-from covey.components.declared.apply import removal_plan
-from covey.components.declared.model.declaration import Declaration
-from covey.components.declared.model.removals import Removals
-from covey.components.declared.rollouts.state import Change, Node, Progress, Rollout
-from covey.components.declared.rollouts.succession import MAX_COMPANIONS
 from covey.components.interfaces.hold import REMOVALS_KEY
+from covey.components.management.declared.apply import removal_plan
+from covey.components.management.declared.model.declaration import Declaration
+from covey.components.management.declared.model.removals import Removals
+from covey.components.management.declared.rollouts.state import Change, Node, Progress, Rollout
+from covey.components.management.declared.rollouts.succession import MAX_COMPANIONS
 from covey.errors import Refused
 from covey.testing import clock, cluster
 from msgspec import convert

@@ -18,7 +18,7 @@ from covey.bus.messages import Role
 from covey.components.client import features
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.daemon.reload import ReloadHandlers
-from covey.components.declared.apply import cluster_check, rollout_plan, section, validators
+from covey.components.management.declared.apply import cluster_check, rollout_plan, section, validators
 from covey.components.registry.settings import MAX_OPERATIONS
 from covey.config.loading import yaml_tree
 from covey.controllers.runtime.executor import Executor

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 import yaml
 from covey.bus.rpc.client import connect
-from covey.components.declared.store import content_store
+from covey.components.management.declared.store import content_store
 from covey.components.resources.effects import EffectRunner
 from covey.controllers.runtime import runner, standalone_resources
 from covey.controllers.runtime.lifecycle import Lifecycle

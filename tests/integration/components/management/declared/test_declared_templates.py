@@ -3,7 +3,7 @@
 import pytest
 import yaml
 from covey.bus.messages import Role
-from covey.components.declared.apply.section import DeclarationSection
+from covey.components.management.declared.apply.section import DeclarationSection
 from covey.controllers.builtin.file import changes
 from covey.controllers.commands import systemctl
 from covey.testing import clock, cluster

@@ -8,9 +8,9 @@ from functools import partial
 
 import pytest
 import yaml
-from covey.components.declared.node.record import OUTDATED_COPY
-from covey.components.declared.node.sender import ChangeSender
-from covey.components.declared.node.surroundings import Surroundings
+from covey.components.management.declared.node.execution.change_sender import ChangeSender
+from covey.components.management.declared.node.execution.surroundings import Surroundings
+from covey.components.management.declared.node.state.record import OUTDATED_COPY
 from covey.errors import Failed, Refused
 from covey.testing import clock, cluster
 from support.declared.stores import column, site

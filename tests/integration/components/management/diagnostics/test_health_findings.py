@@ -9,11 +9,11 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from covey.components.alerts.definitions import BUILT_IN_CONDITIONS
 from covey.components.dcm.membership import preflight_probes
-from covey.components.diagnostics.doctor import checks, groups, probes
-from covey.components.diagnostics.doctor import handlers as doctor
 from covey.components.groups.settings import Settings
+from covey.components.management.alerts.definitions import BUILT_IN_CONDITIONS
+from covey.components.management.diagnostics.doctor import checks, groups, probes
+from covey.components.management.diagnostics.doctor import handlers as doctor
 from covey.config.capabilities import Feature
 from covey.testing import Clock, HostedCluster, HostedNode, clock, cluster
 
@@ -91,7 +91,9 @@ def test_an_alert_of_waiting_jobs_stays_open_during_the_hold(
     monkeypatch.setattr(checks, "BRIEF_CHECKS", (lambda survey: findings,))
     clock.advance(3 * PERIOD_SECONDS)
     findings.clear()
-    monkeypatch.setattr("covey.components.cluster_file.drift.handlers.describe_hold", AsyncMock(return_value="held"))
+    monkeypatch.setattr(
+        "covey.components.management.cluster_file.drift.handlers.describe_hold", AsyncMock(return_value="held")
+    )
     clock.advance(2 * PERIOD_SECONDS)
     assert firing(node) == {"jobs-waiting"}
 

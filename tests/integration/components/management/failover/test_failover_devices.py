@@ -10,8 +10,9 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from covey.components.cluster_file.trial_reads import READS_TIMEOUT_SECONDS
-from covey.components.failover.component import fencer, former_nodes, mirror
+from covey.components.management.cluster_file.trial_reads import READS_TIMEOUT_SECONDS
+from covey.components.management.failover.component.fencing import fencer
+from covey.components.management.failover.component.shared_state import former_nodes, mirror
 from covey.components.resources.effects import EffectRunner
 from covey.components.resources.messages import Describe
 from covey.controllers.runtime.standalone_resources import StandaloneResource

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import covey
 import pytest
-from covey.components.failover.component import mirror, requirements
+from covey.components.management.failover.component.sections import requirements
+from covey.components.management.failover.component.shared_state import mirror
 from covey.testing import clock, cluster
 from support.failover.devices import Devices
 from support.failover.flags import failover

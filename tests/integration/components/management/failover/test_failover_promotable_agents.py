@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from covey.components.failover.component import section
+from covey.components.management.failover.component.sections import section
 from covey.errors import InvalidFile
 from covey.testing import clock, cluster
 

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator
 
 import pytest
-from covey.components.failover.component import mirror
+from covey.components.management.failover.component.shared_state import mirror
 from covey.testing import clock, cluster
 from support.failover.pumps import SERVICE, pumps, wait_for_state
 from support.http_receiver import Receiver, http_receiver

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from covey.components.failover.component import mirror
+from covey.components.management.failover.component.shared_state import mirror
 from covey.errors import CoveyError, Refused
 from covey.testing import clock, cluster
 from support.failover.flags import failover

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import Mock
 
 import pytest
-from covey.components.failover.component import mirror
+from covey.components.management.failover.component.shared_state import mirror
 from covey.testing import clock, cluster
 from support.failover.pumps import SERVICE, pumps
 

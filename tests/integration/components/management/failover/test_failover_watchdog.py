@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 import pytest
-from covey.components.failover.host import watchdog
+from covey.components.management.failover.host import watchdog
 from covey.testing import clock, cluster
 from support.failover.pumps import SERVICE, pumps, wait_for_state
 from support.nodes.hosted_commands import with_commands

@@ -14,14 +14,14 @@ from pathlib import Path
 import msgspec
 import psutil
 import pytest
-from covey.components.failover.guard.launcher import KEEPER_MODULE, Launcher
-from covey.components.failover.guard.service_workers import ServiceWorkers
-from covey.components.failover.guard.worker_link import WorkerLink
-from covey.components.failover.lines import HUNG_HEARTBEATS, encode_line, read_lines
-from covey.components.failover.model.messages import Plan
-from covey.components.failover.model.steps import Step
-from covey.components.failover.model.worker_messages import Heartbeat, LogLine, Perform, Result
 from covey.components.interfaces.failover import Definition, ResourceRef
+from covey.components.management.failover.guard.launcher import KEEPER_MODULE, Launcher
+from covey.components.management.failover.guard.service_workers import ServiceWorkers
+from covey.components.management.failover.guard.worker_link import WorkerLink
+from covey.components.management.failover.lines import HUNG_HEARTBEATS, encode_line, read_lines
+from covey.components.management.failover.model.messages import Plan
+from covey.components.management.failover.model.steps import Step
+from covey.components.management.failover.model.worker_messages import Heartbeat, LogLine, Perform, Result
 from support.failover.flags import CLASS, FlagResources
 
 pytestmark = pytest.mark.slow
@@ -111,8 +111,8 @@ async def test_a_fork_server_is_killed_when_it_hangs_but_not_while_it_is_busy(se
         return server
 
     heartbeat_seconds = 0.001
-    monkeypatch.setattr("covey.components.failover.lines.HEARTBEAT_SECONDS", heartbeat_seconds)
-    monkeypatch.setattr("covey.components.failover.guard.launcher._spawn_server", spawn_busy_server)
+    monkeypatch.setattr("covey.components.management.failover.lines.HEARTBEAT_SECONDS", heartbeat_seconds)
+    monkeypatch.setattr("covey.components.management.failover.guard.launcher._spawn_server", spawn_busy_server)
     probe = WorkerLink("web", None, services.launcher).perform(Step("probe", FLAG), services.source)
     await spawned.wait()
     for _ in range(3 * HUNG_HEARTBEATS):

@@ -7,13 +7,19 @@ from typing import Any
 
 import msgspec
 import pytest
-from covey.components.alerts.conditions.alert_store import MAX_WRITES_IN_FLIGHT
-from covey.components.alerts.conditions.dry_run import Sample, evaluate_rows, replay_recording
-from covey.components.alerts.conditions.evaluation import Rule
-from covey.components.alerts.definitions import CONDITIONS_PREFIX, RECORDS_PREFIX, Condition, Record, Response
-from covey.components.alerts.messages import ConditionsChanged, ResponsesFinished
-from covey.components.alerts.rpc.condition_status import read_definition
 from covey.components.interfaces.conditions import ConditionDefinition
+from covey.components.management.alerts.conditions.alert_store import MAX_WRITES_IN_FLIGHT
+from covey.components.management.alerts.conditions.dry_run import Sample, evaluate_rows, replay_recording
+from covey.components.management.alerts.conditions.evaluation import Rule
+from covey.components.management.alerts.definitions import (
+    CONDITIONS_PREFIX,
+    RECORDS_PREFIX,
+    Condition,
+    Record,
+    Response,
+)
+from covey.components.management.alerts.messages import ConditionsChanged, ResponsesFinished
+from covey.components.management.alerts.rpc.condition_status import read_definition
 from covey.components.resources import messages
 from covey.controllers.schema.queries import Row
 from covey.errors import BadExpression

@@ -9,14 +9,14 @@ from typing import Any
 
 import msgspec
 import pytest
-from covey.components.alerts.conditions import alert_store
-from covey.components.alerts.conditions.delivery import (
+from covey.components.management.alerts.conditions import alert_store
+from covey.components.management.alerts.conditions.delivery import (
     MAX_CONCURRENT_ATTEMPTS,
     MAX_RETRIES_PER_SECOND,
     Attempt,
     DeliveryQueue,
 )
-from covey.components.alerts.definitions import (
+from covey.components.management.alerts.definitions import (
     CONDITIONS_PREFIX,
     DROPPED_OUTCOME,
     MAX_PENDING_TRANSITIONS,
@@ -26,7 +26,7 @@ from covey.components.alerts.definitions import (
     Response,
     Transition,
 )
-from covey.components.alerts.messages import ConditionsChanged, ResponsesFinished
+from covey.components.management.alerts.messages import ConditionsChanged, ResponsesFinished
 from covey.components.resources import messages
 
 HOOK = Response(event="app.alarm", on="both")

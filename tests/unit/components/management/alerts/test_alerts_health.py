@@ -10,24 +10,24 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 from covey.bus.machine import Received, Send
-from covey.components.alerts.conditions.payloads import readable_values
-from covey.components.alerts.definitions import BUILT_IN_CONDITIONS, Condition, Response, Webhook
-from covey.components.alerts.health.classes import load_descriptions
-from covey.components.alerts.health.listings import (
+from covey.components.interfaces.conditions import Silence
+from covey.components.interfaces.failover import Service
+from covey.components.interfaces.health import Finding, NodeAssessment
+from covey.components.interfaces.registry import RegistrySummary
+from covey.components.management.alerts.conditions.payloads import readable_values
+from covey.components.management.alerts.definitions import BUILT_IN_CONDITIONS, Condition, Response, Webhook
+from covey.components.management.alerts.health.classes import load_descriptions
+from covey.components.management.alerts.health.listings import (
     Listing,
     finding_listing,
     node_listing,
     registry_listing,
     service_listing,
 )
-from covey.components.alerts.health.machine import Assigned, HealthMachine, Listed
-from covey.components.alerts.health.sources import HealthSources
-from covey.components.alerts.messages import ConditionsChanged
-from covey.components.failover import FINDINGS
-from covey.components.interfaces.conditions import Silence
-from covey.components.interfaces.failover import Service
-from covey.components.interfaces.health import Finding, NodeAssessment
-from covey.components.interfaces.registry import RegistrySummary
+from covey.components.management.alerts.health.machine import Assigned, HealthMachine, Listed
+from covey.components.management.alerts.health.sources import HealthSources
+from covey.components.management.alerts.messages import ConditionsChanged
+from covey.components.management.failover import FINDINGS
 from covey.components.resources.messages import ReadStored, StoredItems, Write, Written
 from covey.components.resources.model.health_classes import CLUSTER_CLASSES
 from covey.components.resources.settings import Settings
@@ -220,7 +220,7 @@ def test_a_brief_listing_resolves_a_built_in_alert_but_not_a_users() -> None:
 
 
 def test_the_manuals_examples_are_valid() -> None:
-    page = (Path(__file__).parents[4] / "docs/operate/health.md").read_text()
+    page = (Path(__file__).parents[5] / "docs/operate/health.md").read_text()
     attributes = {cls: [field_types(description)] for cls, description in load_descriptions().items()}
     examples = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
     routing, _ = (load_conditions(text.encode(), "", attributes) for text in examples)

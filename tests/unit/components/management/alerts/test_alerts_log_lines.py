@@ -5,8 +5,8 @@ from __future__ import annotations
 from unittest.mock import Mock
 
 import pytest
-from covey.components.alerts.conditions.responses import Responder
-from covey.components.alerts.definitions import Condition, Record, Response, Transition
+from covey.components.management.alerts.conditions.responses import Responder
+from covey.components.management.alerts.definitions import Condition, Record, Response, Transition
 
 FINDING = {"Code": "x", "Severity": "warning", "Message": "jobs wait", "Hint": "start a worker"}
 

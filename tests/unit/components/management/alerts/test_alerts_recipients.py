@@ -8,9 +8,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from covey.components.alerts.conditions.delivery import Attempt
-from covey.components.alerts.conditions.recipients import MAX_UNUSED_RESPONSES, Recipients
-from covey.components.alerts.definitions import (
+from covey.components.interfaces.conditions import Silence
+from covey.components.management.alerts.conditions.delivery import Attempt
+from covey.components.management.alerts.conditions.recipients import MAX_UNUSED_RESPONSES, Recipients
+from covey.components.management.alerts.definitions import (
     CONDITIONS_PREFIX,
     RECORDS_PREFIX,
     UNRESOLVED,
@@ -19,9 +20,8 @@ from covey.components.alerts.definitions import (
     Response,
     Webhook,
 )
-from covey.components.alerts.messages import ConditionsChanged, ResponsesFinished
-from covey.components.alerts.silences import is_silenced
-from covey.components.interfaces.conditions import Silence
+from covey.components.management.alerts.messages import ConditionsChanged, ResponsesFinished
+from covey.components.management.alerts.silences import is_silenced
 from covey.components.resources import messages
 from msgspec.structs import replace
 

@@ -7,11 +7,11 @@ from typing import Any, Literal
 
 import msgspec
 import pytest
-from covey.components.alerts.conditions.dry_run import Sample, replay_recording
-from covey.components.alerts.conditions.evaluation import Rule
-from covey.components.alerts.conditions.payloads import build_payload, format_transition
-from covey.components.alerts.conditions.transitions import track_alerts
-from covey.components.alerts.definitions import (
+from covey.components.management.alerts.conditions.dry_run import Sample, replay_recording
+from covey.components.management.alerts.conditions.evaluation import Rule
+from covey.components.management.alerts.conditions.payloads import build_payload, format_transition
+from covey.components.management.alerts.conditions.transitions import track_alerts
+from covey.components.management.alerts.definitions import (
     BUILT_IN_CONDITIONS,
     CONDITIONS_PREFIX,
     RECORDS_PREFIX,
@@ -19,7 +19,7 @@ from covey.components.alerts.definitions import (
     Record,
     Transition,
 )
-from covey.components.alerts.messages import ConditionsChanged
+from covey.components.management.alerts.messages import ConditionsChanged
 from covey.components.resources import messages
 from covey.components.resources.machine import ResourcesMachine
 from covey.controllers.schema.classes import Attribute

@@ -19,10 +19,17 @@ from typing import Any
 from urllib.parse import parse_qs
 
 import pytest
-from covey.components.alerts.conditions.payloads import build_payload, readable_values, webhook_body
-from covey.components.alerts.conditions.webhook import load_target, post
-from covey.components.alerts.definitions import BUILT_IN_CONDITIONS, Condition, Record, SecretFile, Transition, Webhook
-from covey.components.alerts.health.classes import load_descriptions
+from covey.components.management.alerts.conditions.payloads import build_payload, readable_values, webhook_body
+from covey.components.management.alerts.conditions.webhook import load_target, post
+from covey.components.management.alerts.definitions import (
+    BUILT_IN_CONDITIONS,
+    Condition,
+    Record,
+    SecretFile,
+    Transition,
+    Webhook,
+)
+from covey.components.management.alerts.health.classes import load_descriptions
 from covey.config.body_templates import FIELDS, FORM, JSON, TEXT, render_body
 from covey.config.webhooks import MAX_TEXT_CHARACTERS, PAGERDUTY_URL, exposed_parts
 from covey.errors import Failed

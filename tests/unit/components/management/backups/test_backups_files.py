@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 from covey.cli.registry.backups import read_newest
-from covey.components.backups import policy
-from covey.components.backups.files import Series, check_directory, list_directory
-from covey.components.backups.interface import NodeReport, Schedule
+from covey.components.management.backups import policy
+from covey.components.management.backups.files import Series, check_directory, list_directory
+from covey.components.management.backups.interface import NodeReport, Schedule
 from covey.components.registry import administration
 from covey.components.registry.raft.replay import encode_snapshot
 from covey.components.registry.state import entries, records

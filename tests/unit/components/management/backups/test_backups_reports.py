@@ -5,8 +5,8 @@ from __future__ import annotations
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from covey.components.backups import service
-from covey.components.backups.interface import NodeReport
+from covey.components.management.backups import service
+from covey.components.management.backups.interface import NodeReport
 from covey.errors import Timeout
 
 

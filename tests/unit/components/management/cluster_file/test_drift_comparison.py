@@ -5,7 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from covey.components.cluster_file.drift.comparison import Report, compare_reports, compare_runtimes, compare_servers
+from covey.components.management.cluster_file.drift.comparison import (
+    Report,
+    compare_reports,
+    compare_runtimes,
+    compare_servers,
+)
 from msgspec.structs import replace
 
 USUAL = Report("1.0", 1.0, {"notes": "2.0"}, frozenset({b"a"}))

@@ -14,19 +14,19 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.messages import Role
-from covey.components.declared.model.assignment import Assignment, Outcome, Turn
-from covey.components.declared.model.declaration import Declaration, RolloutPolicy, Tombstone, Trigger
-from covey.components.declared.node.changes import PlannedChange
-from covey.components.declared.node.comparison import assess
-from covey.components.declared.node.convergence import Convergence
-from covey.components.declared.node.declared_class import DeclaredClass
-from covey.components.declared.node.entries import Observation
-from covey.components.declared.node.jobs import Job
-from covey.components.declared.node.journal import decode_records, encode_records
-from covey.components.declared.node.reports import differences
-from covey.components.declared.node.states import Restore, Settled, Undefine
-from covey.components.declared.node.undo import note_undo, note_undo_error, undo_request
 from covey.components.interfaces.failover import State
+from covey.components.management.declared.model.assignment import Assignment, Outcome, Turn
+from covey.components.management.declared.model.declaration import Declaration, RolloutPolicy, Tombstone, Trigger
+from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
+from covey.components.management.declared.node.class_decisions.comparison import assess
+from covey.components.management.declared.node.class_decisions.reports import differences
+from covey.components.management.declared.node.class_decisions.undo import note_undo, note_undo_error, undo_request
+from covey.components.management.declared.node.execution.journal import decode_records, encode_records
+from covey.components.management.declared.node.node_decisions.actions_and_checks import Job
+from covey.components.management.declared.node.node_decisions.convergence import Convergence
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import Observation
+from covey.components.management.declared.node.state.states import Restore, Settled, Undefine
 from covey.components.resources.rpc.failover_rules import ManagedResource
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
 from covey.errors import Failed

@@ -1,7 +1,7 @@
 """A secret without `rollout:` shares that of a declaration to which `after` links it."""
 
-from covey.components.declared.model.declaration import Declaration, RolloutPolicy
-from covey.components.declared.model.linked_secrets import with_shared_rollouts
+from covey.components.management.declared.model.declaration import Declaration, RolloutPolicy
+from covey.components.management.declared.model.linked_secrets import with_shared_rollouts
 
 SECRET = {"Variables": {"key": {"file": "/etc/key"}}}
 POLICY = RolloutPolicy(at_once=1, check=("probe",), timeout="5s")

@@ -1,7 +1,7 @@
 """The order of declarations."""
 
-from covey.components.declared.model.declaration import Declaration
-from covey.components.declared.model.order import find_cycle, stages
+from covey.components.management.declared.model.declaration import Declaration
+from covey.components.management.declared.model.order import find_cycle, stages
 
 
 def declare(cls: str, *after: str) -> Declaration:

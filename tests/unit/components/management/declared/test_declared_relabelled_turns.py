@@ -1,9 +1,9 @@
 """The turn of a node whose labels change while it is taking it."""
 
-from covey.components.declared.model.declaration import Declaration
-from covey.components.declared.rollouts.state import Node, Progress, Report, Rollout
-from covey.components.declared.rollouts.succession import successor
-from covey.components.declared.rollouts.turns import advance
+from covey.components.management.declared.model.declaration import Declaration
+from covey.components.management.declared.rollouts.state import Node, Progress, Report, Rollout
+from covey.components.management.declared.rollouts.succession import successor
+from covey.components.management.declared.rollouts.turns import advance
 from covey.config.labels import NO_NODE
 
 WEB = {"role": "web"}

@@ -1,8 +1,8 @@
 """Whether a rollout takes a failover service to have run, so that the earlier values are worth going back to."""
 
 import pytest
-from covey.components.declared.rollouts.services import summarize
 from covey.components.interfaces.failover import Definition, ResourceRef, ServiceRecords, State
+from covey.components.management.declared.rollouts.services import summarize
 
 WEB = Definition((ResourceRef("Unit", "web"),))
 

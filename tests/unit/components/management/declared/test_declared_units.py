@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from unittest.mock import AsyncMock, Mock
 
-from covey.components.declared.model.declaration import Declaration, RolloutPolicy
-from covey.components.declared.node.changes import PlannedChange
-from covey.components.declared.node.comparison import assess
-from covey.components.declared.node.controller_view import ControllerView, parse_key
-from covey.components.declared.node.declared_class import DeclaredClass
-from covey.components.declared.node.entries import Observation
-from covey.components.declared.node.planner import plan
+from covey.components.management.declared.model.declaration import Declaration, RolloutPolicy
+from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
+from covey.components.management.declared.node.class_decisions.comparison import assess
+from covey.components.management.declared.node.class_decisions.due_changes import plan
+from covey.components.management.declared.node.reporting.controller_view import ControllerView, parse_key
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import Observation
 from covey.controllers.schema.classes import Attribute, ClassDescription
 
 DECLARATIONS = {"ann": Declaration(cls="Role", values={"Name": "ann", "Timeout": 40}, rollout=RolloutPolicy())}

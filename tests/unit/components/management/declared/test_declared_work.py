@@ -7,12 +7,12 @@ from typing import Any
 from unittest.mock import patch
 
 from covey.bus.machine import Address, Asked, Notify, Received, Reply, Send
-from covey.components.declared.model.assignment import Assignment
-from covey.components.declared.model.declaration import Declaration
-from covey.components.declared.node.convergence import Convergence
-from covey.components.declared.node.declared_class import DeclaredClass
-from covey.components.declared.node.entries import Observation, Wait
-from covey.components.declared.rollouts.state import Change, Node, Progress, Rollout, TurnRecord
+from covey.components.management.declared.model.assignment import Assignment
+from covey.components.management.declared.model.declaration import Declaration
+from covey.components.management.declared.node.node_decisions.convergence import Convergence
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import Observation, Wait
+from covey.components.management.declared.rollouts.state import Change, Node, Progress, Rollout, TurnRecord
 from covey.components.resources import messages
 from msgspec.structs import replace
 

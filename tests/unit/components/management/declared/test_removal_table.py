@@ -1,9 +1,9 @@
 """Every cell of the removal table, and what a plan makes of the rows of older and offline nodes."""
 
 import pytest
-from covey.components.declared.apply.removal_decisions import RemovalDecisions
-from covey.components.declared.model.removal_table import Ability, Origin, Reason, decide
 from covey.components.interfaces.resources import DeclaredChange
+from covey.components.management.declared.apply.removal_decisions import RemovalDecisions
+from covey.components.management.declared.model.removal_table import Ability, Origin, Reason, decide
 from covey.components.sections.plan import ClusterFile
 from covey.errors import ChangedMeanwhile
 from support.declared.hosts import CLASSES

@@ -16,10 +16,10 @@ from covey.components.dcm.messages import Prepared
 from covey.components.dcm.settings import FREE_SPACE_LIMITS_BYTES, MAX_COMMIT_BYTES, MAX_RESOLVERS
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
-from covey.components.diagnostics.doctor.checks import Survey, check_disk_space, run_doctor
-from covey.components.diagnostics.doctor.probes import check_stopped_node, disk_space
 from covey.components.interfaces.health import BlackHole, ClusterStatus, Health, MtuMismatch, NodeReport, ProbeResult
 from covey.components.interfaces.networks import Distance
+from covey.components.management.diagnostics.doctor.checks import Survey, check_disk_space, run_doctor
+from covey.components.management.diagnostics.doctor.probes import check_stopped_node, disk_space
 from covey.config.loading.finding_codes import FINDINGS
 from covey.errors import Preflight
 from support.bus.samples import congested_link

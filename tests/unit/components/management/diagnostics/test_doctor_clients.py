@@ -1,6 +1,6 @@
 """`doctor` warns before a broker refuses clients, services or subscriptions."""
 
-from covey.components.diagnostics.doctor.providers import check_clients
+from covey.components.management.diagnostics.doctor.providers import check_clients
 from msgspec.structs import replace
 from support.bus.samples import party
 

@@ -7,10 +7,10 @@ from typing import Any
 import msgspec
 import pytest
 from covey.components.dcm.membership.preflight import check_probes
-from covey.components.diagnostics.doctor.checks import Survey, run_doctor
-from covey.components.diagnostics.doctor.confirmation import confirm_failures
-from covey.components.diagnostics.doctor.probes import find_linked_nodes
 from covey.components.interfaces.health import ClusterStatus, Health, NodeReport, ProbeResult
+from covey.components.management.diagnostics.doctor.checks import Survey, run_doctor
+from covey.components.management.diagnostics.doctor.confirmation import confirm_failures
+from covey.components.management.diagnostics.doctor.probes import find_linked_nodes
 from covey.errors import Timeout
 from support.status import cluster_status, node_status
 

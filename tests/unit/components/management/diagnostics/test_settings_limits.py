@@ -2,7 +2,7 @@
 
 import asyncio
 
-from covey.components.diagnostics.doctor import settings_limits
+from covey.components.management.diagnostics.doctor import settings_limits
 
 
 async def test_a_registry_that_does_not_answer_in_time_gives_a_warning(monkeypatch) -> None:

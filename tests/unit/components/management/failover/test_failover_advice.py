@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from covey.components.failover.component.explain import WITNESS_HINT
 from covey.components.interfaces.failover import describe_way_out
+from covey.components.management.failover.component.explanations.explain import WITNESS_HINT
 
 
 def test_only_a_node_without_a_replica_points_to_a_backup() -> None:

@@ -5,13 +5,18 @@ from __future__ import annotations
 from unittest.mock import AsyncMock
 
 import pytest
-from covey.components.failover.component import explain
-from covey.components.failover.component.machine import ServiceMachine
-from covey.components.failover.component.mirror import Mirror
-from covey.components.failover.model.fencing import REMOVAL_RETENTION_SECONDS, FenceMachine, Target, released_services
-from covey.components.failover.model.messages import Member, Status
-from covey.components.failover.model.placement import Situation
 from covey.components.interfaces.failover import Definition, ResourceRef, State
+from covey.components.management.failover.component.explanations import explain
+from covey.components.management.failover.component.running.machine import ServiceMachine
+from covey.components.management.failover.component.shared_state.mirror import Mirror
+from covey.components.management.failover.model.fencing import (
+    REMOVAL_RETENTION_SECONDS,
+    FenceMachine,
+    Target,
+    released_services,
+)
+from covey.components.management.failover.model.messages import Member, Status
+from covey.components.management.failover.model.placement import Situation
 from msgspec.structs import replace
 from support.status import cluster_status, node_status, registry_summary, server_status
 

@@ -8,9 +8,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from covey.components.failover import lines
-from covey.components.failover.component import guard_link
 from covey.components.interfaces.failover import GUARD_DIRECTORY
+from covey.components.management.failover import lines
+from covey.components.management.failover.component.running import guard_link
 
 SILENT = """
 import socket, sys

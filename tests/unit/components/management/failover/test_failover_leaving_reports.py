@@ -1,8 +1,8 @@
 """A leaving node of 0.8.0 drops the status of each service that it is done with."""
 
-from covey.components.failover.model.messages import Member, Status
-from covey.components.failover.model.placement import Situation
 from covey.components.interfaces.failover import Definition, ResourceRef, State
+from covey.components.management.failover.model.messages import Member, Status
+from covey.components.management.failover.model.placement import Situation
 
 WEB = Definition((ResourceRef("Pump", "main"),))
 STOPPED = Member({"web": Status("stopped", WEB.fingerprint)})

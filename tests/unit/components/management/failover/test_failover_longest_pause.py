@@ -2,11 +2,14 @@
 
 import pytest
 from covey.components.client.locks.lease_machine import RENEWALS_PER_TTL
-from covey.components.failover.component.longest_pause import SHARE_LEFT_AT_RENEWAL, explain_longest_pause
-from covey.components.failover.model.fencing import Target
-from covey.components.failover.model.messages import Device, Member, Status
-from covey.components.failover.model.placement import Situation
 from covey.components.interfaces.failover import VERSION, Definition, ResourceRef, State
+from covey.components.management.failover.component.explanations.longest_pause import (
+    SHARE_LEFT_AT_RENEWAL,
+    explain_longest_pause,
+)
+from covey.components.management.failover.model.fencing import Target
+from covey.components.management.failover.model.messages import Device, Member, Status
+from covey.components.management.failover.model.placement import Situation
 
 WEB = Definition((ResourceRef("Pump", "main"),), lease=60)
 

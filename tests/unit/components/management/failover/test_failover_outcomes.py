@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from covey.components.failover.component.outcomes import assess_start
-from covey.components.failover.model.messages import Member, Status
-from covey.components.failover.model.placement import Restore, Situation
 from covey.components.interfaces.failover import Definition, ResourceRef, State
+from covey.components.management.failover.component.commands.outcomes import assess_start
+from covey.components.management.failover.model.messages import Member, Status
+from covey.components.management.failover.model.placement import Restore, Situation
 
 WEB = Definition((ResourceRef("A", "web"),))
 TRIED = State("n1", 7, WEB.fingerprint)

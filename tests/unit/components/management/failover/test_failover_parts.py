@@ -13,19 +13,19 @@ from unittest.mock import Mock
 
 import covey
 import pytest
-from covey.components.failover.component.expressions import find_misspelling
-from covey.components.failover.component.mirror import Mirror
-from covey.components.failover.host import watchdog as watchdog_module
-from covey.components.failover.host.watchdog import Watchdog, inspect_watchdog
-from covey.components.failover.model.resources import interpret
 from covey.components.interfaces.failover import Definition, ResourceRef, State
+from covey.components.management.failover.component.sections.expressions import find_misspelling
+from covey.components.management.failover.component.shared_state.mirror import Mirror
+from covey.components.management.failover.host import watchdog as watchdog_module
+from covey.components.management.failover.host.watchdog import Watchdog, inspect_watchdog
+from covey.components.management.failover.model.resources import interpret
 from covey.controllers.runtime import standalone_resources
 
 
 @pytest.mark.slow
 def test_a_worker_does_not_load_the_bus_client() -> None:
     """The imports of the fork server cost memory and delay the first probe."""
-    imports = "import sys, covey.components.failover.worker.server"
+    imports = "import sys, covey.components.management.failover.worker.server"
     program = f"{imports}; covey.StandaloneResources.preload(); print('zmq' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-P", "-c", program], text=True) == "False\n"
 

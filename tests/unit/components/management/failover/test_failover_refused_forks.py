@@ -10,11 +10,11 @@ from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
-from covey.components.failover.host import memory_shortage, refused_forks
-from covey.components.failover.lines import encode_line
-from covey.components.failover.model.worker_messages import Heartbeat, Perform, Result
-from covey.components.failover.worker import server
 from covey.components.interfaces.failover import ResourceRef
+from covey.components.management.failover.host import memory_shortage, refused_forks
+from covey.components.management.failover.lines import encode_line
+from covey.components.management.failover.model.worker_messages import Heartbeat, Perform, Result
+from covey.components.management.failover.worker import server
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_the_kills_of_the_oom_killer_are_counted(tmp_path, monkeypatch) -> None:
 
 UNDER_A_USER_LIMIT = """
 import os, resource, subprocess
-from covey.components.failover.host.refused_forks import is_near_task_limit
+from covey.components.management.failover.host.refused_forks import is_near_task_limit
 
 def try_limit(tasks):
     resource.setrlimit(resource.RLIMIT_NPROC, (tasks, 100))

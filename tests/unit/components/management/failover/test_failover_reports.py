@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from covey.components.failover.component import explain
-from covey.components.failover.component.hazards import collect_hazards, inspect_host
-from covey.components.failover.component.history import describe_change
-from covey.components.failover.model.messages import Member, SlowStart, Status
-from covey.components.failover.model.placement import Situation
-from covey.components.failover.model.resources import narrow_source, only_adds_files
-from covey.components.failover.model.settings import depends_on, digest_settings
 from covey.components.interfaces.failover import VERSION, Definition, ResourceRef, State
+from covey.components.management.failover.component.explanations import explain
+from covey.components.management.failover.component.running.hazards import collect_hazards, inspect_host
+from covey.components.management.failover.component.shared_state.history import describe_change
+from covey.components.management.failover.model.messages import Member, SlowStart, Status
+from covey.components.management.failover.model.placement import Situation
+from covey.components.management.failover.model.resources import narrow_source, only_adds_files
+from covey.components.management.failover.model.settings import depends_on, digest_settings
 from covey.controllers.builtin.ocf.metadata import class_name
 from msgspec.structs import replace
 
@@ -93,7 +93,7 @@ def test_an_agent_that_starts_its_processes_through_a_daemon_needs_another_prote
 
 
 def test_a_lab_warns_of_a_services_own_kill_obstacle_but_not_of_missing_cgroups(monkeypatch):
-    monkeypatch.setattr("covey.components.failover.component.hazards.delegated_cgroup", lambda: None)
+    monkeypatch.setattr("covey.components.management.failover.component.running.hazards.delegated_cgroup", lambda: None)
     resources = (ResourceRef("Flag", "web"),)
     assert "cgroup" in inspect_host(Definition(resources), None).kill_obstacle
     assert not inspect_host(Definition(resources), None, is_lab=True).kill_obstacle

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from covey.components.failover.component.history import describe_change
-from covey.components.failover.guard.runner import Runner
-from covey.components.failover.model.messages import Order
-from covey.components.failover.model.steps import Cancel, Kill, Step
 from covey.components.interfaces.failover import Definition, ResourceRef
+from covey.components.management.failover.component.shared_state.history import describe_change
+from covey.components.management.failover.guard.runner import Runner
+from covey.components.management.failover.model.messages import Order
+from covey.components.management.failover.model.steps import Cancel, Kill, Step
 from msgspec.structs import replace
 
 ADDRESS, SERVER, QUERY = ResourceRef("A", "address"), ResourceRef("B", "server"), ResourceRef("C", "query")

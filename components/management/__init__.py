@@ -1,0 +1,1 @@
+"""The features for managing a cluster. The core runs without them, and never imports them. See `README.md`."""

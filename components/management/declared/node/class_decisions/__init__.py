@@ -1,0 +1,1 @@
+"""Decides what to change or undo within one class. No module here does I/O."""

@@ -1,0 +1,1 @@
+"""Tells plans, `covey cluster drift`, failover and the controllers where this node stands."""

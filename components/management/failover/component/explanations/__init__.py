@@ -1,0 +1,1 @@
+"""Describes the services for `covey failover ls`, `why` and `covey doctor`."""

@@ -1,0 +1,1 @@
+"""Fences other nodes."""

@@ -1,0 +1,1 @@
+"""The sections `failover` and `fencing` of the cluster file, and their validation."""
