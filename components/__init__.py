@@ -1,8 +1,7 @@
 """The services that a node runs on its bus, their interfaces and clients, and the daemon that hosts them.
 
-The core components are `registry`, `liveness`, `groups`, `resources` and `dcm`. `failover` and `backups` are optional,
-and no other component imports them. Each package has a README, and `docs/internals/architecture.md` says which may
-import which.
+The core components are `registry`, `liveness`, `groups`, `resources` and `dcm`. They run without the features in
+`management/`. Each package has a README, and `docs/internals/architecture.md` says which may import which.
 """
 
 SERVICE_PACKAGES = {

@@ -15,8 +15,8 @@ resources may be unrelated, so a failure holds up less: see `_GroupWaits`.
 A `Wait` has the name and the state (`standing`) of the awaited work. The state "busy" means about to finish. In any
 other state, the wait is *stuck*. A *group* is either all changes or all removals of one class.
 
-A *turn* is this node's step in a rollout (see `turn_outcome.py`). `names_in_turn` are the names of the declarations that the
-current turn applies. Without a turn, there are none.
+A *turn* is this node's step in a rollout (see `turn_outcome.py`). `names_in_turn` are the names of the declarations
+that the current turn applies. Without a turn, there are none.
 """
 
 from __future__ import annotations
