@@ -191,7 +191,7 @@ def kill_guard(state: Path) -> None:
     """Kill the guard of a test's own state directory, if it has one."""
     folder = str(state / "failover")
     for process in psutil.process_iter(["cmdline"]):
-        if (process.info["cmdline"] or [])[-2:] == ["covey.components.management.failover.guard", folder]:
+        if " ".join(process.info["cmdline"] or []).endswith(f".failover.guard {folder}"):  # also a release's
             with suppress(ProcessLookupError):
                 os.kill(process.pid, signal.SIGKILL)
 

@@ -15,14 +15,15 @@ import msgspec
 import psutil
 import pytest
 from covey.components.interfaces.failover import Definition, ResourceRef
-from covey.components.management.failover.guard.launcher import KEEPER_MODULE, Launcher
+from covey.components.management.failover.guard.launcher import Launcher
 from covey.components.management.failover.guard.service_workers import ServiceWorkers
 from covey.components.management.failover.guard.worker_link import WorkerLink
 from covey.components.management.failover.lines import HUNG_HEARTBEATS, encode_line, read_lines
 from covey.components.management.failover.model.messages import Plan
 from covey.components.management.failover.model.steps import Step
 from covey.components.management.failover.model.worker_messages import Heartbeat, LogLine, Perform, Result
-from support.failover.flags import CLASS, FlagResources
+from support.failover.flags import CLASS, FlagResources, kill_guard
+from support.waiting import block_until
 
 pytestmark = pytest.mark.slow
 
@@ -82,7 +83,7 @@ async def test_a_start_loads_the_controller_again_and_a_broken_one_does_not_fail
 async def test_the_command_line_of_a_released_guard_starts_a_worker(services: Services) -> None:
     ours, theirs = socket.socketpair()
     with theirs:
-        command = [sys.executable, "-P", "-m", KEEPER_MODULE, str(theirs.fileno())]
+        command = [sys.executable, "-P", "-m", "covey.components.failover.keeper", str(theirs.fileno())]
         launched = await asyncio.create_subprocess_exec(*command, pass_fds=[theirs.fileno()])
     assert await launched.wait() == os.EX_OK
     reader, writer = await asyncio.open_unix_connection(sock=ours)
@@ -94,6 +95,16 @@ async def test_the_command_line_of_a_released_guard_starts_a_worker(services: Se
             writer.write_eof()
     writer.close()
     assert services.flags.active == ["n1.a"]
+
+
+def test_the_command_line_of_a_released_component_starts_a_guard(tmp_path: Path) -> None:
+    folder = tmp_path / "failover"
+    folder.mkdir()
+    try:
+        subprocess.run([sys.executable, "-P", "-m", "covey.components.failover.guard", folder], check=True)
+        block_until((folder / "sock").exists, "the guard's socket")
+    finally:
+        kill_guard(tmp_path)
 
 
 async def test_a_fork_server_is_killed_when_it_hangs_but_not_while_it_is_busy(services: Services, monkeypatch) -> None:
