@@ -209,23 +209,22 @@ class Copy:
 
     async def _when_node_allows(self, step: Callable[[], Awaitable[T]]) -> T:
         """Repeat a step of the start while its error is due to an outage, or to a node that is still starting."""
-        delay = covey.RetryDelay(0.1, 2.0)
         has_warned = False
         was_online = False
-        while True:
-            try:
-                return await step()
-            except covey.CoveyError as error:
-                # The permissions of `applications` apply only once the node has joined its cluster. It may have done
-                # so since the denial, so only a denial that follows the sight of an online node is final.
-                is_early_denial = isinstance(error, covey.Denied) and not was_online
-                if not (error.is_transient or is_early_denial):
-                    raise
-                was_online = await self._is_node_online()
-                if not (has_warned or (is_early_denial and was_online)):
-                    log.warning("the app '%s' waits for its node: %s", self.name, error)
-                    has_warned = True
-            await delay.wait()
+
+        async def raise_if_final(error: covey.CoveyError) -> None:
+            nonlocal has_warned, was_online
+            # The permissions of `applications` apply only once the node has joined its cluster. It may have done so
+            # since the denial, so only a denial that follows the sight of an online node is final.
+            is_early_denial = isinstance(error, covey.Denied) and not was_online
+            if not (error.is_transient or is_early_denial):
+                raise error
+            was_online = await self._is_node_online()
+            if not (has_warned or (is_early_denial and was_online)):
+                log.warning("the app '%s' waits for its node: %s", self.name, error)
+                has_warned = True
+
+        return await covey.RetryDelay(0.1, 2.0).until_success(step, raise_if_final)
 
     async def _is_node_online(self) -> bool:
         try:

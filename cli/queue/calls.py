@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from ...bus.messages import topic_matches
 from ...bus.rpc.header_context import explicit_headers
+from ...bus.rpc.timing.retry_delay import RetryDelay
 from ...components.client.queue_start import are_queues_unused, start_queues
 from ...components.client.queues.calls import require_events
 from ...components.client.queues.events import EventProducer
@@ -162,20 +163,20 @@ async def add_job(session: Session, queue: str, given_id: str | None, fields: di
     job_id = secrets.token_hex(12) if given_id is None else given_id
     session.timeout_hint = f"the job may have been added; it is safe to repeat this with --id {shlex.quote(job_id)}"
     may_be_added = False  # Whether a call that failed may have added the job nevertheless.
-    while True:
-        try:
-            added = await _put(session, queue=queue, id=job_id, job_headers=explicit_headers.get(), **fields)
-            break
-        except CoveyError as error:
-            is_outage = isinstance(error, (NoQuorum, *OUTAGES))
-            may_be_added |= is_outage and error.may_have_run
-            can_repeat = is_outage and not isinstance(error, ConnectionLost)
-            if not can_repeat or session.remaining_seconds < 2 * PUT_RETRY_SECONDS:
-                if may_be_added:
-                    error.hint = session.timeout_hint
-                    error.may_have_run = True
-                raise
-        await asyncio.sleep(PUT_RETRY_SECONDS)
+
+    def raise_if_final(error: CoveyError) -> None:
+        nonlocal may_be_added
+        is_outage = isinstance(error, (NoQuorum, *OUTAGES))
+        may_be_added |= is_outage and error.may_have_run
+        can_repeat = is_outage and not isinstance(error, ConnectionLost)
+        if not can_repeat or session.remaining_seconds < 2 * PUT_RETRY_SECONDS:
+            if may_be_added:
+                error.hint = session.timeout_hint
+                error.may_have_run = True
+            raise error
+
+    put = partial(_put, session, queue=queue, id=job_id, job_headers=explicit_headers.get(), **fields)
+    added = await RetryDelay(PUT_RETRY_SECONDS, PUT_RETRY_SECONDS).until_success(put, raise_if_final)
     if not added.created and not may_be_added:
         session.warnings.append("the queue already has a job with this id, so nothing was added")
     return added

@@ -20,8 +20,11 @@ import msgspec
 from ....errors import Timeout
 from ..timing.wakeups import wait_for_event
 
+CANCELLED_DEADLINE = -math.inf
+"""The deadline of a cancelled blocking handler. Its thread cannot be interrupted, but its further calls fail."""
+
 CALLER_CHECK_SECONDS = 0.1
-"""Seconds between a waiting blocking handler's checks of its deadline, which a cancellation moves into the past."""
+"""Seconds between a waiting blocking handler's checks of its deadline, which a cancellation changes."""
 
 
 class Execution(msgspec.Struct):

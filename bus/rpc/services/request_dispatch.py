@@ -37,7 +37,7 @@ from ..calls.lost_sends import LostSends
 from ..header_context import NO_HEADERS, current_headers
 from ..middleware import Message, Wrapping
 from ..timing.deadlines import Deadlines
-from .execution import Execution, executions
+from .execution import CANCELLED_DEADLINE, Execution, executions
 from .forked_children import await_ending_children, call_ending_children
 from .handler_errors import (
     EXPIRED,
@@ -468,7 +468,7 @@ class RequestDispatcher:
         is_too_slow = isinstance(error, Timeout) and not (self._is_component or running.is_long_poll)
         future.cancel(EXPIRED if is_too_slow else None)
         if execution and (job := execution.thread_job):
-            execution.deadline = -math.inf  # A thread cannot be interrupted, but its further calls fail.
+            execution.deadline = CANCELLED_DEADLINE
             if not (job.cancel() or job.done()) and self.services[_service_of(envelope)].shared:
                 # The response frees a slot in the broker, so it has to wait for the thread.
                 self._track(next(self._numbers), envelope, position, result_after(job, error))

@@ -22,7 +22,7 @@ from ...messages import Envelope
 from ...streams import SILENCE_SECONDS
 from ..contexts import adopt_context
 from ..services import control
-from ..services.execution import Execution, thread_execution
+from ..services.execution import CANCELLED_DEADLINE, Execution, thread_execution
 from ..services.forked_children import await_ending_children
 from ..services.handler_errors import report_unsendable
 from .outflow import FULL_BYTES, FULL_ITEMS, Outflow
@@ -103,7 +103,7 @@ class Producer:
                     await self._start(confirm_start)
                     await self._produce_in_task(_as_async(generator) if isinstance(generator, Generator) else generator)
             except Exception as error:
-                is_interrupted = self._execution.deadline == -math.inf and isinstance(error, CoveyError)
+                is_interrupted = self._execution.deadline == CANCELLED_DEADLINE and isinstance(error, CoveyError)
                 if not is_interrupted:
                     await self._wait_until_read()
                     raise
@@ -147,7 +147,7 @@ class Producer:
     def _interrupt_thread(self) -> None:
         is_cleaning_up = self._control.noticed
         if self._execution.thread_job and not is_cleaning_up:
-            self._execution.deadline = -math.inf
+            self._execution.deadline = CANCELLED_DEADLINE
 
     def _give_up(self) -> None:
         if self._has_started and not self.closed.done():

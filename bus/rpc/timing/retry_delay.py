@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
@@ -70,15 +71,26 @@ class RetryDelay:
         self._failures = self._errors = 0
 
     async def until_success(
-        self, attempt: Callable[[], Awaitable[T]], report: Callable[[CoveyError], object] = lambda error: None
+        self,
+        attempt: Callable[[], Awaitable[T]],
+        report: Callable[[CoveyError], object] = lambda error: None,
+        *,
+        seconds_left: Callable[[], float] = lambda: math.inf,
     ) -> T:
-        """Repeat an attempt until it raises no CoveyError, and return its result. `report` receives each error."""
+        """Repeat an attempt until it raises no CoveyError, and return its result.
+
+        `report` receives each error, may be async, and gives up by raising. No delay exceeds `seconds_left`, and once
+        none are left, the last error is raised.
+        """
         while True:
             try:
                 result = await attempt()
             except CoveyError as error:
-                report(error)
-                await self.wait()
+                if asyncio.iscoroutine(reporting := report(error)):
+                    await reporting
+                if (seconds := seconds_left()) <= 0:
+                    raise
+                await asyncio.sleep(min(self.take(), seconds))
             else:
                 self.reset()
                 return result

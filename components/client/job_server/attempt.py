@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import partial
 from typing import IO, Any
 
-from ....bus.rpc.services.execution import Execution, thread_execution
+from ....bus.rpc.services.execution import CANCELLED_DEADLINE, Execution, thread_execution
 from ....bus.rpc.services.handler_threads import make_harmless
 from ....config.host.parent_death import die_with_parent
 from ....controllers.api import progress
@@ -94,7 +94,7 @@ def _watch_for_cancellation(leash: socket.socket) -> None:
     def watch() -> None:
         with suppress(OSError):
             leash.recv(1)
-        execution.deadline = -math.inf
+        execution.deadline = CANCELLED_DEADLINE
         control.requested.set()
 
     threading.Thread(target=watch, name="covey-cancellation", daemon=True).start()

@@ -17,7 +17,7 @@ import msgspec
 from ....bus import models
 from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS, Client
 from ....bus.rpc.events.subscription import wildcard_hint
-from ....bus.rpc.header_context import explicit_headers, housekeeping, skips_middleware
+from ....bus.rpc.header_context import explicit_headers, skips_middleware
 from ....bus.rpc.middleware import Message, Wrapping, select_middleware
 from ....bus.rpc.services.service import check_concurrency
 from ....bus.rpc.timing.deadlines import clamp_wait
@@ -39,7 +39,6 @@ from .handler import JobHandler
 from .producer import PUT_SECONDS, Producer
 from .subscriptions import Subscriptions
 from .worker import Worker
-from .working import working
 
 T = TypeVar("T")
 
@@ -70,8 +69,7 @@ class Job:
         Raises JobFailed after its last attempt, JobNotFound if it is no longer kept, and Timeout after `timeout`
         seconds, which leaves the job in the queue. ResultDropped means that the job is done, but has no stored result.
         """
-        with housekeeping():
-            job = await self._wait_for_end(math.inf if timeout is None else clamp_wait(timeout, math.inf))
+        job = await self._wait_for_end(math.inf if timeout is None else clamp_wait(timeout, math.inf))
         if job.error is None:
             return job.result
         if job.state == "done":
@@ -87,8 +85,7 @@ class Job:
 
     async def state(self) -> str:
         """Return "ready", "delayed", "running", "failed" or "done". Raises JobNotFound, or the error of an outage."""
-        with housekeeping():
-            job = await repeat_in_outage(self._bus, partial(self._poll, deadline=-math.inf), PUT_SECONDS)
+        job = await repeat_in_outage(self._bus, partial(self._poll, deadline=-math.inf), PUT_SECONDS)
         return job.state
 
     async def cancel(self) -> bool:
@@ -102,8 +99,7 @@ class Job:
             while (state := await self.state()) not in ("done", "failed"):
                 was_pending = True
                 # Naming the state spares a job that has finished meanwhile.
-                with housekeeping():
-                    removed = await repeat_in_outage(self._bus, partial(remove, state=cast(State, state)), PUT_SECONDS)
+                removed = await repeat_in_outage(self._bus, partial(remove, state=cast(State, state)), PUT_SECONDS)
                 if removed.count:
                     return True
         except JobNotFound:
@@ -231,18 +227,17 @@ class Queue:
         check_concurrency(concurrency)
         if not (isinstance(drain, int | float) and drain >= 0):
             raise UsageError(f"drain must be a number of seconds, not {drain!r}")
-        slots = concurrency or 1
         options = _given_options(attempts, timeout)
         try:
             defaults = msgspec.convert(options, JobDefaults) if options else None
         except msgspec.ValidationError as error:
             raise UsageError(f"invalid option for the queue '{self.name}': {error}") from None
 
-        def make_worker() -> Worker:
-            job_handler = JobHandler(self._bus, handler, slots, isolate=isolate)
-            return Worker(self._bus, self.name, job_handler, slots, defaults, on_stuck)
+        def work() -> AbstractAsyncContextManager[None]:
+            job_handler = JobHandler(self._bus, self.name, handler, concurrency or 1, isolate)
+            return Worker(self._bus, job_handler, defaults, on_stuck).working(drain)
 
-        return Subscriptions(self._bus, self.name).repeating_during(working(make_worker, drain))
+        return Subscriptions(self._bus, self.name).repeating_during(work)
 
 
 def _given_options(attempts: int | None, timeout: float | timedelta | None) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from ....bus.rpc.client import Client
+from ....bus.rpc.header_context import housekeeping
 from ....bus.rpc.services.execution import remaining_seconds
 from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
 from ....errors import CoveyError, NoService, NoVerb, Refused
@@ -17,8 +18,8 @@ T = TypeVar("T")
 CALL_TIMEOUT_SECONDS = 5.0
 """A call to a dispatcher that has vanished must end in time for a worker to renew its lease with the next one."""
 
-FIRST_RETRY_SECONDS = 0.05
-LONGEST_RETRY_SECONDS = 1.0
+RETRY_SECONDS = (0.05, 1.0)
+"""The first and the longest delay between tries."""
 
 
 async def start_component_if_missing(bus: Client, call: Awaitable[T]) -> T:
@@ -42,20 +43,21 @@ async def require_events(call: Awaitable[T]) -> T:
 async def repeat_in_outage(bus: Client, call: Callable[[], Awaitable[T]], seconds: float) -> T:
     """Return the result of `call`, retrying for up to `seconds` while the cluster is unavailable.
 
-    The error that is finally raised has `may_have_run` set if any of the tries may have run.
+    The tries skip the program's headers and middleware. The final error has `may_have_run` set if any may have run.
     """
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + seconds
-    delay = RetryDelay(FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
+    now = asyncio.get_running_loop().time
+    deadline = now() + seconds
     may_have_run = False
-    while True:
-        try:
-            return await call()
-        except CoveyError as error:
-            may_have_run |= error.may_have_run
-            # Inside a request's handler, `remaining_seconds` is the time until that request's own deadline.
-            seconds_left = min(deadline - loop.time(), remaining_seconds())
-            if bus.closed or seconds_left <= 0 or not isinstance(error, OUTAGES):
-                error.may_have_run = may_have_run
-                raise
-        await asyncio.sleep(min(delay.take(), seconds_left))
+
+    def raise_unless_outage(error: CoveyError) -> None:
+        nonlocal may_have_run
+        may_have_run |= error.may_have_run
+        error.may_have_run = may_have_run
+        if bus.closed or not isinstance(error, OUTAGES):
+            raise error
+
+    def seconds_left() -> float:  # Inside a request's handler, that request's own deadline counts too.
+        return min(deadline - now(), remaining_seconds())
+
+    with housekeeping():
+        return await RetryDelay(*RETRY_SECONDS).until_success(call, raise_unless_outage, seconds_left=seconds_left)

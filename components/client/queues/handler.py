@@ -11,19 +11,17 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ....bus.annotations import evaluate_annotation
 from ....bus.codec import encode_item
 from ....bus.rpc.client import Client
 from ....bus.rpc.header_context import NO_HEADERS, context_without_headers, current_headers
 from ....bus.rpc.middleware import Message, Wrapping, select_middleware
-from ....bus.rpc.services.execution import Execution, executions
+from ....bus.rpc.services.execution import CANCELLED_DEADLINE, Execution, executions
 from ....bus.rpc.services.exit_signal import is_from_signal
 from ....bus.rpc.services.forked_children import await_ending_children
 from ....bus.rpc.services.handler_threads import HandlerThreads, make_harmless
-from ....bus.rpc.services.service import annotated_function, unbound_parameters
 from ....controllers.api import progress
 from ....errors import UsageError
-from ..handler_signature import BodyDecoder
+from ..handler_signature import BodyDecoder, HandlerSignature
 from .results import encode_result
 
 if TYPE_CHECKING:
@@ -48,11 +46,20 @@ class JobFunction:
     """A program's function, and how to call it for a job; raises UsageError if it cannot take one."""
 
     def __init__(self, function: Callable[..., object]) -> None:
-        body_name, self._takes_job = _read_signature(function)
-        annotated = annotated_function(function)
-        self._decoder = BodyDecoder(evaluate_annotation(annotated, body_name))
+        try:
+            signature = HandlerSignature(function)
+            parameters = list(signature.parameters.values())
+            self._takes_job = any(parameter.name == "job" for parameter in parameters[1:])  # The first gets the body.
+            # This raises TypeError if the function cannot be called with only these arguments.
+            inspect.Signature(parameters).bind(None, **({"job": None} if self._takes_job else {}))
+        except (TypeError, ValueError) as error:
+            hint = "write it as `def handler(body)` or `def handler(body, job)`"
+            raise UsageError(f"{function!r} cannot handle a job: {error}", hint) from None
+        if signature.is_generator:
+            raise UsageError(f"{function!r} cannot handle a job: it is a generator", "return the result")
+        self._decoder = BodyDecoder(signature.annotation(parameters[0].name))
         self._function = function
-        self.is_async = inspect.iscoroutinefunction(annotated)
+        self.is_async = signature.is_async
 
     def bind(self, job: RunningJob, encoded_body: bytes) -> Callable[[], Any]:
         """Validate the body as a request's argument would be, and return the function with its arguments bound."""
@@ -67,9 +74,11 @@ class JobHandler:
     With `isolate`, it runs in a process instead; `isolation.runner` explains how.
     """
 
-    def __init__(self, bus: Client, function: Callable[..., object], concurrency: int, *, isolate: bool) -> None:
+    def __init__(self, bus: Client, queue: str, function: Callable[..., Any], concurrency: int, isolate: bool) -> None:
         self._function = JobFunction(function)
         self.is_async = self._function.is_async
+        self.queue = queue
+        self.concurrency = concurrency
         self._isolation: Isolation | None = None
         self._threads: HandlerThreads | None = None
         if isolate:
@@ -108,27 +117,13 @@ class JobHandler:
             raise make_harmless(error) from None
 
 
-def _read_signature(function: Callable[..., object]) -> tuple[str, bool]:
-    """Return the name of the parameter for the body, which is the first, and whether a later one is `job`."""
-    hint = "write it as `def handler(body)` or `def handler(body, job)`"
-    try:
-        parameters = unbound_parameters(function)
-        takes_job = any(parameter.name == "job" for parameter in parameters[1:])
-        # This raises TypeError if the function cannot be called with only these arguments.
-        inspect.Signature(parameters).bind(None, **({"job": None} if takes_job else {}))
-    except (TypeError, ValueError) as error:
-        raise UsageError(f"{function!r} cannot handle a job: {error}", hint) from None
-    annotated = annotated_function(function)
-    if inspect.isgeneratorfunction(annotated) or inspect.isasyncgenfunction(annotated):
-        raise UsageError(f"{function!r} cannot handle a job: it is a generator", "return the result")
-    return parameters[0].name, takes_job
-
-
 class Attempt:
     """One run of a handler. Its `task` has the encoded result, and ends only with the handler, even on a thread."""
 
     def __init__(self, handler: JobHandler, job: RunningJob, body: Any) -> None:
         self.job = job
+        self.is_overdue = False
+        """Whether its timeout has passed during a stall of this process, which gives it a little more time."""
         self._handler = handler
         self._execution = Execution(math.inf)
         self._control = progress.Control(report=lambda message, fraction: None)
@@ -145,7 +140,7 @@ class Attempt:
         if self._control.requested.is_set():
             return
         if self._execution.thread_job:
-            self._execution.deadline = -math.inf
+            self._execution.deadline = CANCELLED_DEADLINE
         self._control.requested.set()
         self.task.cancel()
 

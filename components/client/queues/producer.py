@@ -87,13 +87,8 @@ class Producer:
         deadline = clock() + PUT_SECONDS
         if await batch.add(encoded):
             return True
-        try:
-            # Other tasks have run meanwhile, and may have changed the body.
-            job = _with_encoded_body(job, encoded)
-            return await self._put_alone(job, deadline - clock(), may_be_added=batch.may_have_run)
-        except CoveyError as error:
-            error.may_have_run |= batch.may_have_run
-            raise
+        job = _with_encoded_body(job, encoded)  # Other tasks have run meanwhile, and may have changed the body.
+        return await self._put_alone(job, deadline - clock(), may_be_added=batch.may_have_run)
 
     async def _put_alone(self, job: NewJob | NewEvent, seconds: float, *, may_be_added: bool) -> bool | None:
         """Add one job in a call of its own, retrying for up to `seconds` during an outage. Return as `put` does."""
@@ -105,10 +100,10 @@ class Producer:
                 return await start_component_if_missing(self._bus, self._add_one(arguments))
             except CoveyError as error:
                 may_be_added |= error.may_have_run
+                error.may_have_run = may_be_added
                 raise
 
-        with housekeeping():
-            added = await repeat_in_outage(self._bus, put, seconds)
+        added = await repeat_in_outage(self._bus, put, seconds)
         return None if may_be_added and not added.created else added.created
 
     async def _add_one(self, arguments: dict[str, Any]) -> Added:

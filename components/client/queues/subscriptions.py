@@ -17,14 +17,7 @@ from ....bus.rpc.header_context import housekeeping
 from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....errors import CoveyError, UsageError
 from ...interfaces.queue import RENEW_SECONDS, call_queue
-from .calls import (
-    CALL_TIMEOUT_SECONDS,
-    FIRST_RETRY_SECONDS,
-    LONGEST_RETRY_SECONDS,
-    repeat_in_outage,
-    require_events,
-    start_component_if_missing,
-)
+from .calls import CALL_TIMEOUT_SECONDS, RETRY_SECONDS, repeat_in_outage, require_events, start_component_if_missing
 from .producer import PUT_SECONDS
 
 log = logging.getLogger(__name__)
@@ -40,10 +33,7 @@ class Subscriptions:
         self._bus = bus
         self._queue = queue
         self._methods = call_queue(bus, timeout=CALL_TIMEOUT_SECONDS)
-
-    @property
-    def _topics(self) -> dict[str, asyncio.Lock]:
-        return _topics.setdefault(self._bus, {}).setdefault(self._queue, {})
+        self._topics = _topics.setdefault(bus, {}).setdefault(queue, {})
 
     async def add(self, topic: str) -> None:
         """Store a subscription, and remember it."""
@@ -61,22 +51,21 @@ class Subscriptions:
         async def call() -> None:
             await require_events(start_component_if_missing(self._bus, method(queue=self._queue, topic=topic)))
 
-        with housekeeping():
-            await repeat_in_outage(self._bus, call, PUT_SECONDS)
+        await repeat_in_outage(self._bus, call, PUT_SECONDS)
 
     @asynccontextmanager
-    async def repeating_during(self, work: AbstractAsyncContextManager[None]) -> AsyncIterator[None]:
+    async def repeating_during(self, work: Callable[[], AbstractAsyncContextManager[None]]) -> AsyncIterator[None]:
         """Enter a worker's context, and repeat the subscriptions until it has ended."""
         with housekeeping():
             task = asyncio.create_task(self._repeat_all(), name=f"subscriptions of {self._queue}")
         try:
-            async with work:
+            async with work():
                 yield
         finally:
             task.cancel()
 
     async def _repeat_all(self) -> None:
-        delay = RetryDelay(FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
+        delay = RetryDelay(*RETRY_SECONDS)
         while not self._bus.closed:
             await asyncio.sleep(RENEW_SECONDS)
             for topic, lock in list(self._topics.items()):

@@ -3,11 +3,7 @@
 All of that is one call, the *exchange*, in which the worker lists every job that it has. A job that it omits returns to
 the queue without using an attempt. So a failed exchange needs no repair: the next one states everything again.
 
-Each handler occupies a *slot* until it ends, even after its job was cancelled. A *claim* is the worker's right to run
-one job. To *drain* is to take no more jobs, and to let the running ones finish.
-
-A job takes at most one slot. If it is assigned again while its cancelled handler still runs, the new claim is *parked*:
-it has no slot, and is given back when that handler ends. Its timeout runs, so a job that hangs for ever still fails.
+`claims` has the state of each job. To *drain* is to take no more jobs, and to let the running ones finish.
 
 A worker that cannot reach the dispatcher keeps its jobs running and keeps their outcomes. The worker cannot know
 whether its lease has expired, because leases do not expire while the cluster has no quorum.
@@ -20,19 +16,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
-
-import msgspec
 
 from ....bus.codec import encode_item
 from ....bus.lease_clock import lease_clock
 from ....bus.rpc.client import Client
-from ....bus.rpc.header_context import FrozenHeaders, housekeeping
-from ....bus.rpc.services.exit_signal import find_task_exit
-from ....bus.rpc.timing.deadlines import STALL_SECONDS
+from ....bus.rpc.header_context import housekeeping
+from ....bus.rpc.services.exit_signal import draining_before_exit, draining_workers_on_exit
+from ....bus.rpc.services.running_workers import running_worker
 from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
 from ....bus.rpc.timing.wakeups import Signal
 from ....errors import BadArguments, CoveyError, Denied, Timeout
@@ -41,22 +36,15 @@ from ...interfaces.queue import (
     MAX_WAIT_SECONDS,
     RENEW_SECONDS,
     TIMEOUT_GRACE_SECONDS,
-    Assignment,
     Claim,
     Exchanged,
     JobDefaults,
     Outcome,
     call_queue,
 )
-from .calls import (
-    CALL_TIMEOUT_SECONDS,
-    FIRST_RETRY_SECONDS,
-    LONGEST_RETRY_SECONDS,
-    repeat_in_outage,
-    start_component_if_missing,
-)
-from .handler import Attempt, JobHandler, RunningJob
-from .outcomes import failure_outcome, log_late_failure, read_outcome
+from .calls import CALL_TIMEOUT_SECONDS, RETRY_SECONDS, repeat_in_outage, start_component_if_missing
+from .claims import Claims
+from .handler import JobHandler
 
 log = logging.getLogger(__name__)
 
@@ -72,9 +60,6 @@ LEAVE_SECONDS = 3.0
 STUCK_SECONDS = 10.0
 """How long cancelled handlers may hold all slots before the worker no longer counts as one."""
 
-AFTER_STALL_SECONDS = 1.0
-"""How long a timeout that fires late waits for an outcome. An isolated attempt's processes must end within it."""
-
 MAX_OUTCOME_BYTES = 128 * 1024
 """An exchange ends with the outcome that reaches this size."""
 
@@ -82,44 +67,33 @@ BACKOFF_SECONDS = (1.0, 60.0)
 """The first and the longest time for which a worker backs off."""
 
 
-def _guaranteed_seconds(assignment: Assignment) -> float:
-    """Return for how long a newly assigned job is certain to stay with this worker, even without a renewal."""
-    if assignment.timeout is None:
-        return LEASE_SECONDS
-    return min(LEASE_SECONDS, assignment.timeout + TIMEOUT_GRACE_SECONDS)
+def _select_outcomes(unreported: dict[Claim, Outcome]) -> dict[Claim, Outcome]:
+    """Return the first outcomes, up to and including the one that reaches `MAX_OUTCOME_BYTES`."""
+    selected = {}
+    size = 0
+    for claim, outcome in unreported.items():
+        selected[claim] = outcome
+        size += len(encode_item(outcome))
+        if size >= MAX_OUTCOME_BYTES:
+            break
+    return selected
 
 
 class Worker:
-    """Runs the jobs of one queue. Each claim that it has is running, is parked, or has an unreported outcome."""
+    """Makes the exchanges for one queue, and drains."""
 
     def __init__(
-        self,
-        bus: Client,
-        queue: str,
-        handler: JobHandler,
-        concurrency: int,
-        defaults: JobDefaults | None = None,
-        on_stuck: Callable[[], object] | None = None,
+        self, bus: Client, handler: JobHandler, defaults: JobDefaults | None, on_stuck: Callable[[], object] | None
     ) -> None:
         self._bus = bus
-        self._queue = queue
+        self._queue = handler.queue
         self._handler = handler
-        self._concurrency = concurrency
         self._defaults = defaults
         self._on_stuck = on_stuck
         self._loop = asyncio.get_running_loop()
         self._id = f"{bus.node.name[:64]}:{os.getpid()}:{os.urandom(6).hex()}"
         self._sequence = 0
         self._renewed_at = lease_clock()
-        self._running: dict[Claim, Attempt] = {}
-        self._unreported: dict[Claim, Outcome] = {}
-        self._parked: dict[Claim, RunningJob] = {}
-        self._overdue: set[Claim] = set()
-        """The claims whose timeouts have passed during a stall of this process, and wait for `AFTER_STALL_SECONDS`."""
-        self._abandoned: list[Claim] = []
-        """The claims that the worker keeps until its lease expires, because their jobs may have ended the program."""
-        self._busy_slots: set[str] = set()
-        """The ids of the jobs whose handlers have not ended, including those that are lost or have timed out."""
         self._last_usable_at = lease_clock()
         """When a slot was last seen to be free or to run a job."""
         self._is_stuck = False
@@ -127,14 +101,29 @@ class Worker:
         self._backoff = RetryDelay(*BACKOFF_SECONDS)
         self._backoff_left = 0.0
         """Seconds. They pass only after renewals that succeed, so a whole outage counts as one timeout."""
-        self._queue_may_have_jobs = True
-        """False from an exchange that left slots free until the queue has a job again."""
         self._drain_deadline: float | None = None
         self._drain_lock = asyncio.Lock()
         self._changed = Signal()
+        self._claims = Claims(handler, self._changed, self._is_interrupted)
         self._background_tasks: list[asyncio.Task[None]] = []
 
-    async def start(self) -> None:
+    @asynccontextmanager
+    async def working(self, drain_seconds: float) -> AsyncIterator[None]:
+        """Work for the duration of the context. At its end, running jobs have `drain_seconds` to finish."""
+        drain = partial(self._drain, drain_seconds)
+        try:
+            await self._start()
+            with running_worker(drain), draining_before_exit(drain):
+                try:
+                    async with draining_workers_on_exit():
+                        yield
+                finally:
+                    await drain()
+        finally:
+            self._cancel_all()
+            self._handler.close()
+
+    async def _start(self) -> None:
         """Begin to work. Raises the errors that waiting would not cure, such as Denied."""
         await self._handler.start()
         with housekeeping():
@@ -147,15 +136,15 @@ class Worker:
             for step in (self._exchange_then_wait, self._wait_for_jobs):
                 self._background_tasks.append(asyncio.create_task(self._repeat(step), name=f"worker of {self._queue}"))
 
-    async def drain(self, seconds: float) -> None:
+    async def _drain(self, seconds: float) -> None:
         """Take no more jobs, finish the running ones, and give back the rest. Draining again adds no time."""
         if self._drain_deadline is None:
             self._drain_deadline = self._loop.time() + seconds
         async with self._drain_lock:
             if not self._background_tasks:
                 return
-            if self._running:
-                log.info("waiting up to %g s for %d jobs of the queue '%s'", seconds, len(self._running), self._queue)
+            if running := self._claims.list_running():
+                log.info("waiting up to %g s for %d jobs of the queue '%s'", seconds, len(running), self._queue)
             try:
                 await self._changed.until(self._is_drained, self._drain_deadline - self._loop.time())
             except asyncio.CancelledError:  # A second signal ends the wait, but the stop is still a planned one.
@@ -165,23 +154,17 @@ class Worker:
 
     async def _cancel_and_return_jobs(self) -> None:
         """Cancel the unfinished jobs, give their handlers time to clean up, and return the jobs to the queue."""
-        unfinished = len(self._running)
+        unfinished = len(self._claims.list_running())
         if unfinished:
             log.warning("giving back %d unfinished jobs of the queue '%s'", unfinished, self._queue)
         self._cancel_all()
         # This task may have been cancelled. In Python 3.11.2, a timeout would then raise CancelledError in it.
-        await asyncio.create_task(self._changed.until(lambda: not self._busy_slots, CLEANUP_SECONDS))
-        with housekeeping():  # These calls skip the program's headers and middleware.
-            await self._report_leaving(unfinished)
-
-    def close(self) -> None:
-        """Stop at once."""
-        self._cancel_all()
-        self._handler.close()
+        await asyncio.create_task(self._changed.until(lambda: not self._claims.busy_slots, CLEANUP_SECONDS))
+        await self._report_leaving(unfinished)
 
     def _is_drained(self) -> bool:
         """Return whether a drain can end: all jobs have ended and are reported, or the worker cannot continue."""
-        return self._is_interrupted() or not (self._running or self._unreported)
+        return self._is_interrupted() or not (self._claims.list_running() or self._claims.list_outcomes())
 
     def _is_interrupted(self) -> bool:
         """Whether the connection was closed, or the event loop is ending and has cancelled every task."""
@@ -190,13 +173,8 @@ class Worker:
     def _cancel_all(self) -> None:
         while self._background_tasks:
             self._background_tasks.pop().cancel()
-        self._cancel_jobs()
-
-    def _cancel_jobs(self) -> None:
-        for attempt in self._running.values():
-            attempt.cancel()
-        self._running.clear()
-        self._parked.clear()
+        for claim in list(self._claims.states):
+            self._claims.give_back(claim)
 
     async def _report_leaving(self, unfinished: int) -> None:
         """Report the remaining outcomes, and then that this worker is leaving. A failure is only logged.
@@ -204,19 +182,17 @@ class Worker:
         `unfinished` is the number of jobs that the worker has just cancelled, for that log message.
         """
         try:
-            while self._unreported:
+            while self._claims.list_outcomes():
                 await repeat_in_outage(self._bus, self._exchange, LEAVE_SECONDS)
             await repeat_in_outage(self._bus, partial(self._exchange, leaving=True), LEAVE_SECONDS)
         except CoveyError as error:
-            count = unfinished + len(self._unreported)
+            count = unfinished + len(self._claims.list_outcomes())
             level = logging.WARNING if count else logging.DEBUG
             log.log(level, "cannot report %d jobs of '%s', so each may use an attempt: %s", count, self._queue, error)
 
-    # --- calls ----------------------------------------------------------------------------------------------
-
     async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
         """Run `step` again and again, with a delay after each error. Once the connection closes, cancel the jobs."""
-        delay = RetryDelay(FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
+        delay = RetryDelay(*RETRY_SECONDS)
         while not self._bus.closed:
             try:
                 await step()
@@ -224,14 +200,15 @@ class Worker:
                 await delay.wait_after(error, log, f"work on the queue '{self._queue}'")
             else:
                 delay.reset()
-        self._cancel_jobs()
+        for claim in list(self._claims.states):
+            self._claims.give_back(claim)
         self._changed.notify()
 
     def _free_slots(self) -> int:
         """Return how many more jobs the worker can take now."""
         is_started = bool(self._background_tasks)
         is_draining = self._drain_deadline is not None
-        return self._concurrency - len(self._busy_slots) if is_started and not is_draining else 0
+        return self._handler.concurrency - len(self._claims.busy_slots) if is_started and not is_draining else 0
 
     async def _exchange_then_wait(self) -> None:
         """Make an exchange, and wait until there is a reason for the next.
@@ -263,8 +240,8 @@ class Worker:
 
     def _update_is_stuck(self) -> None:
         """Update `_is_stuck`: whether cancelled handlers that do not end have held all slots for `STUCK_SECONDS`."""
-        has_free_slot = len(self._busy_slots) < self._concurrency
-        if self._running or has_free_slot:  # `_running` excludes the cancelled jobs.
+        has_free_slot = len(self._claims.busy_slots) < self._handler.concurrency
+        if has_free_slot or self._claims.list_running():
             self._last_usable_at = lease_clock()
             self._is_stuck = False
         elif not self._is_stuck and lease_clock() - self._last_usable_at >= STUCK_SECONDS:
@@ -280,20 +257,24 @@ class Worker:
             log.warning("cannot renew the lease for the queue '%s', retrying: %s", self._queue, error)
         # Only a successful exchange lists the lost jobs. A worker that is denied gets no list, so it assumes all lost.
         if isinstance(error, Denied):
-            for claim in list(self._running):
+            for claim in self._claims.list_running():
                 self._drop_lost_job(claim)
+
+    def _drop_lost_job(self, claim: Claim) -> None:
+        log.warning("lost the job %s of '%s': it was removed, or its lease or timeout ran out", claim.id, self._queue)
+        self._claims.give_back(claim)
 
     def _is_exchange_due(self) -> bool:
         """Return whether an exchange is worthwhile now, to take a job or to report an outcome."""
-        can_take = self._queue_may_have_jobs and self._free_slots() > 0
-        return can_take or bool(self._unreported)
+        can_take = self._claims.may_get_more and self._free_slots() > 0
+        return can_take or bool(self._claims.list_outcomes())
 
     async def _wait_for_jobs(self) -> None:
         """Once the queue seems empty, make one long poll for a ready job. If there is one, prompt an exchange."""
-        await self._changed.until(lambda: not self._queue_may_have_jobs)
+        await self._changed.until(lambda: not self._claims.may_get_more)
         methods = call_queue(self._bus, timeout=MAX_WAIT_SECONDS + CALL_TIMEOUT_SECONDS)
         if await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS):
-            self._queue_may_have_jobs = True
+            self._claims.may_get_more = True
             self._changed.notify()
 
     async def _exchange(self, leaving: bool = False, only_renew: bool = False) -> None:
@@ -301,10 +282,10 @@ class Worker:
 
         With `only_renew`, report no outcomes and take no jobs. `leaving` tells the dispatcher not to count this worker.
         """
-        outcomes = {} if only_renew else self._select_outcomes()
-        # A finished job whose outcome must wait for a later exchange is listed as running, so that it stays claimed.
-        postponed = [claim for claim in self._unreported if claim not in outcomes]
-        take = 0 if only_renew else max(self._free_slots() - len(postponed), 0)
+        unreported = self._claims.list_outcomes()
+        outcomes = {} if only_renew else _select_outcomes(unreported)
+        postponed = len(unreported) - len(outcomes)
+        take = 0 if only_renew else max(self._free_slots() - postponed, 0)
         self._sequence += 1
         sent_at = lease_clock()
         call = partial(
@@ -312,7 +293,8 @@ class Worker:
             queue=self._queue,
             worker=self._id,
             sequence=self._sequence,
-            running=(*self._running, *self._parked, *self._abandoned, *postponed),
+            # A finished job whose outcome must wait for a later exchange is listed too, so that it stays claimed.
+            running=tuple(claim for claim in self._claims.states if claim not in outcomes),
             outcomes=tuple(outcomes.values()),
             take=take,
             leaving=leaving,
@@ -320,21 +302,20 @@ class Worker:
         response = await start_component_if_missing(self._bus, self._call_with_defaults(call))
         self._renewed_at = sent_at
         for claim in outcomes:
-            del self._unreported[claim]
+            del self._claims.states[claim]
         for claim in response.lost:
-            # The dispatcher accepts a late outcome while nobody else has the job, so it gets to see each one.
-            may_report_late = claim in self._unreported or claim in self._overdue
-            if not may_report_late:
+            if not self._claims.may_report_late(claim):
                 self._drop_lost_job(claim)
         if take:
-            self._queue_may_have_jobs = len(response.jobs) == take
+            self._claims.may_get_more = len(response.jobs) == take
         elapsed = lease_clock() - sent_at
         for assignment in response.jobs:
             # After a late response or a suspension of this process, another worker may have done the job already.
-            is_still_claimed = elapsed < _guaranteed_seconds(assignment)
+            timeout = math.inf if assignment.timeout is None else assignment.timeout
+            is_still_claimed = elapsed < min(LEASE_SECONDS, timeout + TIMEOUT_GRACE_SECONDS)
             is_draining = self._drain_deadline is not None
             if is_still_claimed and not is_draining:
-                self._start_job(assignment)
+                self._claims.start(assignment)
         self._changed.notify()
 
     async def _call_with_defaults(self, exchange: Callable[..., Awaitable[Exchanged]]) -> Exchanged:
@@ -343,97 +324,3 @@ class Worker:
             with suppress(BadArguments):
                 return await exchange(defaults=self._defaults)
         return await exchange()
-
-    def _select_outcomes(self) -> dict[Claim, Outcome]:
-        """Return the oldest unreported outcomes, up to and including the one that reaches `MAX_OUTCOME_BYTES`."""
-        selected = {}
-        size = 0
-        for claim, outcome in self._unreported.items():
-            selected[claim] = outcome
-            size += len(encode_item(outcome))
-            if size >= MAX_OUTCOME_BYTES:
-                break
-        return selected
-
-    # --- jobs -----------------------------------------------------------------------------------------------
-
-    def _start_job(self, assignment: Assignment) -> None:
-        claim = Claim(assignment.id, assignment.claim)
-        headers = FrozenHeaders(assignment.headers)
-        topic = assignment.topic or None
-        job = RunningJob(self._queue, assignment.id, assignment.attempt, assignment.attempts, headers, topic)
-        if job.id in self._busy_slots:
-            self._park(claim, job, assignment.timeout)
-            return
-        attempt = self._running[claim] = Attempt(self._handler, job, assignment.body)
-        self._busy_slots.add(job.id)
-        attempt.task.add_done_callback(partial(self._finish, claim, attempt))
-        if assignment.timeout is not None:
-            due_at = self._loop.time() + assignment.timeout
-            timer = self._loop.call_at(due_at, self._on_timeout_due, claim, assignment.timeout, due_at)
-            attempt.task.add_done_callback(lambda _: timer.cancel())
-
-    def _park(self, claim: Claim, job: RunningJob, timeout: float | None) -> None:
-        log.warning("the job %s of '%s' waits for its cancelled handler, which still runs", job.id, job.queue)
-        self._parked[claim] = job
-        if timeout is not None:
-            self._loop.call_later(timeout, self._time_out_parked, claim, timeout)
-
-    def _time_out_parked(self, claim: Claim, seconds: float) -> None:
-        if job := self._parked.pop(claim, None):
-            error = Timeout(f"the job exceeded its timeout of {seconds:g} s, because an earlier attempt still runs")
-            self._unreported[claim] = self._handler.context.copy().run(failure_outcome, claim, job, error)
-            self._changed.notify()
-
-    def _give_back_parked(self, job_id: str) -> None:
-        """Prompt an exchange that omits a job's parked claim, so that the job starts again with its whole timeout."""
-        for claim in [claim for claim in self._parked if claim.id == job_id]:
-            del self._parked[claim]
-            self._queue_may_have_jobs = True
-
-    def _finish(self, claim: Claim, ended: Attempt, task: asyncio.Task[msgspec.Raw | None]) -> None:
-        self._busy_slots.remove(claim.id)
-        self._give_back_parked(claim.id)
-        self._changed.notify()
-        attempt = self._running.pop(claim, None)
-        if task.cancelled() and self._handler.is_async and (error := find_task_exit()):
-            self._abandon(claim, error)
-        elif attempt is None:
-            ended.context.copy().run(log_late_failure, ended.job, task)
-        elif task.cancelled() and self._is_interrupted():
-            attempt.cancel()  # This reaches a thread. The job is not at fault, so it has no outcome.
-        else:
-            self._unreported[claim] = attempt.context.copy().run(read_outcome, claim, attempt.job, task)
-
-    def _abandon(self, claim: Claim, error: BaseException) -> None:
-        """Treat a job as in a crash. Its handler may have started the task that exits, and would end each worker."""
-        message = "a task has ended the event loop, so the job %s of '%s' loses its worker"
-        log.error(message, claim.id, self._queue, exc_info=error)
-        self._abandoned.append(claim)
-
-    def _on_timeout_due(self, claim: Claim, seconds: float, due_at: float) -> None:
-        """Time a job out. After a stall, first let this process read an outcome that may have been ready in time."""
-        if self._loop.time() > due_at + STALL_SECONDS:
-            self._overdue.add(claim)
-            self._loop.call_later(AFTER_STALL_SECONDS, self._time_out, claim, seconds)
-        else:
-            self._time_out(claim, seconds)
-
-    def _time_out(self, claim: Claim, seconds: float) -> None:
-        self._overdue.discard(claim)
-        attempt = self._running.get(claim)
-        if attempt is None or attempt.task.done():
-            return
-        del self._running[claim]
-        attempt.cancel()
-        error = Timeout(f"the job exceeded its timeout of {seconds:g} s")
-        self._unreported[claim] = attempt.context.copy().run(failure_outcome, claim, attempt.job, error)
-        self._changed.notify()
-
-    def _drop_lost_job(self, claim: Claim) -> None:
-        """Cancel a job that is no longer assigned to this worker, and discard any outcome of it."""
-        log.warning("lost the job %s of '%s': it was removed, or its lease or timeout ran out", claim.id, self._queue)
-        self._unreported.pop(claim, None)
-        self._parked.pop(claim, None)
-        if attempt := self._running.pop(claim, None):
-            attempt.cancel()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
+import pytest
 from covey.bus.backoff import backoff
 from covey.bus.rpc.timing.retry_delay import RetryDelay
 from covey.bus.virtual_clock import VirtualClockLoop
@@ -39,3 +40,20 @@ def test_a_lasting_error_gives_one_warning_unless_it_is_an_outage(caplog) -> Non
     warnings = [record for record in caplog.records if record.levelno == logging.WARNING]
     caplog.clear()
     assert ["cannot read it: it is damaged" in record.getMessage() for record in warnings] == [True]
+
+
+def test_the_last_error_is_raised_once_no_time_is_left() -> None:
+    """An async `report` is awaited, and the last delay is shortened."""
+    reported_at = []
+
+    async def fail() -> None:
+        raise NoQuorum("no quorum")
+
+    async def report(error: object) -> None:
+        reported_at.append(asyncio.get_running_loop().time())
+
+    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner, pytest.raises(NoQuorum):
+        now = runner.get_loop().time
+        end = now() + 3
+        runner.run(RetryDelay(60, 60).until_success(fail, report, seconds_left=lambda: round(end - now(), 1)))
+    assert reported_at == pytest.approx([end - 3, end], abs=0.05)
