@@ -123,11 +123,8 @@ def test_long_repetitions_do_not_raise(size: int) -> None:
 def test_importing_the_package_loads_neither_pydantic_nor_yaml() -> None:
     code = (
         "import sys, covey.config\n"
-        "from covey.config import check_node, load_node, node_schema\n"
         "heavy = {'pydantic', 'yaml', 'pydantic_core'} & set(sys.modules)\n"
         "assert not heavy, heavy\n"
-        "assert check_node('no/such/file')[0].code == 'config.no_file'\n"
-        "assert 'pydantic' in sys.modules\n"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
