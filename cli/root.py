@@ -12,10 +12,13 @@ from typing import TYPE_CHECKING, Any, NoReturn, TextIO
 
 import click
 
-from ..errors import CoveyError, InternalError, UsageError
+from .. import __version__
+from ..errors import CoveyError, InternalError, Timeout, UsageError
+from ..plugins.timed_import import TimeIsUp
 from .core.command_types import fail_unknown_command
 from .core.options import global_options, wants_json
 from .core.output import print_warning
+from .core.plugin_commands import apply_global_options, collect_commands, list_summaries
 from .core.repeats import warn_of_repeats
 from .core.session import DEFERRED_QUERIES_KEY
 
@@ -110,20 +113,16 @@ class Root(click.Group):
 
             manager = PluginManager()
             manager.load("covey")
-            provided = [command for _, commands in manager.call("covey_commands") for command in commands]
-            self._plugins = {}
+            self._plugins = collect_commands(manager.call("covey_commands"))
             failed = [each for each in manager.status("covey") if each.state == "failed"]
             self._plugin_failures = tuple(f"the plugin {each.name} has failed: {each.reason}" for each in failed)
-            for command in provided:
-                if isinstance(command, click.Command) and command.name:
-                    self._plugins.setdefault(command.name, command)
         return self._plugins
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, COMMANDS))
-        for task, commands in COMMANDS_BY_TASK.items():
+        for task, summaries in _summaries_by_task().items():
             with formatter.section(task):
-                formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in commands.items()])
+                formatter.write_dl([(name.ljust(width), summary) for name, summary in summaries.items()])
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete a command name without importing its module."""
@@ -131,9 +130,8 @@ class Root(click.Group):
 
         if incomplete and not incomplete[0].isalnum():
             return super().shell_complete(ctx, incomplete)  # It is an option.
-        return [
-            CompletionItem(name, help=summary) for name, (_, summary) in COMMANDS.items() if name.startswith(incomplete)
-        ]
+        rows = [row for summaries in _summaries_by_task().values() for row in summaries.items()]
+        return [CompletionItem(name, help=summary) for name, summary in rows if name.startswith(incomplete)]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if not ctx.resilient_parsing:
@@ -152,7 +150,10 @@ class Root(click.Group):
             for failure in () if ctx.resilient_parsing else self._plugin_failures:
                 print_warning(failure)
             fail_unknown_command(ctx, args, [*builtin, *self._plugin_commands()])
-        return super().resolve_command(ctx, args)
+        name, command, rest = super().resolve_command(ctx, args)
+        if self._plugins and command in self._plugins.values():
+            apply_global_options(ctx, args)
+        return name, command, rest
 
     def _subcommands_of(self, ctx: click.Context, group: str) -> list[str]:
         command = self.get_command(ctx, group)
@@ -163,6 +164,8 @@ class Root(click.Group):
             return super().invoke(ctx)
         except BrokenPipeError as error:  # click would turn this into exit code 1.
             raise _PipeClosed from error
+        except TimeIsUp as error:
+            raise Timeout(f"the command {error}", "it was interrupted, and may have taken effect") from None
         except KeyboardInterrupt:  # click would print an empty line.
             raise click.Abort from None
 
@@ -193,6 +196,17 @@ class Root(click.Group):
         sys.exit(code)
 
 
+def _summaries_by_task() -> dict[str, dict[str, str]]:
+    """Return the summary of each command that can be run, under its heading."""
+    reserved = COMMANDS.keys() - REPLACEABLE_COMMANDS
+    added = {name: summary for name, summary in list_summaries().items() if name not in reserved}
+    tasks = {
+        task: {name: summary for name, (_, summary) in commands.items() if name not in added}
+        for task, commands in COMMANDS_BY_TASK.items()
+    }
+    return tasks | {"From plugins": added} if added else tasks
+
+
 def _prepare_output_streams() -> None:
     """Replace closed output streams with /dev/null, and escape characters that the locale cannot encode."""
     sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: PTH123, SIM115 (it stays open)
@@ -218,9 +232,7 @@ def _report_error(error: Exception, arguments: Sequence[str]) -> int:
         import traceback
 
         traceback.print_exc()
-    if (
-        isinstance(error, click.UsageError) and type(error).__name__ == "NoArgsIsHelpError"
-    ):  # Older click lacks the class.
+    if isinstance(error, click.exceptions.NoArgsIsHelpError):
         click.echo(error.format_message(), err=True)
         return UsageError.exit_code
     converted = _to_covey_error(error)
@@ -248,31 +260,7 @@ def _to_covey_error(error: Exception) -> CoveyError:
     )
 
 
-def _make_root(name: str, **attributes: Any) -> Root:
-    group = Root(name, no_args_is_help=True, **attributes)
-    group.params.extend([_version_option(), *global_options()])
-    return group
-
-
-def _version_option() -> click.Option:
-    def show(context: click.Context, _: click.Parameter, requested: bool) -> None:
-        if requested:
-            from .. import __version__
-
-            click.echo(f"covey {__version__}")
-            context.exit()
-
-    return click.Option(
-        ["-V", "--version"],
-        is_flag=True,
-        is_eager=True,
-        expose_value=False,
-        callback=show,
-        help="Show the version and exit.",
-    )
-
-
-root = _make_root(
+root = Root(
     "covey",
     help="A ZeroMQ message bus with plugins for small Linux clusters, with configuration and failover.\n\n"
     "Commands connect to the local node through its state directory (--state or COVEY_STATE). The --output, "
@@ -282,4 +270,7 @@ root = _make_root(
     "covey lab up --nodes 3 --detach\n"
     "covey --state covey-lab/n1 cluster status",
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
+    no_args_is_help=True,
 )
+click.version_option(__version__, "-V", "--version", message="covey %(version)s")(root)
+root.params.extend(global_options())

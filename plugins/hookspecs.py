@@ -86,8 +86,8 @@ def covey_component() -> Component:  # type: ignore[empty-body]
 def covey_commands() -> list[object]:  # type: ignore[empty-body]
     """Return `click.Command` objects to add to the `covey` command.
 
-    Called on every plugin when the requested command is `queue`, or is not built in. Duplicate names are ignored. A
-    command's return value is its exit code, and a `covey.CoveyError` is displayed like any other covey error.
+    Called for help and completion, and when the command is `queue`, `run` or not built in. Duplicate names are ignored.
+    A command's return value is its exit code, and a `covey.CoveyError` is displayed like any other covey error.
     """
 
 

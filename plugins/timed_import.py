@@ -1,9 +1,11 @@
-"""Import a module with a deadline, without a thread, so that the daemon can still fork afterwards."""
+"""Limits the time of a plugin's import or command without a thread, so that the daemon can still fork afterwards."""
 
 from __future__ import annotations
 
 import signal
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from types import ModuleType
 
@@ -13,8 +15,24 @@ IMPORT_TIMEOUT_SECONDS = 10.0
 _timed_out: set[str] = set()  # Forked children inherit this set, so they do not wait again.
 
 
-class _Expired(BaseException):
-    """Interrupts an import. `except Exception` in the plugin does not catch it."""
+class TimeIsUp(KeyboardInterrupt):
+    """Interrupts a plugin as Ctrl-C does. Neither `except Exception` nor an event loop swallows it."""
+
+
+@contextmanager
+def time_limit(seconds: float) -> Iterator[None]:
+    """Raise TimeIsUp in the block after this time. Only the main thread can use it."""
+
+    def interrupt(*_: object) -> None:
+        raise TimeIsUp(f"did not finish within {seconds:g} s")
+
+    previous_handler = signal.signal(signal.SIGALRM, interrupt)
+    try:
+        signal.setitimer(signal.ITIMER_REAL, min(max(seconds, 1e-3), 1e9))  # Zero would mean never.
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, previous_handler)
 
 
 def timed_import(module: str) -> ModuleType:
@@ -23,17 +41,9 @@ def timed_import(module: str) -> ModuleType:
         raise TimeoutError(f"it did not finish within {IMPORT_TIMEOUT_SECONDS:g} s")
     if threading.current_thread() is not threading.main_thread() or signal.getitimer(signal.ITIMER_REAL)[0]:
         return import_module(module)
-    previous_handler = signal.signal(signal.SIGALRM, _raise_expired)
     try:
-        signal.setitimer(signal.ITIMER_REAL, IMPORT_TIMEOUT_SECONDS)
-        return import_module(module)
-    except _Expired as error:
+        with time_limit(IMPORT_TIMEOUT_SECONDS):
+            return import_module(module)
+    except TimeIsUp as error:
         _timed_out.add(module)
-        raise TimeoutError(f"it did not finish within {IMPORT_TIMEOUT_SECONDS:g} s") from error
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, previous_handler)
-
-
-def _raise_expired(*_: object) -> None:
-    raise _Expired
+        raise TimeoutError(f"it {error}") from error

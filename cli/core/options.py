@@ -16,8 +16,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
-
     Converter = click.ParamType[Any]
 else:
     Converter = click.ParamType  # Older versions of click cannot be subscripted.
@@ -75,12 +73,6 @@ def _store_setting(context: click.Context, parameter: click.Parameter, value: An
         setattr(context.ensure_object(Settings), parameter.name, value)
 
 
-def _complete_directory(_: click.Context, __: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    from click.shell_completion import CompletionItem
-
-    return [CompletionItem(incomplete, type="dir")]  # The shell lists the directories.
-
-
 @cache
 def global_options() -> tuple[click.Parameter, ...]:
     """Return the global options. All commands share them, because click is slow to create an option."""
@@ -94,7 +86,7 @@ def global_options() -> tuple[click.Parameter, ...]:
             ["--state"],
             metavar="DIR",
             help=f"State directory of the local node (default: $COVEY_STATE or {DEFAULT_STATE_DIR}).",
-            shell_complete=_complete_directory,
+            shell_complete=click.Path(file_okay=False).shell_complete,
         ),
         GlobalOption(["--timeout"], type=DURATION, metavar="TIME", help="How long to wait for a result, e.g. 10s."),
         GlobalOption(["--cluster"], metavar="ID", help="Fail unless the node is in this cluster (name or id)."),

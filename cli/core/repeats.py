@@ -13,6 +13,7 @@ import click
 
 from .command_types import Command
 from .options import GlobalOption
+from .output import print_warning
 
 Occurrences = list[tuple[str, Any]]
 """The occurrences of one option, as spelling and value. The value of a flag is None."""
@@ -21,15 +22,13 @@ Occurrences = list[tuple[str, Any]]
 def warn_of_repeats(context: click.Context, arguments: Sequence[str]) -> None:
     """Print a warning for each option that overrides an earlier, different value."""
     for text in _describe_overrides(context, list(arguments)):
-        from .output import print_warning
-
         print_warning(text)
 
 
 def _describe_overrides(context: click.Context, arguments: list[str]) -> Iterator[str]:
     """Describe each override. Only the values of global options are shown, because others can be secrets."""
     global_values: dict[str, list[str]] = {}
-    for options in _options_by_level(context, arguments):
+    for options in options_by_level(context, arguments):
         for option, occurrences in options:
             spellings = list(dict.fromkeys(spelling for spelling, _ in occurrences))
             if isinstance(option, GlobalOption):
@@ -44,7 +43,7 @@ def _describe_overrides(context: click.Context, arguments: list[str]) -> Iterato
                 yield f"{spelling} {values[-1]!r} overrides the earlier {spelling} {earlier!r}"
 
 
-def _options_by_level(context: click.Context, arguments: list[str]) -> Iterator[list[tuple[click.Option, Occurrences]]]:
+def options_by_level(context: click.Context, arguments: list[str]) -> Iterator[list[tuple[click.Option, Occurrences]]]:
     """Yield the options of each command on the line. Stop at a syntax error, which the real parser reports."""
     while True:
         try:

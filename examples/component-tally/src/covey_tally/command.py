@@ -1,6 +1,7 @@
 """The `covey tally` command."""
 
 import asyncio
+import json
 
 import click
 import covey
@@ -16,7 +17,11 @@ def tally(name: str | None, add: int) -> None:
     covey tally visits --add 2
     covey tally
     """
-    for counter, total in asyncio.run(ask(name, add)).items():
+    totals = asyncio.run(ask(name, add))
+    if click.get_current_context().meta.get("covey.output") in ("json", "yaml"):  # JSON is valid YAML.
+        click.echo(json.dumps(totals))
+        return
+    for counter, total in totals.items():
         click.echo(f"{counter}  {total}")
 
 
