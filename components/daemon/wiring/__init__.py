@@ -1,1 +1,0 @@
-"""The entry points of the services `dcm` and `resources`, each of which combines several packages."""
