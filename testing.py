@@ -40,6 +40,7 @@ from .bus import virtual_clock
 from .bus.rpc.typed.interface_check import check_interface
 from .bus.transport.keys import make_keys
 from .components.client.blocking.connection import connect_sync
+from .components.client.cluster_readiness import ALL_CONTROLLERS_REPORTED_STEP, wait_until_ready
 from .components.client.connection import Connection, connect
 from .components.daemon.process.fork_server import ForkedProcess, ForkServer
 from .components.daemon.process.test_harness import (
@@ -50,7 +51,6 @@ from .components.daemon.process.test_harness import (
     hosted_cluster,
     with_timeout,
 )
-from .components.management.diagnostics.readiness import ALL_CONTROLLERS_REPORTED_STEP, wait_until_ready
 from .components.management.failover.hosted import hosted_guards
 from .controllers.api.base import Controller
 from .controllers.kit.contract_tests import ContractTest, Skipped, contract_of

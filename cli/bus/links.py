@@ -18,7 +18,7 @@ LOAD_COLUMNS = ("link", "state", "rtt ms", "loss", "throughput", "queue ms", "fi
 
 async def fetch_named_loads(session: Session, node: int | None, names: Mapping[int, str]) -> list[LinkLoad] | None:
     """Return the load of a node's links with the names of their ends, or None if it is unknown."""
-    from ...components.management.diagnostics.link_loads import fetch_loads
+    from ...components.client.link_loads import fetch_loads
 
     node_names = NodeFormatter(names)
     loads = await fetch_loads(session, node)
@@ -36,7 +36,7 @@ def load_table(loads: Sequence[LinkLoad] | None) -> Table:
 
 def load_rows(loads: Sequence[LinkLoad]) -> list[tuple[str, ...]]:
     """Return the rows of the table `LOAD_COLUMNS`."""
-    from ...components.management.diagnostics.link_loads import format_rate, format_topics
+    from ...components.client.link_loads import format_rate, format_topics
 
     return [
         (

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from ...components.client.operations.operation import TIMEOUT_HINT
-from ...components.client.operations.waiting import poll_until
-from ...components.interfaces.health import ClusterStatus
-from ...components.management.diagnostics.readiness import (
+from ...components.client.cluster_readiness import (
     CALL_TIMEOUT_SECONDS,
     Obstacle,
     describe_obstacles,
     find_obstacles,
     only_failures,
 )
+from ...components.client.operations.operation import TIMEOUT_HINT
+from ...components.client.operations.waiting import poll_until
+from ...components.interfaces.health import ClusterStatus
 from ..core.output import print_warning
 from ..core.session import Session
 

@@ -99,7 +99,7 @@ async def _mark_failover_services(session: Session, result: Reload) -> Reload:
     from msgspec import UNSET
     from msgspec.structs import replace
 
-    from ...components.management.cluster_file.dependents import find_dependents
+    from ...components.client.dependents import find_dependents
 
     settings = [each.setting for each in result.changed if each.setting.startswith("controllers.")]
     controllers = [each.name for each in result.plugins or () if each.group == CONTROLLERS]

@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeVar
 from msgspec import UNSET
 
 from ...bus.counters import FORGOTTEN_SERVICES, LinkLoad
+from ...components.client.link_loads import fetch_own_loads
 from ...components.client.queue_start import are_queues_unused
 from ...components.interfaces.failover import ROLES, SERVICE_STATES, SERVICES, query_failover
 from ...components.interfaces.health import ClusterStatus
@@ -20,7 +21,6 @@ from ...components.interfaces.registry import failures_tolerated_now
 from ...components.interfaces.rollouts import ROLLOUT_STATES
 from ...components.management.backups import SCHEDULES_PREFIX
 from ...components.management.backups.interface import call_backups
-from ...components.management.diagnostics.link_loads import fetch_own_loads
 from ...errors import CoveyError, NoService, NoVerb
 from ..core.options import Settings
 from ..core.session import Session, open_session

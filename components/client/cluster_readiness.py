@@ -12,15 +12,15 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ....bus.rpc.client import Client
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....errors import CoveyError, NoVerb, Timeout
-from ...client.registry.listing import read_prefix
-from ...interfaces.dcm import DcmMethods, call_dcm
-from ...interfaces.failover import MEMBERS, SERVICES, STATES, Definition, MemberSummary, ServiceRecords, State
-from ...interfaces.health import ClusterStatus, NodeStatus
-from ...interfaces.label_states import LABEL_PREFIXES, read_label_states
-from ...interfaces.resources import ClassListing, ResourcesMethods, call_resources
+from ...bus.rpc.client import Client
+from ...bus.rpc.timing.retry_delay import RetryDelay
+from ...errors import CoveyError, NoVerb, Timeout
+from ..interfaces.dcm import DcmMethods, call_dcm
+from ..interfaces.failover import MEMBERS, SERVICES, STATES, Definition, MemberSummary, ServiceRecords, State
+from ..interfaces.health import ClusterStatus, NodeStatus
+from ..interfaces.label_states import LABEL_PREFIXES, read_label_states
+from ..interfaces.resources import ClassListing, ResourcesMethods, call_resources
+from .registry.listing import read_prefix
 
 CALL_TIMEOUT_SECONDS = 5.0
 """How long a node may take to respond."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ....bus.rpc.typed.interface import Caller
-from ....errors import NoService
-from ...client.registry.listing import read_prefix
-from ...interfaces.failover import STATES, Dependent, State, query_failover
+from ...bus.rpc.typed.interface import Caller
+from ...errors import NoService
+from ..interfaces.failover import STATES, Dependent, State, query_failover
+from .registry.listing import read_prefix
 
 TIMEOUT_SECONDS = 10.0
 

@@ -6,11 +6,11 @@ import asyncio
 
 from msgspec.structs import replace
 
-from ....bus.counters import LinkLoad
-from ....bus.rpc.typed.interface import Caller
-from ....bus.server.interface import call_broker
-from ....config.utilities.display_units import format_quantity
-from ....errors import CoveyError
+from ...bus.counters import LinkLoad
+from ...bus.rpc.typed.interface import Caller
+from ...bus.server.interface import call_broker
+from ...config.utilities.display_units import format_quantity
+from ...errors import CoveyError
 
 TIMEOUT_SECONDS = 1.5
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 
-from ....bus.rpc.services.service import verb
-from ...dcm.lifecycle.rpc_context import RpcContext
-from ...dcm.plugins.hosted import HostedComponents
-from ...dcm.plugins.status import COMPONENTS, CONTROLLERS, PluginList
-from ...interfaces.plugins import PluginObstacle, PluginRow
-from ...interfaces.resources import call_resources
+from ...bus.rpc.services.service import verb
+from ..dcm.lifecycle.rpc_context import RpcContext
+from ..dcm.plugins.hosted import HostedComponents
+from ..dcm.plugins.status import COMPONENTS, CONTROLLERS, PluginList
+from ..interfaces.plugins import PluginObstacle, PluginRow
+from ..interfaces.resources import call_resources
 
 FAILED_STATES = ("failed", "incompatible")
 

@@ -12,7 +12,7 @@ def covey_component() -> Component:
     return Component(
         name="dcm",
         summary="Configuration: starts and stops the components, defines nodes, checks identity at each join.",
-        main="covey.components.daemon.wiring.dcm:main",
+        main="covey.components.daemon.dcm_service:main",
         offers={"dcm.local": (), "dcm.join": ("registry.reads",)},
         data=("registry",),
         features=list_features(DcmCapability),

@@ -12,7 +12,7 @@ def covey_component() -> Component:
     return Component(
         name="resources",
         summary="manages resource controllers and stores discovered resources in the registry",
-        main="covey.components.daemon.wiring.resources:main",
+        main="covey.components.resources.service:main",
         offers={"resources": ("dcm.local", "registry.reads", "registry.writes", "groups")},
         data=("dcm", "registry"),
         features=list_features(ResourcesCapability),

@@ -16,22 +16,22 @@ from typing import Any
 
 import msgspec
 
-from ....bus.messages import CLIENT_TOPIC, GOODBYE
-from ....bus.rpc.component_context import ComponentContext
-from ....bus.rpc.driver import Background
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....errors import CoveyError
-from ....plugins import debugger
-from ...interfaces.dcm import call_dcm
-from ...management.alerts.conditions.definition_watch import watch_conditions
-from ...management.alerts.health.monitor import HealthMonitor
-from ...management.alerts.messages import ConditionsChanged
-from ...resources.classes.builtin import builtin_class_versions, builtin_controller_names
-from ...resources.classes.class_publisher import ClassPublisher
-from ...resources.classes.version_exchange import Member, VersionExchange
-from ...resources.effects import EffectRunner
-from ...resources.machine import ResourcesMachine
-from ...resources.messages import (
+from ...bus.messages import CLIENT_TOPIC, GOODBYE
+from ...bus.rpc.component_context import ComponentContext
+from ...bus.rpc.driver import Background
+from ...bus.rpc.timing.retry_delay import RetryDelay
+from ...errors import CoveyError
+from ...plugins import debugger
+from ..interfaces.dcm import call_dcm
+from ..management.alerts.conditions.definition_watch import watch_conditions
+from ..management.alerts.health.monitor import HealthMonitor
+from ..management.alerts.messages import ConditionsChanged
+from .classes.builtin import builtin_class_versions, builtin_controller_names
+from .classes.class_publisher import ClassPublisher
+from .classes.version_exchange import Member, VersionExchange
+from .effects import EffectRunner
+from .machine import ResourcesMachine
+from .messages import (
     BuiltinClassesLoaded,
     ControllerAppeared,
     ControllerEntry,
@@ -42,9 +42,9 @@ from ...resources.messages import (
     IntervalsConfigured,
     RegistryOpened,
 )
-from ...resources.model.health_classes import HEALTH_CLASSES
-from ...resources.rpc.cluster_queries import ClusterQueries
-from ...resources.settings import settings_from_node_config
+from .model.health_classes import HEALTH_CLASSES
+from .rpc.cluster_queries import ClusterQueries
+from .settings import settings_from_node_config
 
 log = logging.getLogger("covey.components.resources")  # The node log derives the component from this name.
 

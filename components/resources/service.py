@@ -11,45 +11,45 @@ from typing import cast
 
 import msgspec
 
-from ....bus.messages import Role
-from ....bus.rpc.calls.large_results import LargeResults
-from ....bus.rpc.client import Client
-from ....bus.rpc.component_context import ComponentContext
-from ....bus.rpc.driver import Background
-from ....bus.rpc.services.service import verb
-from ....bus.rpc.timing.retry_delay import jittered
-from ....config.utilities.timestamps import format_time
-from ....controllers.api.base import Node
-from ....controllers.runtime.interface import call_controller
-from ....controllers.schema.classes import ClassDescription, from_wire
-from ....plugins import debugger
-from ...client.connection import Connection
-from ...client.trusted_clock import TrustedClock
-from ...interfaces.health import Finding
-from ...management.alerts.conditions.abandoned_alerts import adopt_alerts
-from ...management.alerts.conditions.responses import Responder
-from ...management.alerts.conditions.transitions import AlertTracker, track_alerts
-from ...management.alerts.health.classes import HealthClasses, load_descriptions
-from ...management.alerts.health.monitor import HealthMonitor
-from ...management.alerts.rpc.condition_rpc import ConditionHandlers
-from ...management.alerts.rpc.condition_status import ConditionStatus
-from ...management.alerts.rpc.health_queries import HealthQueries
-from ...management.declared.apply.section import DeclarationSection
-from ...management.declared.handlers import DeclaredHandlers
-from ...management.declared.model.declaration import SECTION
-from ...management.declared.node.enforcement import Enforcement
-from ...management.declared.store.content_store import ContentStore
-from ...resources.actors.candidacy import Candidacies, Duties
-from ...resources.effects import EffectRunner
-from ...resources.machine import ResourcesMachine
-from ...resources.messages import Term
-from ...resources.rpc.change_router import ChangeRouter
-from ...resources.rpc.cluster_queries import ClusterQueries
-from ...resources.rpc.resource_rpc import ResourceHandlers
-from ...resources.settings import Settings, settings_from_node_config
-from ...sections.plan import SERVICE as SECTION_SERVICE
-from ...sections.service import PlannerService
-from .resources_boot import Boot
+from ...bus.messages import Role
+from ...bus.rpc.calls.large_results import LargeResults
+from ...bus.rpc.client import Client
+from ...bus.rpc.component_context import ComponentContext
+from ...bus.rpc.driver import Background
+from ...bus.rpc.services.service import verb
+from ...bus.rpc.timing.retry_delay import jittered
+from ...config.utilities.timestamps import format_time
+from ...controllers.api.base import Node
+from ...controllers.runtime.interface import call_controller
+from ...controllers.schema.classes import ClassDescription, from_wire
+from ...plugins import debugger
+from ..client.connection import Connection
+from ..client.trusted_clock import TrustedClock
+from ..interfaces.health import Finding
+from ..management.alerts.conditions.abandoned_alerts import adopt_alerts
+from ..management.alerts.conditions.responses import Responder
+from ..management.alerts.conditions.transitions import AlertTracker, track_alerts
+from ..management.alerts.health.classes import HealthClasses, load_descriptions
+from ..management.alerts.health.monitor import HealthMonitor
+from ..management.alerts.rpc.condition_rpc import ConditionHandlers
+from ..management.alerts.rpc.condition_status import ConditionStatus
+from ..management.alerts.rpc.health_queries import HealthQueries
+from ..management.declared.apply.section import DeclarationSection
+from ..management.declared.handlers import DeclaredHandlers
+from ..management.declared.model.declaration import SECTION
+from ..management.declared.node.enforcement import Enforcement
+from ..management.declared.store.content_store import ContentStore
+from ..sections.plan import SERVICE as SECTION_SERVICE
+from ..sections.service import PlannerService
+from .actors.candidacy import Candidacies, Duties
+from .boot import Boot
+from .effects import EffectRunner
+from .machine import ResourcesMachine
+from .messages import Term
+from .rpc.change_router import ChangeRouter
+from .rpc.cluster_queries import ClusterQueries
+from .rpc.resource_rpc import ResourceHandlers
+from .settings import Settings, settings_from_node_config
 
 log = logging.getLogger("covey.components.resources")  # The node log derives the component from this name.
 

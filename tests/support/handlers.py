@@ -4,7 +4,7 @@ import inspect
 import pkgutil
 from importlib import import_module
 
-from covey.components.daemon.wiring.resources import ResourcesService
+from covey.components.resources.service import ResourcesService
 
 PACKAGES = {
     "bus": ["bus"],

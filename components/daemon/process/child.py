@@ -225,7 +225,7 @@ async def run_dcm(
     on_serving: Callable[[], None],
 ) -> None:
     """Run the DCM until `shutdown` is set and the node has left its cluster."""
-    from ..wiring.dcm import DcmContext, main
+    from ..dcm_service import DcmContext, main
 
     await main(DcmContext(config, Path(config.node.state_dir), spawner, bus, plugins, shutdown, on_serving))
 

@@ -19,6 +19,7 @@ from ....config.overrides import merge_settings
 from ....controllers.api.base import Node
 from ....controllers.runtime.trial import OptionProblem, Trial, TrialRequest, try_controller
 from ....errors import CoveyError
+from ...client.dependents import find_dependents
 from ...dcm.lifecycle.rpc_context import RpcContext
 from ...dcm.node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, opts_out, overrides, own_entries
 from ...dcm.node.cluster_queries import read_value
@@ -28,7 +29,6 @@ from ...interfaces.cluster_file import SettingsStatus
 from ...interfaces.failover import Dependent
 from ...sections.plan import ClusterFile
 from ...sections.service import read_stored
-from .dependents import find_dependents
 from .trial_reads import try_reads
 
 log = logging.getLogger(__name__)

@@ -10,8 +10,8 @@ from contextlib import suppress
 
 import covey
 import psutil
+from covey.components.client.cluster_readiness import find_obstacles
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.management.diagnostics.readiness import find_obstacles
 
 from ..directory import UNREACHABLE
 from ..sites import NODES

@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.rpc.services.service import Verb
-from covey.components.daemon.wiring.resources import ResourcesService
 from covey.components.groups.service import GroupsService
 from covey.components.registry.service import RegistryService
+from covey.components.resources.service import ResourcesService
 from covey.errors import BadArguments
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.components.management.diagnostics.readiness import wait_until_ready
+from covey.components.client.cluster_readiness import wait_until_ready
 from covey.testing import PATIENCE, HostedCluster
 
 from support.nodes.hosted_commands import with_commands

@@ -15,6 +15,7 @@ from .....bus.transport.prefix_table import Prefixes
 from .....bus.transport.traffic import host_of
 from .....config.host.adapter_selection import is_fixed
 from .....errors import CoveyError, NoVerb, Timeout
+from ....client.link_loads import fetch_own_loads
 from ....dcm.endpoints import peer_endpoints
 from ....dcm.lifecycle.crash_records import find_crash_loops
 from ....dcm.lifecycle.rpc_context import RpcContext
@@ -31,7 +32,6 @@ from ....interfaces.networks import Distance
 from ....interfaces.queue import SERVICE as QUEUE_SERVICE
 from ....interfaces.resources import call_resources
 from ....sections.plan import APPLICATIONS_SECTION, FUNCTION, hidden_sections
-from ..link_loads import fetch_own_loads
 from . import checks, probes, systemd_unit, udp_paths
 from .black_holes import find_black_holes
 from .confirmation import confirm_failures

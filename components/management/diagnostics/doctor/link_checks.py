@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 from .....bus.counters import LinkLoad
 from .....config.utilities.suggestions import format_some
+from ....client.link_loads import format_rate, format_topics
 from ....interfaces.health import Finding, Health, ProbeResult
-from ..link_loads import format_rate, format_topics
 
 MAX_LISTED = 4
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import covey
 from covey.bus.server.interface import call_broker
+from covey.components.client.link_loads import fetch_loads
 from covey.components.management.diagnostics.doctor.black_holes import measure_black_hole
-from covey.components.management.diagnostics.link_loads import fetch_loads
 from support.bus.brokers import Brokers, cluster
 
 

@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 from covey import Lease
+from covey.components.client.cluster_readiness import wait_until_ready
 from covey.components.client.operations.logged import LoggedOperation
 from covey.components.client.operations.restart import Restart, Restarted
-from covey.components.management.diagnostics.readiness import wait_until_ready
 from covey.components.management.failover.component.commands import restart_pauses
 from covey.components.management.failover.component.running.manager import Manager
 from covey.errors import CoveyError, Refused, RestartPostponed

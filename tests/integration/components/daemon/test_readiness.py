@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from covey.components.client.cluster_readiness import Obstacle, find_obstacles, wait_until_ready
+from covey.components.daemon.readiness_handlers import ReadinessHandlers
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.management.diagnostics.readiness import Obstacle, find_obstacles, wait_until_ready
-from covey.components.management.diagnostics.readiness_handlers import ReadinessHandlers
 from covey.errors import Timeout
 from covey.testing import HostedCluster, HostedNode, clock, cluster
 from support.failover.pumps import SERVICE, pumps

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import yaml
 from covey.bus.rpc.events.subscription import ABSENT_PEER_RETRY_SECONDS, Subscription
+from covey.components.client.cluster_readiness import wait_until_ready
 from covey.components.dcm.status.other_clusters import OtherClusters
-from covey.components.management.diagnostics.readiness import wait_until_ready
 from covey.errors import NodeOnline, Refused
 from covey.testing import HostedCluster, clock, cluster
 from support.failover.devices import Devices

@@ -18,7 +18,7 @@ from covey.bus.rpc.component_context import ComponentContext, Local
 from covey.bus.rpc.services.service import Request, verb
 from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
-from covey.components.daemon.wiring.resources import main
+from covey.components.resources.service import main
 from covey.controllers.schema.classes import Action, Attribute, ClassDescription, Field, to_wire
 from support.nodes.with_fake_dcm import free_port
 from support.status import node_definition
