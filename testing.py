@@ -51,7 +51,6 @@ from .components.daemon.process.test_harness import (
     hosted_cluster,
     with_timeout,
 )
-from .components.management.failover.hosted import hosted_guards
 from .controllers.api.base import Controller
 from .controllers.kit.contract_tests import ContractTest, Skipped, contract_of
 from .controllers.kit.fake_node import FakeNode
@@ -60,6 +59,7 @@ from .controllers.kit.replication_contract import CHECKS, InstanceDriver, run_ch
 from .controllers.kit.temporary_install import install_for_test
 from .controllers.runtime.binding import bind
 from .errors import CoveyError
+from .plugins import management
 
 if TYPE_CHECKING:
     from .bus.sim.linearizability import (
@@ -650,9 +650,10 @@ if find_spec("pytest"):
     def cluster(clock: Clock) -> Iterator[Callable[..., HostedCluster]]:
         """`cluster(3)` returns three online nodes in this process. Takes the options of `hosted_cluster`."""
         with ExitStack() as stack:
-            guards = AsyncExitStack()
-            clock.run(guards.enter_async_context(hosted_guards()))
-            stack.callback(lambda: clock.run(guards.aclose()))
+            features = AsyncExitStack()
+            stack.callback(lambda: clock.run(features.aclose()))
+            for context in management.load_hooks().extend_test_cluster():
+                clock.run(features.enter_async_context(context))
             yield lambda nodes=1, **given: stack.enter_context(hosted_cluster(clock, *_place(nodes), **given))
 
     @pytest.fixture

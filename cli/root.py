@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TextIO
 
 import click
 
-from ..errors import CoveyError, InternalError, UsageError
+from ..errors import CoveyError, InternalError, NotImplementedYet, NoVerb, UsageError
 from .core.command_types import fail_unknown_command
 from .core.options import global_options, wants_json
 from .core.output import print_warning
@@ -229,6 +229,8 @@ def _report_error(error: Exception, arguments: Sequence[str]) -> int:
 
 
 def _to_covey_error(error: Exception) -> CoveyError:
+    if isinstance(error, ModuleNotFoundError | NoVerb) and _lacks_management(error):
+        return NotImplementedYet("this command needs covey's management features, which are not installed")
     if isinstance(error, CoveyError):
         return error
     if isinstance(error, click.ClickException):
@@ -246,6 +248,19 @@ def _to_covey_error(error: Exception) -> CoveyError:
         f"internal error: {type(error).__name__}: {error}",
         "this is a bug; set COVEY_DEBUG=1 for a traceback, and check `covey log show`",
     )
+
+
+def _lacks_management(error: ModuleNotFoundError | NoVerb) -> bool:
+    """Return whether a module or a method is missing because it belongs to the absent management features."""
+    from ..components.interfaces.dcm import DcmMethods
+    from ..components.interfaces.resources import ResourcesMethods
+    from ..plugins import management
+
+    if isinstance(error, ModuleNotFoundError):
+        return error.name == management.PACKAGE
+    service, _, method = error.failed_call.partition(".")
+    interface = {"dcm": DcmMethods, "resources": ResourcesMethods}.get(service)
+    return hasattr(interface, method) and not management.is_installed()
 
 
 def _make_root(name: str, **attributes: Any) -> Root:

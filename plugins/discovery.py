@@ -24,6 +24,7 @@ from ..config.utilities.broken_packages import (
     keep_pydantic_usable,
     read_name_and_version,
 )
+from . import management
 
 OWN_PACKAGE = "covey"
 GROUPS = ("covey.components", "covey.controllers", "covey")
@@ -76,6 +77,8 @@ def find_plugins(entry_points: Iterable[EntryPoint] | None = None) -> list[Candi
     )
     taken = YIELDING.keys() & {(candidate.group, candidate.name) for candidate in ordered if not candidate.shipped}
     ordered = [each for each in ordered if not (each.shipped and (each.group, each.name) in taken)]
+    if not management.is_installed():  # The metadata of covey lists their components all the same.
+        ordered = [each for each in ordered if not each.value.startswith(management.PACKAGE)]
     owners: dict[tuple[str, str], Candidate] = {}
     result = []
     for candidate in ordered:

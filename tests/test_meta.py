@@ -37,13 +37,14 @@ LAYERS = {
     "testing": 4,
 }
 COMPONENT_PACKAGES = (
-    "interfaces", "client", "registry", "liveness", "groups", "sections", "resources", "management/alerts",
-    "management/declared", "dcm", "management/cluster_file", "management/diagnostics", "daemon", "management/backups",
-    "management/failover",
+    "interfaces", "client", "registry", "liveness", "groups", "sections", "resources", "dcm", "daemon",
+    "management/alerts", "management/declared", "management/cluster_file", "management/diagnostics",
+    "management/backups", "management/failover",
 )  # fmt: skip
 """The packages in `components/`. Each may import only those before it."""
 FORMER_NAMES = Path("components/failover")
 """The modules by which running processes of a release start failover's programs."""
+MANAGEMENT = Path("components/management")
 BUILTIN_PLUGINS = Path("plugins/builtin")
 """The plugins that a third party could have written. They are outside the layers."""
 APPS = Path("apps")
@@ -216,6 +217,19 @@ def find_importers(package: Path) -> set[Path]:
 
 def test_nothing_imports_a_built_in_plugin() -> None:
     assert not find_importers(BUILTIN_PLUGINS)
+
+
+def test_only_the_commands_import_the_management_features() -> None:
+    assert {top_level(path) for path in find_importers(MANAGEMENT)} == {"cli"}
+
+
+def test_the_core_names_no_module_of_the_management_features() -> None:
+    """A name in a string, such as that of a public name's module, can be imported too."""
+    core = [path for path in SOURCES if top_level(path) != "cli" and not path.is_relative_to(MANAGEMENT)]
+    naming = {path for path in core if "components.management" in (ROOT / path).read_text()}
+    process_controller = Path("controllers/builtin/process/__init__.py")  # It recognises failover's processes.
+    former_names = {FORMER_NAMES / "guard.py", FORMER_NAMES / "keeper.py"}
+    assert naming == {Path("plugins/management.py"), process_controller, *former_names}
 
 
 @pytest.mark.parametrize("name", ["backups", "failover"])

@@ -15,8 +15,8 @@ from ...components.dcm.identity.sources import installed_sources, read_original_
 from ...components.dcm.node.cluster_controllers import cached_controllers, with_cluster_controllers
 from ...components.dcm.node.defined_name import ignored_name_warning
 from ...components.dcm.storage.layout import Layout
+from ...components.dcm.storage.lock import lock_holder
 from ...components.dcm.storage.store import Store
-from ...components.management.diagnostics.doctor.probes import lock_holder
 from ...config.host.adapter_selection import AUTO
 from ...config.host.host_addresses import non_loopback, scan_addresses
 from ...config.loading.error_locator import Problem

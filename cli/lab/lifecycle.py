@@ -9,9 +9,9 @@ from typing import Any
 
 from ...components.client.operations.waiting import poll_until
 from ...components.dcm.storage.layout import Layout
+from ...components.dcm.storage.lock import lock_holder
 from ...components.interfaces.health import ClusterStatus
 from ...components.interfaces.registry import RegistryStatus
-from ...components.management.diagnostics.doctor.probes import lock_holder
 from ...errors import LabFailed, NoDaemon, Refused, Timeout
 from ..cluster.readiness import poll_until_ready
 from ..core.options import Settings

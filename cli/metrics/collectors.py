@@ -19,9 +19,8 @@ from ...components.interfaces.health import ClusterStatus
 from ...components.interfaces.queue import call_queue
 from ...components.interfaces.registry import failures_tolerated_now
 from ...components.interfaces.rollouts import ROLLOUT_STATES
-from ...components.management.backups import SCHEDULES_PREFIX
-from ...components.management.backups.interface import call_backups
 from ...errors import CoveyError, NoService, NoVerb
+from ...plugins import management
 from ..core.options import Settings
 from ..core.session import Session, open_session
 from .naming import derive_metrics
@@ -141,6 +140,8 @@ class _Scrape:
             "rollout": self._collect_rollout,
             "alerts": self._collect_alerts,
         }
+        if not management.is_installed():
+            del cluster_collectors["backups"], cluster_collectors["rollout"], cluster_collectors["alerts"]
         # Without a quorum, the node's knowledge of the cluster is outdated, and its requests would only wait.
         skipped: dict[str, Samples | None] = {}
         if self._selection.cluster and self._status.quorate:
@@ -239,6 +240,9 @@ class _Scrape:
             return []
 
     async def _collect_backups(self, samples: Samples) -> None:
+        from ...components.management.backups import SCHEDULES_PREFIX
+        from ...components.management.backups.interface import call_backups
+
         backups = call_backups(self._session, timeout=self._timeout)
         for schedule in await self._list_on_demand(backups.ls(), SCHEDULES_PREFIX):
             samples.add("covey_backup_age_seconds", schedule.age_seconds, schedule.name)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from ...components.management.failover.interface import call_failover
+from ...components.interfaces.failover import query_failover
 from ...errors import CoveyError
 from ..core.options import Settings
 from ..core.session import open_session
@@ -21,7 +21,7 @@ async def read_role(settings: Settings, name: str) -> Role:
             asyncio.timeout(settings.timeout_or(TIMEOUT_SECONDS)),
             open_session(settings, TIMEOUT_SECONDS) as session,
         ):
-            services = await call_failover(session, timeout=None).ls()
+            services = await query_failover(session, timeout=None).ls()
             node = session.bus.node.name
     except (CoveyError, TimeoutError):
         return UNKNOWN_ROLE

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from ...bus.rpc.client import Client
+from ...bus.rpc.services.service import rpc_methods
+from ...plugins import management
 from ...plugins.discovery import CORE
 from ...plugins.hookspecs import Component
 from ...plugins.manager import PluginManager
@@ -45,20 +46,6 @@ from ..dcm.plugins import dependencies
 from ..dcm.plugins.status import PluginList
 from ..dcm.settings import SHUTDOWN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS
 from ..dcm.status.handlers import StatusHandlers
-from ..management.cluster_file.application_section import ApplicationPlanner
-from ..management.cluster_file.apply import ClusterFileHandlers
-from ..management.cluster_file.controller_section import ControllerPlanner
-from ..management.cluster_file.controller_settings import ControllerSettingsHandlers
-from ..management.cluster_file.drift.handlers import DriftHandlers
-from ..management.cluster_file.drift.local_report import LocalReporter
-from ..management.cluster_file.history.contents import ContentCollector
-from ..management.cluster_file.history.handlers import HistoryHandlers
-from ..management.cluster_file.history.recorder import SettingsHistory
-from ..management.cluster_file.hold import HoldHandlers
-from ..management.cluster_file.network_sections import NetworkSections
-from ..management.cluster_file.planners import SectionPlanners
-from ..management.diagnostics.doctor.handlers import DoctorHandlers
-from ..management.diagnostics.support.handlers import LogHandlers
 from .denial_audit import DenialAuditor
 from .hosting.component_handlers import ComponentHandlers
 from .hosting.controllers import ControllerProcesses
@@ -73,38 +60,50 @@ log = logging.getLogger(__name__)
 
 
 @dataclass
-class DcmContext:
-    """The DCM's dependencies."""
+class DcmHost:
+    """The argument of the hook `extend_dcm`: parts of the DCM, and the `handlers` and `tasks` that features add."""
 
-    config: Any
-    state_dir: Path
-    spawner: Spawner
-    bus: Client
-    plugins: PluginManager
-    shutdown: asyncio.Event
-    on_serving: Callable[[], None]
-    """Called once the DCM accepts requests, which is before the node has joined its cluster."""
+    rpc: RpcContext
+    plugins: PluginList
+    watcher: Watcher
+    enrolment: LocalState
+    status: StatusHandlers
+    networks: NetworkHandlers
+    reload: ReloadHandlers
+    readiness: ReadinessHandlers
+    handlers: list[object] = field(default_factory=list)
+    tasks: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
 
 
-async def main(context: DcmContext) -> None:
-    """Run the DCM until the node has shut down gracefully or one of its tasks fails."""
-    sources = installed_sources(context.plugins)
-    core = core_components(context.plugins)
+async def main(
+    config: Any,
+    bus: Client,
+    manager: PluginManager,
+    spawner: Spawner,
+    shutdown: asyncio.Event,
+    on_serving: Callable[[], None],
+) -> None:
+    """Run the DCM until `shutdown` is set and the node has left its cluster, or one of its tasks fails.
+
+    `on_serving` is called once the DCM accepts requests, which is before the node has joined its cluster.
+    """
+    sources = installed_sources(manager)
+    core = core_components(manager)
     graphs = dependencies.build_graphs(core)
-    local_node = await asyncio.to_thread(LocalNode, context.config, context.state_dir, context.bus, sources)
-    await _recover(local_node, context.spawner)
+    local_node = await asyncio.to_thread(LocalNode, config, Path(config.node.state_dir), bus, sources)
+    await _recover(local_node, spawner)
 
     order = tuple(name for name in graphs.order if name != "dcm")
-    daemon = Daemon(local_node, context.spawner, lifecycle_events.StartPlan(order, dict(graphs.offered_by)))
+    daemon = Daemon(local_node, spawner, lifecycle_events.StartPlan(order, dict(graphs.offered_by)))
     definer = DefineDriver(local_node, daemon)
-    plugins = _create_plugin_list(context.plugins, local_node)
+    plugins = _create_plugin_list(manager, local_node)
     daemon.hosted = host = ComponentHost(local_node, daemon, plugins, core)
     # Core components are never retired, and `processes` lists only the controllers that may still run.
     daemon.is_retired = lambda process: process not in order and process not in plugins.processes()
     controllers = ControllerProcesses(local_node, daemon, plugins)
     watcher = Watcher(local_node, daemon)
     mover = Mover(local_node, daemon)
-    section = getattr(context.config, "cluster", None)
+    section = getattr(config, "cluster", None)
     relocator = Relocator(local_node, daemon, watcher, section.endpoints(local_node.port) if section else ())
     rpc, undefiner = RpcContext(local_node, daemon), Undefiner(local_node, daemon)
     enrolment = LocalState(local_node, daemon)
@@ -112,27 +111,16 @@ async def main(context: DcmContext) -> None:
     stopped_cluster = StoppedCluster(rpc, undefiner)
     status = StatusHandlers(rpc)
     nodes = NodeHandlers(rpc, definer, undefiner, watcher, mover, status)
-    # `planners` is created below and needs `networks`, so the lambda postpones the lookup.
-    history = SettingsHistory(local_node, lambda wait: planners.read_settings(wait))  # noqa: PLW0108
-    networks = NetworkHandlers(rpc, watcher, host.graphs, history.commit)
+    networks = NetworkHandlers(rpc, watcher, host.graphs)
     plugin_handlers = PluginHandlers(rpc, plugins, host, controllers)
     reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock, enrolment.find_listed_nodes)
     features = FeatureHandlers(rpc, host)
-    drift = DriftHandlers(local_node, LocalReporter(local_node, enrolment, plugins), status.other_clusters)
-    controller_settings = ControllerSettingsHandlers(rpc, plugins, reload)
-    applications = ApplicationPlanner(local_node, plugins, watcher)
-    planners: SectionPlanners = SectionPlanners(
-        rpc,
-        host,
-        ControllerPlanner(local_node, plugins, controller_settings),
-        NetworkSections(local_node, watcher, networks.services),
-        applications,
-    )
-    files = ClusterFileHandlers(rpc, planners, history)
+    readiness = ReadinessHandlers(rpc, plugins, host, enrolment.is_forming)
+    extended = DcmHost(rpc, plugins, watcher, enrolment, status, networks, reload, readiness)
+    management.load_hooks().extend_dcm(host=extended)
     methods = rpc_methods(
-        applications,
-        controller_settings,
-        drift,
+        *extended.handlers,
+        readiness,
         features,
         status,
         status.other_clusters,
@@ -142,16 +130,10 @@ async def main(context: DcmContext) -> None:
         plugin_handlers,
         reload,
         BalanceHandlers(rpc, mover, features.declared_features),
-        files,
-        HoldHandlers(rpc, files, history),
-        HistoryHandlers(rpc, history),
         ClusterHandlers(rpc, undefiner, stopped_cluster),
         stopped_cluster,
         ComponentHandlers(rpc, plugins, host),
-        DoctorHandlers(rpc, plugins, status.cluster_status, networks.network_measure, host, drift.findings),
-        LogHandlers(local_node),
         ModifyHandlers(rpc, watcher),
-        ReadinessHandlers(rpc, plugins, host, enrolment.is_forming, controller_settings.pending_reason),
         RemovalHandlers(rpc, definer, watcher),
         RestartHandlers(rpc),
         ServerHandlers(rpc),
@@ -161,9 +143,9 @@ async def main(context: DcmContext) -> None:
     # Resume an interrupted move before any request can query it.
     mover.start()
     denials = DenialAuditor(local_node)
-    async with context.bus.serve("dcm", methods) as served:
+    async with bus.serve("dcm", methods) as served:
         served.on_denied = denials.record
-        context.on_serving()
+        on_serving()
         coroutines = (
             daemon.run(),
             host.run(),
@@ -173,19 +155,17 @@ async def main(context: DcmContext) -> None:
             local_node.clock.follow(),
             status.absences.run(),
             status.other_clusters.report_arrivals(),
-            history.run(daemon),
-            ContentCollector(local_node, history).run(daemon),
             mover.run(),
             relocator.run(),
             AdapterMonitor(local_node, relocator.host_changed).run(),
-            controller_settings.follow_cluster(),
             features.advertise(),
-            reload.reload_on_request(context.spawner.reload),
+            reload.reload_on_request(spawner.reload),
             Enroller(rpc, enrolment, definer, member_search).run(),
             member_search.run(),
+            *(run() for run in extended.tasks),
         )
         try:
-            await _run_until_shutdown(daemon, coroutines, context.shutdown)
+            await _run_until_shutdown(daemon, coroutines, shutdown)
         finally:
             await denials.close()
             await definer.close()
@@ -244,17 +224,6 @@ async def _recover(local_node: LocalNode, spawner: Spawner) -> None:
     # are sorted by name only to make the order repeatable. An inline spawner has no such processes.
     for name in sorted(getattr(spawner, "running", ()), reverse=True):
         await spawner.stop(name, STOP_TIMEOUT_SECONDS)
-
-
-def rpc_methods(*groups: object) -> dict[str, Callable[..., Any]]:
-    """Return the `@verb` methods of the handler groups by name. Raises ValueError for a duplicate name."""
-    methods: dict[str, Callable[..., Any]] = {}
-    for group in groups:
-        for name, _ in inspect.getmembers(type(group), lambda member: hasattr(member, "__covey_role__")):
-            if name in methods:
-                raise ValueError(f"duplicate RPC method {name!r}")
-            methods[name] = getattr(group, name)
-    return methods
 
 
 def core_components(plugins: PluginManager) -> list[Component]:

@@ -18,18 +18,14 @@ class ReadinessHandlers:
     """Combines what the DCM and the Resource Manager know about this node's plugins."""
 
     def __init__(
-        self,
-        rpc: RpcContext,
-        plugins: PluginList,
-        host: HostedComponents,
-        is_forming: Callable[[], Awaitable[bool]],
-        pending_settings: Callable[[], Awaitable[str]],
+        self, rpc: RpcContext, plugins: PluginList, host: HostedComponents, is_forming: Callable[[], Awaitable[bool]]
     ) -> None:
         self._rpc = rpc
         self._is_forming = is_forming
         self._plugins = plugins
         self._host = host
-        self._pending_settings = pending_settings
+        self.pending_settings: Callable[[], Awaitable[str]] | None = None
+        """Returns why the node does not run the cluster's controller settings yet, if it does not."""
 
     @verb()
     async def readiness(self) -> list[PluginObstacle]:
@@ -37,7 +33,7 @@ class ReadinessHandlers:
         self._rpc.require_online("check its readiness")
         if await self._is_forming():
             return [PluginObstacle("not all hosts of its `cluster.servers` have joined")]
-        if reason := await self._pending_settings():
+        if self.pending_settings and (reason := await self.pending_settings()):
             return [PluginObstacle(f"the cluster's controller settings are not applied yet: {reason}")]
         await self._host.wake_needed()
         discoveries = await call_resources(self._rpc.local_node.bus).discover(wait=0)

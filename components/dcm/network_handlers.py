@@ -56,16 +56,11 @@ Warnings = Maybe[list[str]]
 
 
 class NetworkHandlers:
-    """Manages networks, subnetworks and node addresses. `commit` is `SettingsHistory.commit`."""
+    """Manages networks, subnetworks and node addresses."""
 
-    def __init__(
-        self,
-        rpc: RpcContext,
-        watcher: Watcher,
-        graphs: Callable[[], DependencyGraphs],
-        commit: Callable[..., Awaitable[int | None]],
-    ) -> None:
-        self._commit = commit
+    def __init__(self, rpc: RpcContext, watcher: Watcher, graphs: Callable[[], DependencyGraphs]) -> None:
+        self.commit: Callable[..., Awaitable[int | None]] | None = None
+        """Submits a change together with its version in the history of the settings, if there is one."""
         self._rpc = rpc
         self._local_node = rpc.local_node
         self._watcher = watcher
@@ -395,7 +390,7 @@ class NetworkHandlers:
                 await self._confirm_routes(before, after, warnings)
                 return update_table(config.networks, table, guard_revision, guard_value), table
 
-            submit = partial(self._commit, changes=planned, origin=origin)
+            submit = partial(self.commit, changes=planned, origin=origin) if self.commit else None
             table = await modify_definition(local_node, plan, "the networks", submit)
             await self._watcher.catch_up()
             return table, warnings or UNSET

@@ -11,6 +11,11 @@ from msgspec import UNSET
 from ...bus.rpc.typed.results import Maybe, Number, Result, Time, one_of
 from ...controllers.schema.key_notation import Key
 
+SENT_ALERTS_DIRECTORY = "sent-alerts"
+
+SILENCES_PREFIX = "/silences/"
+"""The key of a silence is a digest of its scope. Expired ones are deleted when the next is stored."""
+
 AlertState = Annotated[str, one_of("fired", "rearmed", "gone", "not_evaluable", "cleared")]
 ProblemKind = Annotated[
     str, one_of("definition", "expression", "old_release", "no_class", "orphaned", "offline", "unreadable", "unknown")

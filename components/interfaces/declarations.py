@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from ...config.loading.findings import Severity
 
 RESOURCES_SECTION = "resources"
+DECLARATIONS_PREFIX = "/declared/"
 
 ACTOR_NAME_PREFIX = "actor:"
 """Begins the name of an actor, which no real node can have. See `declared/model/actors.py`."""

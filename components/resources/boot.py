@@ -14,23 +14,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-import msgspec
-
 from ...bus.messages import CLIENT_TOPIC, GOODBYE
-from ...bus.rpc.component_context import ComponentContext
-from ...bus.rpc.driver import Background
 from ...bus.rpc.timing.retry_delay import RetryDelay
 from ...errors import CoveyError
 from ...plugins import debugger
 from ..interfaces.dcm import call_dcm
-from ..management.alerts.conditions.definition_watch import watch_conditions
-from ..management.alerts.health.monitor import HealthMonitor
-from ..management.alerts.messages import ConditionsChanged
 from .classes.builtin import builtin_class_versions, builtin_controller_names
 from .classes.class_publisher import ClassPublisher
 from .classes.version_exchange import Member, VersionExchange
-from .effects import EffectRunner
-from .machine import ResourcesMachine
+from .host import ResourcesHost
 from .messages import (
     BuiltinClassesLoaded,
     ControllerAppeared,
@@ -42,11 +34,9 @@ from .messages import (
     IntervalsConfigured,
     RegistryOpened,
 )
-from .model.health_classes import HEALTH_CLASSES
-from .rpc.cluster_queries import ClusterQueries
 from .settings import settings_from_node_config
 
-log = logging.getLogger("covey.components.resources")  # The node log derives the component from this name.
+log = logging.getLogger(__name__)
 
 CONTROLLERS_START_TIMEOUT_SECONDS = 60.0
 """Timeout in seconds for the DCM to start the controllers, allowing for a hung import."""
@@ -74,21 +64,14 @@ does so only with a probability that keeps the average cost of a start at that o
 class Boot:
     """Runs the boot steps, then reports controller starts and exits to the state machine."""
 
-    def __init__(
-        self,
-        context: ComponentContext,
-        machine: ResourcesMachine,
-        runner: EffectRunner,
-        cluster: ClusterQueries,
-        background: Background,
-        health: HealthMonitor,
-    ) -> None:
+    def __init__(self, host: ResourcesHost) -> None:
+        context, machine, runner = host.context, host.machine, host.runner
+        self._host = host
         self._context = context
         self._machine = machine
         self._feed = runner.feed
-        self._cluster = cluster
-        self._background = background
-        self._health = health
+        self._cluster = host.cluster
+        self._background = host.background
         self._version_exchange = VersionExchange(context.bus, context.local.node, runner.feed, self._set_members)
         self._class_publisher = ClassPublisher(context.bus, context.local.node, machine)
         self._registry_loaded = asyncio.Event()
@@ -139,10 +122,7 @@ class Boot:
             for name in sorted(stopped.keys() - names):
                 self._feed(ControllerGone(name, stopped[name]))
             self._start_waiting_for(names)
-            self._background.start(
-                watch_conditions(context.bus, self._health.clock, self._announce_definitions),
-                "following the conditions",
-            )
+            self._host.on_controllers_listed()
             async for event in client_events:
                 if event.welcome:
                     continue  # This retained event predates the start of the controllers.
@@ -156,7 +136,7 @@ class Boot:
                     self._start_waiting_for(names)
 
     def _set_members(self, members: list[Member]) -> None:
-        self._health.set_members(members)
+        self._host.on_members(members)
         if any(node not in self._cluster.names for node, _, _ in members):
             self._background.start(self._learn_node_names(), "reading the node names")
 
@@ -165,21 +145,6 @@ class Boot:
             local = await call_dcm(self._context.bus).local(since=self._named_nodes_version)
             self._cluster.names.learn((local.changed_nodes or local.nodes).values())
             self._named_nodes_version = local.nodes_version or ""
-
-    async def _announce_definitions(self, definitions: ConditionsChanged) -> None:
-        """Pass the definitions on. A built-in condition must not apply to a plugin's class of the same name."""
-        knows_own_starts = await self._health.sent_alerts.knows_own_starts(definitions.recovered_at)
-        knows_all_starts = knows_own_starts and len(self._context.local.nodes) == 1
-        definitions = msgspec.structs.replace(
-            definitions, knows_own_starts=knows_own_starts, knows_all_starts=knows_all_starts
-        )
-        conditions = {
-            name: (condition, revision)
-            for name, (condition, revision) in definitions.conditions.items()
-            if revision or condition.cls not in HEALTH_CLASSES
-        }
-        self._feed(msgspec.structs.replace(definitions, conditions=conditions))
-        self._health.set_definitions(definitions)
 
     async def _delete_undefined_nodes_resources(self) -> None:
         try:

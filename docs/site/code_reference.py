@@ -197,20 +197,20 @@ COMPONENT_PARENTS = ("covey.components", "covey.components.management")
 
 
 def packages_of(component: covey.Component) -> list[str]:
-    """Return the packages that have a component's code, and its `main` module if that is in the wiring."""
+    """Return the packages that have a component's code."""
     module = import_module(component.main.partition(":")[0])
     if component.name not in SERVICE_PACKAGES:
         return [module.__package__ or module.__name__]
     names = [f"{parent}.{name}" for parent in COMPONENT_PARENTS for name in SERVICE_PACKAGES[component.name]]
-    return [*filter(find_spec, names), module.__name__]
+    return list(filter(find_spec, names))
 
 
 def classes_in(packages: list[str]) -> Iterator[type]:
-    """Yield the classes that some packages and their modules define. The wiring belongs to no single component."""
+    """Yield the classes that some packages and their modules define."""
     names = list(packages)
     for package in packages:
         modules = pkgutil.walk_packages(getattr(import_module(package), "__path__", ()), f"{package}.")
-        names += [name for _, name, _ in modules if not name.endswith("__main__") and ".wiring" not in name]
+        names += [name for _, name, _ in modules if not name.endswith("__main__")]
     for name in names:
         yield from (
             cls for cls in vars(import_module(name)).values() if inspect.isclass(cls) and cls.__module__ == name

@@ -4,8 +4,6 @@ import inspect
 import pkgutil
 from importlib import import_module
 
-from covey.components.resources.service import ResourcesService
-
 PACKAGES = {
     "bus": ["bus"],
     "controller": ["controllers.runtime"],
@@ -16,6 +14,7 @@ PACKAGES = {
         "components.management.cluster_file",
         "components.management.diagnostics",
     ],
+    "resources": ["components.resources", "components.management.alerts", "components.management.declared"],
     "backups": ["components.management.backups"],
     "failover": ["components.management.failover"],
     "section": ["components.sections"],
@@ -29,10 +28,8 @@ def modules_in(package):
 
 
 def handler_classes(service):
-    if service == "resources":
-        return list(ResourcesService.__mro__)
     modules = [
         each for name in PACKAGES.get(service, [f"components.{service}"]) for each in modules_in(f"covey.{name}")
     ]
     classes = [(module, cls) for module in modules for cls in vars(module).values() if inspect.isclass(cls)]
-    return [cls for module, cls in classes if cls.__module__ == module.__name__ and cls is not ResourcesService]
+    return [cls for module, cls in classes if cls.__module__ == module.__name__]

@@ -12,10 +12,11 @@ from typing import Any
 
 import msgspec
 import pytest
+from covey.components.interfaces.conditions import SENT_ALERTS_DIRECTORY, SILENCES_PREFIX
 from covey.components.interfaces.hold import Hold
 from covey.components.management.alerts.conditions import sent_alerts
 from covey.components.management.alerts.conditions.local_alerts import read_state_file
-from covey.components.management.alerts.silences import SILENCES_PREFIX, active_silences
+from covey.components.management.alerts.silences import active_silences
 from covey.components.management.declared.model.compatibility import ReleasedJournal
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.model.removals import Removals
@@ -107,7 +108,7 @@ def test_the_journal_of_a_change_in_progress_is_read_whole(release: Path) -> Non
 
 
 def test_sent_alerts_are_read_whole(state: Path) -> None:
-    (file,) = (state / sent_alerts.DIRECTORY_NAME).glob("*.json")
+    (file,) = (state / SENT_ALERTS_DIRECTORY).glob("*.json")
     starts = read_state_file(file, list[sent_alerts._Start])
     assert [start.record.condition for start in starts] == ["sent"]
     assert is_whole(starts, read_json(file))

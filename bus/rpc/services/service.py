@@ -369,6 +369,17 @@ def _marked_methods(cls: type) -> tuple[tuple[str, Role], ...]:
     return tuple((key, role) for key, role in roles if role is not None)
 
 
+def rpc_methods(*groups: object) -> dict[str, Callable[..., Any]]:
+    """Return the `@verb` methods of the handler groups by name. Raises ValueError for a duplicate name."""
+    methods: dict[str, Callable[..., Any]] = {}
+    for group in groups:
+        for name, _ in inspect.getmembers(type(group), lambda member: hasattr(member, "__covey_role__")):
+            if name in methods:
+                raise ValueError(f"duplicate RPC method {name!r}")
+            methods[name] = getattr(group, name)
+    return methods
+
+
 def _collect_handlers(source: object) -> dict[str, tuple[Callable[..., Any], Role]]:
     """Return each handler and its required role by name, from a dict of functions or an object's `@verb` methods."""
     if isinstance(source, Mapping):

@@ -201,33 +201,20 @@ def broker_main(config: Any, plugins: PluginManager, ready_socket: socket.socket
 
 def dcm_main(config: Any, plugins: PluginManager, link: socket.socket, running: list[str], restarted: bool) -> None:
     """Run the DCM, which requests processes from the supervisor over `link`."""
+    from .. import dcm_service
     from .control_channel import ForkSpawner
 
     async def main() -> None:
         asyncio.get_running_loop().set_default_executor(PoolWithReserve())
         spawner = ForkSpawner(link, running)
         async with connect(endpoint=bus_endpoint_of(config), name="dcm", component=True) as bus:
-            await run_dcm(config, bus, plugins, spawner, spawner.shutdown, spawner.report_serving)
+            await dcm_service.main(config, bus, plugins, spawner, spawner.shutdown, spawner.report_serving)
 
     if restarted:  # The supervisor's list dates from its start, and there may have been a reload since.
         plugins.update(rescan())
     # The shutdown request comes over the link instead.
     ignore_signal(signal.SIGTERM)
     loop.run(main())
-
-
-async def run_dcm(
-    config: Any,
-    bus: Client,
-    plugins: PluginManager,
-    spawner: Any,
-    shutdown: asyncio.Event,
-    on_serving: Callable[[], None],
-) -> None:
-    """Run the DCM until `shutdown` is set and the node has left its cluster."""
-    from ..dcm_service import DcmContext, main
-
-    await main(DcmContext(config, Path(config.node.state_dir), spawner, bus, plugins, shutdown, on_serving))
 
 
 def component_main(bus_endpoint: str, plugins: PluginManager, name: str) -> None:

@@ -30,7 +30,6 @@ from .child import (
     is_plugin,
     load_core_components,
     run_connected,
-    run_dcm,
     set_up_logging,
     summarize_failure,
 )
@@ -123,6 +122,8 @@ async def run_node(
     `listening` receives the in-process bus endpoint. Setting `reload` reloads the node file. With `threads`, each
     plugin component has its own event loop, which a virtual clock does not control.
     """
+    from .. import dcm_service
+
     plugins = PluginManager()
     load_core_components(plugins)
     async with run_broker(await asyncio.to_thread(broker_settings, config, plugins)) as (broker, _):
@@ -134,7 +135,7 @@ async def run_node(
         try:
             async with connect(endpoint=broker.endpoint, name="dcm", component=True) as bus:
                 # The DCM gets its own manager, which shows the reported state of controllers without loading any.
-                await run_dcm(config, bus, PluginManager(), spawner, shutdown, on_serving)
+                await dcm_service.main(config, bus, PluginManager(), spawner, shutdown, on_serving)
         finally:
             await spawner.close()
 

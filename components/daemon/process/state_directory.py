@@ -15,8 +15,8 @@ from ....config.utilities.file_modes import is_repairable_key
 from ....errors import AlreadyRunning, CoveyError
 from ...dcm.storage.layout import Layout
 from ...dcm.storage.lock import StateLock
+from ...interfaces.conditions import SENT_ALERTS_DIRECTORY
 from ...interfaces.failover import GUARD_DIRECTORY
-from ...management.alerts.conditions.sent_alerts import DIRECTORY_NAME as SENT_ALERTS_DIRECTORY
 
 log = logging.getLogger(__name__)
 

@@ -34,7 +34,7 @@ from ....controllers.commands.pidfd import pidfd_open
 from ....controllers.runtime.runner import preload
 from ....controllers.schema.classes import ClassDescription
 from ....errors import CoveyError
-from ....plugins import log_handlers
+from ....plugins import log_handlers, management
 from ....plugins.manager import PluginManager
 from ...dcm.identity.node_key import ensure_key
 from ...dcm.node.config_file import reloadable_settings, with_reloaded_settings
@@ -428,9 +428,10 @@ class Supervisor:
 
 
 def import_components() -> None:
-    """Import the modules that every node runs. This runs no plugin's code."""
+    """Import the modules that every node runs. This runs no plugin's code. Raises CoveyError."""
     for name in PRELOADED_MODULES:
         import_module(name)
+    management.load_hooks()
 
 
 def preload_shared(plugins: PluginManager, controllers: Mapping[str, Any]) -> None:

@@ -8,7 +8,6 @@ from ....bus.messages import Role
 from ....bus.rpc.services.service import Request, verb
 from ....config.utilities.suggestions import format_some
 from ....errors import Ambiguous, CoveyError, NotFound, Refused, Timeout
-from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import NodeUses, ReplacedNode
 from ...interfaces.registry import call_registry
 from ...sections.node_names import list_mentions
@@ -19,7 +18,7 @@ from ..lifecycle.watcher import Watcher
 from ..network.resolver import resolve_endpoint
 from ..node.cluster_queries import online_members, read_global
 from ..node.defined_name import describe_name_transfer, is_namesake
-from ..node.name_uses import FailoverUses, index_settings, read_settings_by_name
+from ..node.name_uses import FailoverUses, index_settings, read_settings, read_settings_by_name
 from ..settings import ENROL_REFUSED_BACKOFF_SECONDS, SERVER_CHANGE_TIMEOUT_SECONDS
 from . import replacement
 from .define_driver import DefineDriver
@@ -76,7 +75,7 @@ class RemovalHandlers:
             config = await read_global(self._bus, self._local_node.cluster_id)
             old = require_node(config.node_table().nodes, number)
             await replacement.require_replaceable(self._bus, old)
-            settings = await call_dcm(self._bus).cluster_dump()
+            settings = await read_settings(self._bus)
             successor = None if token else await self._find_successor(old, endpoint)
             if successor is not None:
                 node = await self._grant(old, successor)

@@ -27,10 +27,10 @@ from ....errors import (
     Unreachable,
 )
 from ...client.registry.listing import read_prefix
+from ...interfaces.conditions import SILENCES_PREFIX
 from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import DefinitionStatus, UndefinedCluster, UndefinedMember, UndefinedNode
 from ...interfaces.registry import call_registry
-from ...management.alerts.silences import SILENCES_PREFIX
 from ..compare_and_swap import MAX_WRITE_ATTEMPTS, compare_and_swap, submit_transaction
 from ..definitions import NodeDefinition, Replica, ServerList
 from ..endpoints import join_endpoints, other_join_endpoints

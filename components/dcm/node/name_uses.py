@@ -12,6 +12,7 @@ from typing import Any
 
 from ....bus.rpc.client import Client
 from ....config.utilities.suggestions import format_some
+from ....plugins import management
 from ...client.locks.queue import holders
 from ...client.registry.listing import read_prefix
 from ...interfaces.dcm import call_dcm
@@ -20,9 +21,14 @@ from ...interfaces.registry_keys import LOCKS_PREFIX
 from ...sections.node_names import list_mentions
 
 
+async def read_settings(bus: Client) -> Mapping[str, Any]:
+    """Return the cluster's settings, of which there are none without the management features. Raises CoveyError."""
+    return await call_dcm(bus).cluster_dump() if management.is_installed() else {}
+
+
 async def read_settings_by_name(bus: Client) -> dict[str, list[str]]:
     """Return, for each name in the settings, the fields that use it. Raises CoveyError if they cannot be read."""
-    return index_settings(await call_dcm(bus).cluster_dump())
+    return index_settings(await read_settings(bus))
 
 
 def index_settings(settings: Mapping[str, Any]) -> dict[str, list[str]]:

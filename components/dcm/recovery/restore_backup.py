@@ -23,10 +23,10 @@ from ....config.host.host_addresses import addresses_of
 from ....errors import AlreadyDefined, BackupDamaged, CoveyError
 from ....plugins.hookspecs import IdentitySource
 from ...client.features import FEATURES_PREFIX
+from ...interfaces.declarations import DECLARATIONS_PREFIX
 from ...interfaces.failover import RESTORED_KEY, SERVICES
 from ...interfaces.hold import HOLD_KEY, RESET_KEYS, Hold
 from ...interfaces.registry_keys import NODES_PREFIX, SERVERS_KEY, unpack_value
-from ...management.declared.model.declaration import PREFIX as DECLARATIONS_PREFIX
 from ...registry import administration
 from ...registry.administration import Backup, BackupHeader, Conflict, NewReplica, Section, next_generation
 from ...registry.messages import Comparison, Operation

@@ -48,6 +48,21 @@ class StateLock:
         os.close(self._fd)
 
 
+def lock_holder(lock: Path) -> str:
+    """Return the pid that holds a lock file, or "" if it is free."""
+    try:
+        handle = os.open(lock, os.O_RDONLY | os.O_CLOEXEC)
+    except OSError:
+        return ""
+    try:
+        fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return os.pread(handle, 32, 0).decode(errors="replace").strip() or "unknown"
+    finally:
+        os.close(handle)
+    return ""
+
+
 def _parse_pid(text: bytes) -> int:
     try:
         return int(text)

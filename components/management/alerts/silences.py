@@ -13,9 +13,6 @@ from ...interfaces.conditions import Silence
 from ...resources.model.health_classes import CLUSTER_REGISTRY, FAILOVER_SERVICE, FINDING
 from .definitions import Record
 
-SILENCES_PREFIX = "/silences/"
-"""The key of a silence is a digest of its scope. Expired ones are deleted when the next is stored."""
-
 
 def seconds_left(silence: Silence, at: str) -> float:
     """Return for how long a silence lasts after a time."""

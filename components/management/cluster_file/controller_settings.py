@@ -20,6 +20,7 @@ from ....controllers.api.base import Node
 from ....controllers.runtime.trial import OptionProblem, Trial, TrialRequest, try_controller
 from ....errors import CoveyError
 from ...client.dependents import find_dependents
+from ...daemon.reload import ReloadHandlers
 from ...dcm.lifecycle.rpc_context import RpcContext
 from ...dcm.node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, opts_out, overrides, own_entries
 from ...dcm.node.cluster_queries import read_value
@@ -70,18 +71,10 @@ def digest_of(entries: Mapping[str, Any]) -> str:
     return hashlib.blake2b(msgspec.json.encode(entries, order="sorted"), digest_size=16).hexdigest()
 
 
-class Reloader(Protocol):
-    """Restarts the controllers whose settings have changed. `ReloadHandlers` documents the methods."""
-
-    async def switch_to_cluster_settings(self) -> list[str]: ...
-    async def changed_controller_settings(self, config: Any, entries: ControllerEntries) -> list[str]: ...
-    async def controller_warnings(self, names: list[str]) -> list[str]: ...
-
-
 class ControllerSettingsHandlers:
     """Applies, tries and reports the cluster's controller settings on this node."""
 
-    def __init__(self, rpc: RpcContext, plugins: PluginList, reload: Reloader) -> None:
+    def __init__(self, rpc: RpcContext, plugins: PluginList, reload: ReloadHandlers) -> None:
         self._local_node = rpc.local_node
         self._settings = rpc.local_node.settings
         self._daemon = rpc.daemon

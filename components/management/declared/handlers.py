@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
@@ -10,10 +11,6 @@ from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.services.service import Request, Seconds, verb
 from ....bus.rpc.timing.deadlines import clamp_wait
-from ....controllers.schema.queries import (
-    AssignedResources,
-    ClusterMember,
-)
 from ....errors import Denied
 from ...interfaces.cluster_file import Change
 from ...interfaces.health import Finding
@@ -40,12 +37,12 @@ from .apply.section import DeclarationSection
 from .model.declaration import SECTION, Declaration
 from .model.removals import Removal
 from .node.enforcement import Enforcement
-from .node.reporting.controller_view import list_members
 from .node.reporting.previews import preview_diffs
 from .store.content_store import ContentStore, read_content
 from .store.removals import give_up_removal
 
 
+@dataclass
 class DeclaredHandlers:
     """The part of the service `resources` that deals with declarations, rollouts and contents.
 
@@ -141,19 +138,6 @@ class DeclaredHandlers:
     async def declared_start_over(self) -> None:
         """Compare this node's declared resources with a new discovery, and retry failed changes now."""
         self._declared.start_over()
-
-    @verb(Role.COMPONENT)
-    async def declared_local(self, *, cls: str, known: str = "") -> AssignedResources:
-        """Return this node's declared resources of a class as `{version, items}`, for the class's controller.
-
-        `known` is the version that the caller has already. If that is still current, the items are left out.
-        """
-        return await self._declared.list_for_controller(await self._runner.request(DescribeClass(cls)), known)
-
-    @verb(Role.COMPONENT)
-    async def members(self) -> list[ClusterMember]:
-        """Return `{name, address, online, number, labels}` for each node. Raises NoQuorum."""
-        return await list_members(self._bus, self._declared.own.mirror.enforced_labels)
 
     @verb()
     async def content(self, request: Request, *, reference: str) -> bytes:

@@ -50,12 +50,12 @@ UNSTOPPABLE_WARNING = (
 
 
 class Duties(NamedTuple):
-    """What the other packages of the Resource Manager do in a term."""
+    """What the management features do in a term."""
 
-    prepare: Callable[[Term], Awaitable[None]]
-    """Takes over what the previous actor has stored. Raises CoveyError."""
-    serve: Callable[[Term], Awaitable[None]]
-    """Works until it is cancelled at the end of the term."""
+    prepare: list[Callable[[Term], Awaitable[None]]]
+    """Each takes over what the previous actor has stored. Raises CoveyError."""
+    serve: list[Callable[[Term], Awaitable[None]]]
+    """Each works until it is cancelled at the end of the term."""
 
 
 class Candidacies:
@@ -155,14 +155,16 @@ class _Candidacy:
 
     async def _serve(self, lock: Lock, term: Term) -> None:
         entries = await adopt_resources(self._bus, term, self._node)
-        await self._duties.prepare(term)
+        for prepare in self._duties.prepare:
+            await prepare(term)
         warning = "" if await self._grant(lock, until=lock.deadline) else UNSTOPPABLE_WARNING
         self._feed(TermBegun(term, tuple((entry.key, entry.value, entry.mod_revision) for entry in entries)))
         self.status = CandidateStatus(is_acting=True, warning=warning)
         log.info("controller %s: this node is the actor, with the fencing token %d", self._controller, term.token)
         if warning:
             log.warning("controller %s: %s", self._controller, warning)
-        await _first_to_end(self._duties.serve(term), self._extend_grants(lock), self._wait_to_hand_over(lock))
+        duties = [serve(term) for serve in self._duties.serve]
+        await _first_to_end(*duties, self._extend_grants(lock), self._wait_to_hand_over(lock))
 
     async def _grant(self, lock: Lock, until: float) -> bool:
         """Pass the lock's deadline to the controller. Return whether it can stop any change. Raises CoveyError."""

@@ -6,7 +6,7 @@ The node filter is named `of_node` because the bus reserves `node` for routing.
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -25,7 +25,7 @@ from ....controllers.schema.queries import (
     RowListing,
 )
 from ....controllers.schema.selection import compile_selection
-from ....errors import Failed, ResourceStays, UsageError
+from ....errors import Failed, Refused, ResourceStays, UsageError
 from ...interfaces.resources import (
     ANY_CHANGE,
     ActionOutcome,
@@ -60,18 +60,36 @@ from .cluster_queries import MAX_POLL_SECONDS
 _peer_message_decoder = msgspec.msgpack.Decoder(RequestVersions | ClassVersions)
 
 
-class HealthClassQueries(Protocol):
-    """Queries of the health classes, which are computed on demand and have no controller. See `HealthQueries`."""
+class HealthClassQueries:
+    """Queries of the health classes, which are computed on demand and have no controller. See `HealthQueries`.
+
+    This base has no classes, so the methods that take an included class are never called.
+    """
 
     read_timeout: float
 
-    async def includes(self, cls: str) -> bool: ...
-    async def classes(self) -> list[ClassSummary]: ...
-    def describe(self, cls: str) -> ClassDetails: ...
-    async def refuse_change(self, cls: str) -> None: ...
-    async def ls(self, cls: str, of_node: int | None, fresh: bool, select: str = "") -> RowListing: ...
-    async def show(self, cls: str, key: str, of_node: int | None, fresh: bool) -> Row: ...
-    async def watch(self, query: WatchLocal) -> LocalChanges: ...
+    async def includes(self, cls: str) -> bool:
+        return False
+
+    async def classes(self) -> list[ClassSummary]:
+        return []
+
+    def describe(self, cls: str) -> ClassDetails:
+        raise NotImplementedError
+
+    async def ls(self, cls: str, of_node: int | None, fresh: bool, select: str = "") -> RowListing:
+        raise NotImplementedError
+
+    async def show(self, cls: str, key: str, of_node: int | None, fresh: bool) -> Row:
+        raise NotImplementedError
+
+    async def watch(self, query: WatchLocal) -> LocalChanges:
+        raise NotImplementedError
+
+    async def refuse_change(self, cls: str) -> None:
+        """Raise Refused for a health class."""
+        if await self.includes(cls):
+            raise Refused(f"{cls} reports the cluster's health and cannot be changed", "nothing was done")
 
 
 class ResourceHandlers(ActionHandlers):

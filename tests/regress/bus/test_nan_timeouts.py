@@ -10,6 +10,7 @@ import msgspec
 import pytest
 from covey.bus.rpc.services.service import Verb
 from covey.components.groups.service import GroupsService
+from covey.components.management.declared.handlers import DeclaredHandlers
 from covey.components.registry.service import RegistryService
 from covey.components.resources.service import ResourcesService
 from covey.errors import BadArguments
@@ -25,7 +26,7 @@ def methods_with_wait(service: Any) -> list[Verb]:
     return [verb for verb in verbs if "wait" in verb.signature.arguments.__struct_fields__]
 
 
-@pytest.mark.parametrize("service", [RegistryService, GroupsService, ResourcesService])
+@pytest.mark.parametrize("service", [RegistryService, GroupsService, ResourcesService, DeclaredHandlers])
 def test_wait_must_be_a_non_negative_number(service: Any) -> None:
     given = {"prefix": "/", "group": "g", "cls": "c", "select": "", "run": "r", "after": 0, "token": "", "since": 0}
     assert methods_with_wait(service)

@@ -88,7 +88,7 @@ async def test_networks_of_the_node_are_listed_with_their_traffic(calls: list[st
 async def test_a_component_that_does_not_respond_is_not_counted_as_zero() -> None:
     async def traffic(*responses: Any) -> Any:
         rpc = Mock(**{"is_remote.return_value": False, "local_node.bus.call": AsyncMock(side_effect=responses)})
-        return msgspec.to_builtins(await NetworkHandlers(rpc, Mock(), Mock(), Mock()).network_traffic())
+        return msgspec.to_builtins(await NetworkHandlers(rpc, Mock(), Mock()).network_traffic())
 
     counted = [traffic_row("A", "dcm", 3)]
     assert await traffic(counted, NoService("not running"), []) == counted

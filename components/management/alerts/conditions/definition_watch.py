@@ -15,6 +15,7 @@ from .....errors import CoveyError
 from ....client.registry.mirror import RegistryMirror
 from ....client.registry.watch import RegistryBatch, RegistryWatch
 from ....client.trusted_clock import TrustedClock
+from ....interfaces.conditions import SILENCES_PREFIX
 from ....interfaces.registry import call_registry, last_recovery_time
 from ..definitions import (
     CLEARED_KEY,
@@ -27,7 +28,7 @@ from ..definitions import (
     with_built_in_responses,
 )
 from ..messages import ConditionsChanged
-from ..silences import SILENCES_PREFIX, decode_silences
+from ..silences import decode_silences
 
 UNDECODABLE_RESPONSE = Response(on="both")
 """Stands in for a response that only a newer version understands. It has no action, so its attempts fail visibly."""

@@ -28,6 +28,7 @@ from .....bus.wall_clock import current_timestamp
 from .....config.utilities.atomic_files import write_atomic
 from .....errors import CoveyError
 from ....client.registry.listing import read_prefix
+from ....interfaces.conditions import SENT_ALERTS_DIRECTORY
 from ....interfaces.registry import Operation, RegistryEntry, call_registry
 from ....resources.model.health_classes import NODE_HEALTH
 from ..definitions import CLUSTER_RECORDS_PREFIX, RECORDS_PREFIX, UNRESOLVED, Condition, Record, Response
@@ -40,8 +41,6 @@ from .recipients import RECOVERED_REASON
 from .responses import Responder
 
 log = logging.getLogger(__name__)
-
-DIRECTORY_NAME = "sent-alerts"
 
 CHECK_SECONDS = 30.0
 """The pause before each comparison with the registry. In the first one, the alerts that still hold can fire again."""
@@ -123,7 +122,7 @@ class SentAlerts:
         self._defined_nodes = {node, *nodes}
         self._reported_recovery = 0
         self._prefixes = (f"{RECORDS_PREFIX}{node}/", CLUSTER_RECORDS_PREFIX)
-        self._path = state_dir / DIRECTORY_NAME / f"{cluster_id}.json"
+        self._path = state_dir / SENT_ALERTS_DIRECTORY / f"{cluster_id}.json"
         self._starts = {(start.path, start.name): start for start in read_state_file(self._path, list[_Start])}
         self._changed = asyncio.Event()
         self._senders_path = self._path.with_suffix(".senders")

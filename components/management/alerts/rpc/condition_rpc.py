@@ -13,8 +13,6 @@ import msgspec
 from msgspec import UNSET
 
 from .....bus.messages import Role
-from .....bus.rpc.calls.large_results import LargeResults
-from .....bus.rpc.client import Client
 from .....bus.rpc.services.service import Request, verb
 from .....bus.wall_clock import current_timestamp
 from .....config.expressions.predicate import FieldType
@@ -42,10 +40,10 @@ from ....interfaces.conditions import (
 from ....interfaces.health import Finding
 from ....interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
 from ....interfaces.resources import Purged
+from ....resources.host import Classes, ResourcesHost
 from ....resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
 from ....resources.rpc.change_router import audit
 from ....resources.rpc.class_variants import Variant
-from ....resources.rpc.cluster_queries import ClusterQueries
 from ....resources.rpc.orphans import defined_nodes, delete_all
 from ....sections.plan import Stored
 from ....sections.service import commit_settings, read_stored, revision_of
@@ -99,13 +97,15 @@ TOUCH_GUARD_KEY = Operation("put", DEFINITIONS_GUARD_KEY, {})
 class ConditionHandlers(SilenceHandlers):
     """RPC methods for conditions, responses and orphans."""
 
-    _bus: Client
-    _cluster: ClusterQueries
-    _health: HealthQueries
-    _responder: Responder
-    _status: ConditionStatus
-    _alerts: AlertTracker
-    _large_results: LargeResults
+    def __init__(self, host: ResourcesHost, health: HealthQueries, responder: Responder, alerts: AlertTracker) -> None:
+        self._bus = host.context.bus
+        self._clock = host.clock
+        self._cluster = host.cluster
+        self._large_results = host.large_results
+        self._health = health
+        self._responder = responder
+        self._alerts = alerts
+        self._status = ConditionStatus(self._bus, host.cluster.variants, host.cluster.orphans, health, host.settings)
 
     @verb(Role.OPERATOR)
     async def condition_define(self, request: Request, *, text: str, file: str = "") -> Defined:
@@ -241,7 +241,8 @@ class ConditionHandlers(SilenceHandlers):
         """Return the records of the alerts that this node keeps about itself. Called by other nodes."""
         return list(self._health.monitor.local_alerts.records())
 
-    async def _check_conditions_and_classes(self) -> list[Finding]:
+    async def check_conditions_and_classes(self) -> list[Finding]:
+        """Return the findings for `covey doctor`."""
         orphans, table = self._cluster.orphans, self._cluster.variants.table
         definitions, responses = await self._status.definitions(), await self._read_responses()
         nodes = await defined_nodes(self._bus, table.names)
@@ -361,7 +362,7 @@ class ConditionHandlers(SilenceHandlers):
             )
         ]
 
-    async def _find_misfit_conditions(self, classes: Mapping[str, ClassDescription | None]) -> list[str]:
+    async def find_misfit_conditions(self, classes: Classes) -> list[str]:
         """Return why this node cannot evaluate conditions with these versions of some classes, or without them."""
         messages = []
         for name, value in (await read_stored(self._bus, CONDITIONS_PREFIX)).values.items():

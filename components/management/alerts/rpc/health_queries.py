@@ -9,19 +9,20 @@ import msgspec
 from .....bus.rpc.client import Client
 from .....controllers.schema.queries import ClassDetails, Row, RowListing
 from .....controllers.schema.selection import compile_selection
-from .....errors import CoveyError, NoVerb, Refused, ResourceNotFound, Unreachable
+from .....errors import CoveyError, NoVerb, ResourceNotFound, Unreachable
 from ....interfaces.resources import ClassSummary, LocalChanges
 from ....resources.messages import WatchLocal
 from ....resources.model.class_table import VersionTable
 from ....resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
 from ....resources.model.rows import find_row, sort_rows
+from ....resources.rpc.resource_rpc import HealthClassQueries
 from ....resources.settings import Settings
 from ..health.monitor import HealthMonitor
 from ..health.sources import DOCTOR_TIMEOUT_SECONDS
 from ..messages import call_alert_peer
 
 
-class HealthQueries:
+class HealthQueries(HealthClassQueries):
     """Describes and lists the health classes."""
 
     def __init__(
@@ -55,11 +56,6 @@ class HealthQueries:
         """Return a description with its `scope`, and the `nodes` that a watcher must follow to see each change once."""
         scope = "node" if cls == NODE_HEALTH else "cluster"
         return ClassDetails(**msgspec.structs.asdict(self.descriptions[cls]), nodes=self._nodes(cls), scope=scope)
-
-    async def refuse_change(self, cls: str) -> None:
-        """Raise Refused for a health class."""
-        if await self.includes(cls):
-            raise Refused(f"{cls} reports the cluster's health and cannot be changed", "nothing was done")
 
     async def ls(self, cls: str, of_node: int | None, fresh: bool, select: str = "") -> RowListing:
         """List a class. Raises BadExpression."""

@@ -18,13 +18,13 @@ from .....errors import NotFound, Refused, UsageError
 from ....client.features import require_feature
 from ....client.registry.listing import read_prefix
 from ....client.trusted_clock import TrustedClock
-from ....interfaces.conditions import Silence
+from ....interfaces.conditions import SILENCES_PREFIX, Silence
 from ....interfaces.health import Finding
 from ....interfaces.limits import check_limit
 from ....interfaces.registry import Comparison, Operation
 from ....interfaces.registry_keys import NODES_PREFIX
 from ....resources.model.health_classes import FAILOVER_SERVICE
-from ..silences import SILENCES_PREFIX, active_silences
+from ..silences import active_silences
 
 MAX_SILENCES = 200
 MAX_SILENCE_DAYS = 30

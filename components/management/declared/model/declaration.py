@@ -19,7 +19,7 @@ from .....controllers.schema.conformance import (
 )
 from .....controllers.schema.values import from_text
 from .....errors import BadAttribute, CoveyError
-from ....interfaces.declarations import ACTOR_NAME_PREFIX, RESOURCES_SECTION
+from ....interfaces.declarations import ACTOR_NAME_PREFIX, DECLARATIONS_PREFIX, RESOURCES_SECTION
 from ....resources.change_roles import requires_admin
 from ....sections.plan import GUARDS
 from .units import parse_quantities
@@ -27,7 +27,7 @@ from .units import parse_quantities
 SECTION = RESOURCES_SECTION
 
 
-PREFIX = "/declared/"
+PREFIX = DECLARATIONS_PREFIX
 """A `Declaration` for each name."""
 
 GUARD_KEY = GUARDS + SECTION

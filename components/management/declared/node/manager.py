@@ -230,13 +230,6 @@ class DeclaredResources:
         names = [name for name, entry in declared.entries.items() if not entry.declaration.tombstone]
         return [f"resources/{name} is not enforced, because this node no longer has the class {cls}" for name in names]
 
-    def stored_classes(self, controller: str) -> set[str]:
-        """Return the classes of which the registry has resources from a controller of this node.
-
-        The controller has had these classes, so one that it no longer describes is lost: see `find_misfits`.
-        """
-        return {resource.cls for resource in self._surroundings.machine.writer.resources(controller)}
-
     async def describe(self, cls: str, resource_id: str) -> DeclaredValues | None:
         """Return the values that this node enforces for a resource, and how it differs from them.
 

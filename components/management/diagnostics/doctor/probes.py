@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import os
 import resource
 import shutil
@@ -24,6 +23,7 @@ from ....dcm.membership import preflight_probes
 from ....dcm.network.path_mtu import measure_path_mtu
 from ....dcm.settings import PROBE_TIMEOUT_SECONDS
 from ....dcm.storage.layout import Layout
+from ....dcm.storage.lock import lock_holder
 from ....dcm.storage.store import Store, read_document
 from ....interfaces.health import Finding, MtuMismatch, NodeReport, ProbeResult
 from .checks import check_disk_space, check_file_limit
@@ -133,18 +133,3 @@ def disk_space(directory: Path) -> tuple[int, int]:
     """Return the free and the used bytes on a directory's file system."""
     usage = shutil.disk_usage(directory)
     return usage.free, usage.used
-
-
-def lock_holder(lock: Path) -> str:
-    """Return the pid that holds a lock file, or "" if it is free."""
-    try:
-        handle = os.open(lock, os.O_RDONLY | os.O_CLOEXEC)
-    except OSError:
-        return ""
-    try:
-        fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return os.pread(handle, 32, 0).decode(errors="replace").strip() or "unknown"
-    finally:
-        os.close(handle)
-    return ""

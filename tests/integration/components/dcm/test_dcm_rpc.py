@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from covey import CoveyError, connect, verb
-from covey.components.daemon.dcm_service import rpc_methods
+from covey.bus.rpc.services.service import rpc_methods
 from covey.components.dcm.settings import JOIN_TOPICS
 from covey.testing import Cluster, running_cluster
 

@@ -1,4 +1,4 @@
-"""Tells this node's controllers which of their resources are declared, and which nodes the cluster has.
+"""Tells this node's controllers which of their resources are declared.
 
 A controller asks for the *listing* of a class when it discovers. Some controllers only report the resources that are
 listed, so a listing also has those that `on_change` acts on, and those that are still to be removed.
@@ -15,16 +15,13 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ......bus.messages import Role
-from ......bus.rpc.client import Client
 from ......bus.rpc.timing.wakeups import wait_for_event
 from ......controllers.schema.classes import ClassDescription
 from ......controllers.schema.conformance import checked_key
 from ......controllers.schema.key_notation import ID_PATTERN, key_text, to_key_text
-from ......controllers.schema.queries import AssignedResource, AssignedResources, ClusterMember
+from ......controllers.schema.queries import AssignedResource, AssignedResources
 from ......controllers.schema.values import from_text
-from ......errors import CoveyError, NoQuorum, Retry
-from .....interfaces.dcm import call_dcm
-from .....interfaces.health import main_address
+from ......errors import CoveyError, Retry
 from .....resources.change_roles import requires_admin
 from ...model.declaration import Declaration, interpret
 from ...model.units import Units, with_units
@@ -164,22 +161,3 @@ def parse_key(description: ClassDescription, text: str) -> dict[str, Any]:
         values = dict(zip(description.key, words, strict=True))
     fields = [field for field in description.attributes if field.name in values]
     return checked_key(description, {field.name: from_text(values[field.name], field) for field in fields})
-
-
-async def list_members(bus: Client, own_labels: dict[str, str] | None) -> list[ClusterMember]:
-    """Return the defined nodes. Raises NoQuorum, since a node that is cut off does not know which are online.
-
-    `own_labels` are those that have selected this node's declarations, if it has any yet. The DCM's may be older.
-    """
-    status = await call_dcm(bus).cluster_status()
-    if not status.quorate:
-        raise NoQuorum("this node has no quorum")
-    members = []
-    for node in sorted(status.nodes, key=lambda node: node.number):
-        # This node counts as online while it joins, so that what is derived from the list does not change twice.
-        is_online = node.state == "online" or node.number == bus.node.number
-        labels = node.labels
-        if node.number == bus.node.number and own_labels is not None:
-            labels = own_labels
-        members.append(ClusterMember(node.name, main_address(node.addresses), is_online, node.number, labels))
-    return members

@@ -74,7 +74,7 @@ def test_a_time_window_lets_through_only_the_end_of_an_alert_that_it_let_start(
 def test_doctor_warns_before_silences_or_resources_are_refused(cluster: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("covey.components.management.alerts.rpc.silence_rpc.MAX_SILENCES", 1)
     monkeypatch.setattr(
-        "covey.components.resources.service.settings_from_node_config", lambda *_: Settings(max_resources=1)
+        "covey.components.resources.host.settings_from_node_config", lambda *_: Settings(max_resources=1)
     )
     node = cluster(controllers={"host": {}})[1]
     node.call("resources", "condition_silence", of_node=1, seconds=20, reason="new disks")

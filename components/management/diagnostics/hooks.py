@@ -1,0 +1,18 @@
+"""Adds `covey doctor`, the logs and the support report to the DCM."""
+
+from __future__ import annotations
+
+from ....plugins.management import hookimpl
+from ...daemon.dcm_service import DcmHost
+from ..cluster_file.drift.handlers import DriftHandlers
+from .doctor.handlers import DoctorHandlers
+from .support.handlers import LogHandlers
+
+
+@hookimpl
+def extend_dcm(host: DcmHost) -> None:
+    """Serve the diagnostics. The doctor also reports the drift, whose handlers are registered before."""
+    (drift,) = (each for each in host.handlers if isinstance(each, DriftHandlers))
+    rpc, status, measure = host.rpc, host.status.cluster_status, host.networks.network_measure
+    host.handlers.append(DoctorHandlers(rpc, host.plugins, status, measure, rpc.daemon.hosted, drift.findings))
+    host.handlers.append(LogHandlers(rpc.local_node))
