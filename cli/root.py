@@ -229,7 +229,7 @@ def _report_error(error: Exception, arguments: Sequence[str]) -> int:
 
 
 def _to_covey_error(error: Exception) -> CoveyError:
-    if isinstance(error, ModuleNotFoundError | NoVerb) and _lacks_management(error):
+    if _lacks_management(error):
         return NotImplementedYet("this command needs covey's management features, which are not installed")
     if isinstance(error, CoveyError):
         return error
@@ -250,14 +250,16 @@ def _to_covey_error(error: Exception) -> CoveyError:
     )
 
 
-def _lacks_management(error: ModuleNotFoundError | NoVerb) -> bool:
+def _lacks_management(error: Exception) -> bool:
     """Return whether a module or a method is missing because it belongs to the absent management features."""
+    if isinstance(error, ModuleNotFoundError):
+        return error.name == "covey.components.management"
+    if type(error) is not NoVerb:
+        return False
     from ..components.interfaces.dcm import DcmMethods
     from ..components.interfaces.resources import ResourcesMethods
     from ..plugins import management
 
-    if isinstance(error, ModuleNotFoundError):
-        return error.name == management.PACKAGE
     service, _, method = error.failed_call.partition(".")
     interface = {"dcm": DcmMethods, "resources": ResourcesMethods}.get(service)
     return hasattr(interface, method) and not management.is_installed()

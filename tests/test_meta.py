@@ -227,9 +227,9 @@ def test_the_core_names_no_module_of_the_management_features() -> None:
     """A name in a string, such as that of a public name's module, can be imported too."""
     core = [path for path in SOURCES if top_level(path) != "cli" and not path.is_relative_to(MANAGEMENT)]
     naming = {path for path in core if "components.management" in (ROOT / path).read_text()}
-    process_controller = Path("controllers/builtin/process/__init__.py")  # It recognises failover's processes.
+    node_log = Path("components/dcm/storage/node_log.py")  # It only compares the names of loggers.
     former_names = {FORMER_NAMES / "guard.py", FORMER_NAMES / "keeper.py"}
-    assert naming == {Path("plugins/management.py"), process_controller, *former_names}
+    assert naming == {Path("plugins/management.py"), node_log, *former_names}
 
 
 @pytest.mark.parametrize("name", ["backups", "failover"])

@@ -1,1 +1,1 @@
-"""The processes of a node: starting and supervising them, hosting plugins, and wiring up the services."""
+"""The processes of a node: starting and supervising them, hosting plugins, and the DCM's entry point."""

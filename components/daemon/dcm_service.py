@@ -65,6 +65,7 @@ class DcmHost:
 
     rpc: RpcContext
     plugins: PluginList
+    components: ComponentHost
     watcher: Watcher
     enrolment: LocalState
     status: StatusHandlers
@@ -116,7 +117,7 @@ async def main(
     reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock, enrolment.find_listed_nodes)
     features = FeatureHandlers(rpc, host)
     readiness = ReadinessHandlers(rpc, plugins, host, enrolment.is_forming)
-    extended = DcmHost(rpc, plugins, watcher, enrolment, status, networks, reload, readiness)
+    extended = DcmHost(rpc, plugins, host, watcher, enrolment, status, networks, reload, readiness)
     management.load_hooks().extend_dcm(host=extended)
     methods = rpc_methods(
         *extended.handlers,

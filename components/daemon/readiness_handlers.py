@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from ...bus.rpc.services.service import verb
 from ..dcm.lifecycle.rpc_context import RpcContext
-from ..dcm.plugins.hosted import HostedComponents
 from ..dcm.plugins.status import COMPONENTS, CONTROLLERS, PluginList
 from ..interfaces.plugins import PluginObstacle, PluginRow
 from ..interfaces.resources import call_resources
+from .hosting.host import ComponentHost
 
 FAILED_STATES = ("failed", "incompatible")
 
@@ -18,7 +18,7 @@ class ReadinessHandlers:
     """Combines what the DCM and the Resource Manager know about this node's plugins."""
 
     def __init__(
-        self, rpc: RpcContext, plugins: PluginList, host: HostedComponents, is_forming: Callable[[], Awaitable[bool]]
+        self, rpc: RpcContext, plugins: PluginList, host: ComponentHost, is_forming: Callable[[], Awaitable[bool]]
     ) -> None:
         self._rpc = rpc
         self._is_forming = is_forming

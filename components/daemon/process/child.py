@@ -313,11 +313,6 @@ def bus_endpoint_of(config: Any) -> str:
     return f"ipc://{Path(config.node.state_dir).absolute()}/run/bus.sock"
 
 
-def load_core_components(plugins: PluginManager) -> None:
-    """Load the core components: once, for all processes of a node."""
-    plugins.load("covey.components", CORE)
-
-
 def broker_settings(config: Any, plugins: PluginManager) -> BrokerSettings:
     """Return the broker settings from the node file, if a broker can run here. Raises CoveyError otherwise. Blocks."""
     directory = Path(config.node.state_dir).absolute() / "run"

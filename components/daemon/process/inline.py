@@ -18,6 +18,7 @@ from ....config.utilities.hangup import sighup_reloads
 from ....config.utilities.thread_reserve import PoolWithReserve
 from ....errors import CoveyError
 from ....plugins import log_handlers
+from ....plugins.discovery import CORE
 from ....plugins.manager import PluginManager
 from ...dcm.node.spawner import Exit
 from ...dcm.storage.layout import Layout
@@ -28,7 +29,6 @@ from .child import (
     bus_endpoint_of,
     flatten_exceptions,
     is_plugin,
-    load_core_components,
     run_connected,
     set_up_logging,
     summarize_failure,
@@ -125,7 +125,7 @@ async def run_node(
     from .. import dcm_service
 
     plugins = PluginManager()
-    load_core_components(plugins)
+    plugins.load("covey.components", CORE)
     async with run_broker(await asyncio.to_thread(broker_settings, config, plugins)) as (broker, _):
         if listening is not None:
             listening.set_result(broker.endpoint)

@@ -35,6 +35,7 @@ from ....controllers.runtime.runner import preload
 from ....controllers.schema.classes import ClassDescription
 from ....errors import CoveyError
 from ....plugins import log_handlers, management
+from ....plugins.discovery import CORE
 from ....plugins.manager import PluginManager
 from ...dcm.identity.node_key import ensure_key
 from ...dcm.node.config_file import reloadable_settings, with_reloaded_settings
@@ -439,7 +440,7 @@ def preload_shared(plugins: PluginManager, controllers: Mapping[str, Any]) -> No
     for message_type in PRELOADED_TYPES:
         msgspec.msgpack.Decoder(message_type)
     import_components()
-    child.load_core_components(plugins)
+    plugins.load("covey.components", CORE)
     preload(plugins, controllers)
     gc.freeze()
 

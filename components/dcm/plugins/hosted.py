@@ -1,12 +1,9 @@
-"""What other packages may ask of `ComponentHost`, which runs the plugin components of a node."""
+"""What the DCM may ask of `ComponentHost`, which runs the plugin components of a node."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from typing import Protocol
-
-from .declaration import Declaration
-from .dependencies import DependencyGraphs
 
 
 class HostedComponents(Protocol):
@@ -27,23 +24,5 @@ class HostedComponents(Protocol):
     def hold(self, is_held: bool) -> None:
         """Keep all stopped although the node is online, because it is about to move; or let them run again."""
 
-    def graphs(self) -> DependencyGraphs:
-        """Return the graphs of the core components and of the plugin components that may run."""
-
-    def plugin_offering(self, function: str) -> str:
-        """Return the plugin that declares a function, whether or not it runs, or ""."""
-
     def ready_functions(self) -> Collection[str]:
         """Return the functions that the running components have reported as ready."""
-
-    def is_starting(self, plugin: str, is_running: bool) -> bool:
-        """Return whether a component is loading, starting or stopping, or is enabled although it does not run."""
-
-    def dormant(self) -> dict[str, Declaration]:
-        """Return the components that start on demand and have not been needed yet, by plugin."""
-
-    def wake(self, plugin: str) -> None:
-        """Let a dormant component start."""
-
-    async def wake_needed(self) -> None:
-        """Wake the dormant components whose registry keys exist."""

@@ -32,8 +32,8 @@ def extend_resources(host: ResourcesHost) -> None:
     bus, local = context.bus, context.local
     node = Node(local.node, local.node_name, local.cluster_name, local.state_dir)
     classes = HealthClasses(bus, machine.versions, HEALTH_DESCRIPTIONS)
-    monitor = HealthMonitor(context, node, classes, host.settings, background, machine.format_time, host.clock)
-    health = HealthQueries(bus, local.node, monitor, machine.versions, host.settings)
+    monitor = HealthMonitor(host, node, classes)
+    health = HealthQueries(host, monitor)
     responder = Responder(bus, background, node, runner.feed, monitor.sent_alerts.note, host.clock.now)
     runner.on("respond", responder.respond)
     runner.on("log_transition", responder.log_transition)

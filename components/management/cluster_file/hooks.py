@@ -28,7 +28,7 @@ def extend_dcm(host: DcmHost) -> None:
     controllers = ControllerPlanner(local_node, plugins, settings)
     networks = NetworkSections(local_node, host.watcher, host.networks.services)
     applications = ApplicationPlanner(local_node, plugins, host.watcher)
-    planners = SectionPlanners(rpc, daemon.hosted, controllers, networks, applications)
+    planners = SectionPlanners(rpc, host.components, controllers, networks, applications)
     history = SettingsHistory(local_node, planners.read_settings)
     files = ClusterFileHandlers(rpc, planners, history)
     drift = DriftHandlers(local_node, LocalReporter(local_node, host.enrolment, plugins), host.status.other_clusters)

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from ....errors import CoveyError, NotOnline
+from ...daemon.hosting.host import ComponentHost
 from ...dcm.lifecycle.rpc_context import RpcContext
-from ...dcm.plugins.hosted import HostedComponents
 from ...sections.plan import APPLICATIONS_SECTION, FUNCTION, Planner, hidden_sections
 from ...sections.service import RemotePlanner
 from ...sections.versions import Settings
@@ -24,7 +24,7 @@ class SectionPlanners:
     """The planners of the DCM's own sections, and those that other components serve."""
 
     def __init__(
-        self, rpc: RpcContext, host: HostedComponents, controllers: Planner, networks: Planner, applications: Planner
+        self, rpc: RpcContext, host: ComponentHost, controllers: Planner, networks: Planner, applications: Planner
     ) -> None:
         self._rpc = rpc
         self._host = host

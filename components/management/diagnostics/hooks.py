@@ -13,6 +13,4 @@ from .support.handlers import LogHandlers
 def extend_dcm(host: DcmHost) -> None:
     """Serve the diagnostics. The doctor also reports the drift, whose handlers are registered before."""
     (drift,) = (each for each in host.handlers if isinstance(each, DriftHandlers))
-    rpc, status, measure = host.rpc, host.status.cluster_status, host.networks.network_measure
-    host.handlers.append(DoctorHandlers(rpc, host.plugins, status, measure, rpc.daemon.hosted, drift.findings))
-    host.handlers.append(LogHandlers(rpc.local_node))
+    host.handlers += [DoctorHandlers(host, drift), LogHandlers(host.rpc.local_node)]

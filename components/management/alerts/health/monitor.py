@@ -6,20 +6,17 @@ import asyncio
 import logging
 import math
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 
-from .....bus.rpc.component_context import ComponentContext
-from .....bus.rpc.driver import Background
 from .....bus.rpc.timing.retry_delay import RetryDelay
 from .....bus.rpc.timing.wakeups import wait_for_event
 from .....controllers.api.base import Node
 from .....errors import CoveyError
 from ....client.registry.listing import read_prefix
 from ....client.registry.watch import RegistryWatch
-from ....client.trusted_clock import TrustedClock
 from ....interfaces.dcm import call_dcm
 from ....interfaces.failover import DEVICE_PROBLEMS, FENCED, PREFIX
 from ....interfaces.registry_keys import NODES_PREFIX
@@ -29,6 +26,7 @@ from ....liveness.departures import DEPARTURES_PREFIX
 from ....liveness.messages import VIEW_TOPIC
 from ....resources.classes.version_exchange import Member
 from ....resources.effects import EffectRunner
+from ....resources.host import ResourcesHost
 from ....resources.messages import ROLLOUT_KEY, WatchLocal
 from ....resources.model.health_classes import (
     CLUSTER_CLASSES,
@@ -39,7 +37,6 @@ from ....resources.model.health_classes import (
     HEALTH_CLASSES,
     NODE_HEALTH,
 )
-from ....resources.settings import Settings
 from ..conditions.abandoned_alerts import MOVED_REASON, UNDEFINED_REASON, end_alerts_of_departed_nodes, end_own_alerts
 from ..conditions.local_alerts import LocalAlerts
 from ..conditions.responses import Responder
@@ -73,16 +70,9 @@ NODE_STATE_TOPIC = "dcm.state"
 class HealthMonitor:
     """Drives the `HealthMachine`, and evaluates the conditions on this node's own health."""
 
-    def __init__(
-        self,
-        context: ComponentContext,
-        node: Node,
-        classes: HealthClasses,
-        settings: Settings,
-        background: Background,
-        format_time: Callable[[float], str],
-        clock: TrustedClock,
-    ) -> None:
+    def __init__(self, host: ResourcesHost, node: Node, classes: HealthClasses) -> None:
+        context, settings, background = host.context, host.settings, host.background
+        clock, format_time = host.clock, host.machine.format_time
         self.classes = classes
         self.clock = clock
         self.sent_alerts = SentAlerts(

@@ -105,7 +105,7 @@ class ConditionHandlers(SilenceHandlers):
         self._health = health
         self._responder = responder
         self._alerts = alerts
-        self._status = ConditionStatus(self._bus, host.cluster.variants, host.cluster.orphans, health, host.settings)
+        self._status = ConditionStatus(host, health)
 
     @verb(Role.OPERATOR)
     async def condition_define(self, request: Request, *, text: str, file: str = "") -> Defined:

@@ -14,7 +14,6 @@ import msgspec
 from msgspec import UNSET
 
 from .....bus import wall_clock
-from .....bus.rpc.client import Client
 from .....controllers.schema.classes import CLUSTER_SCOPE
 from .....errors import BadExpression, CoveyError, NoVerb
 from ....client.registry.listing import read_prefix
@@ -34,9 +33,9 @@ from ....interfaces.conditions import (
 )
 from ....interfaces.dcm import call_dcm
 from ....liveness.departures import read_departures
-from ....resources.rpc.class_variants import ClassVariants, Variant
-from ....resources.rpc.orphans import Orphan, Orphans, defined_nodes
-from ....resources.settings import Settings
+from ....resources.host import ResourcesHost
+from ....resources.rpc.class_variants import Variant
+from ....resources.rpc.orphans import Orphan, defined_nodes
 from ....sections.service import read_stored
 from ..conditions.definition_watch import decode_response
 from ..conditions.evaluation import Rule
@@ -176,14 +175,12 @@ class _NodeReports(msgspec.Struct):
 class ConditionStatus:
     """Collects the state of conditions from the registry and the nodes."""
 
-    def __init__(
-        self, bus: Client, variants: ClassVariants, orphans: Orphans, health: HealthQueries, settings: Settings
-    ) -> None:
+    def __init__(self, host: ResourcesHost, health: HealthQueries) -> None:
         self._health = health
-        self._bus = bus
-        self._variants = variants
-        self._orphans = orphans
-        self._settings = settings
+        self._bus = host.context.bus
+        self._variants = host.cluster.variants
+        self._orphans = host.cluster.orphans
+        self._settings = host.settings
 
     async def definitions(self) -> dict[str, dict[str, Any]]:
         """Return the stored and the built-in definitions by name."""

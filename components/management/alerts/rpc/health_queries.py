@@ -6,17 +6,15 @@ import asyncio
 
 import msgspec
 
-from .....bus.rpc.client import Client
 from .....controllers.schema.queries import ClassDetails, Row, RowListing
 from .....controllers.schema.selection import compile_selection
 from .....errors import CoveyError, NoVerb, ResourceNotFound, Unreachable
 from ....interfaces.resources import ClassSummary, LocalChanges
+from ....resources.host import ResourcesHost
 from ....resources.messages import WatchLocal
-from ....resources.model.class_table import VersionTable
 from ....resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
 from ....resources.model.rows import find_row, sort_rows
 from ....resources.rpc.resource_rpc import HealthClassQueries
-from ....resources.settings import Settings
 from ..health.monitor import HealthMonitor
 from ..health.sources import DOCTOR_TIMEOUT_SECONDS
 from ..messages import call_alert_peer
@@ -25,16 +23,14 @@ from ..messages import call_alert_peer
 class HealthQueries(HealthClassQueries):
     """Describes and lists the health classes."""
 
-    def __init__(
-        self, bus: Client, node: int, monitor: HealthMonitor, versions: VersionTable, settings: Settings
-    ) -> None:
-        self._bus = bus
-        self._node = node
+    def __init__(self, host: ResourcesHost, monitor: HealthMonitor) -> None:
+        self._bus = host.context.bus
+        self._node = host.context.local.node
         self.monitor = monitor
         self.read_timeout = DOCTOR_TIMEOUT_SECONDS
         self.descriptions = monitor.classes.descriptions
-        self._versions = versions
-        self._settings = settings
+        self._versions = host.machine.versions
+        self._settings = host.settings
 
     async def includes(self, cls: str) -> bool:
         """Return whether a name is that of a health class, and no plugin's class hides it."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
 import msgspec
@@ -16,22 +16,21 @@ from .....bus.transport.traffic import host_of
 from .....config.host.adapter_selection import is_fixed
 from .....errors import CoveyError, NoVerb, Timeout
 from ....client.link_loads import fetch_own_loads
+from ....daemon.dcm_service import DcmHost
 from ....dcm.endpoints import peer_endpoints
 from ....dcm.lifecycle.crash_records import find_crash_loops
-from ....dcm.lifecycle.rpc_context import RpcContext
 from ....dcm.membership import preflight_probes
 from ....dcm.network.routes import compute_paths
 from ....dcm.node.cluster_queries import online_members
 from ....dcm.plugins.declaration import YIELDING_SECTIONS
-from ....dcm.plugins.hosted import HostedComponents
-from ....dcm.plugins.status import PluginList
 from ....dcm.settings import HEALTH_TIMEOUT_SECONDS, PROBED_NEIGHBOURS
 from ....interfaces.dcm import call_dcm
-from ....interfaces.health import ClusterStatus, DoctorReport, Finding, Health, NodeReport, call_finding_source
+from ....interfaces.health import DoctorReport, Finding, Health, NodeReport, call_finding_source
 from ....interfaces.networks import Distance
 from ....interfaces.queue import SERVICE as QUEUE_SERVICE
 from ....interfaces.resources import call_resources
 from ....sections.plan import APPLICATIONS_SECTION, FUNCTION, hidden_sections
+from ...cluster_file.drift.handlers import DriftHandlers
 from . import checks, probes, systemd_unit, udp_paths
 from .black_holes import find_black_holes
 from .confirmation import confirm_failures
@@ -51,23 +50,15 @@ RESOURCES_TIMEOUT_SECONDS = 10.0
 class DoctorHandlers:
     """Runs health checks. `status` returns the cluster status, `measure` the hop counts, and `drift` more findings."""
 
-    def __init__(
-        self,
-        rpc: RpcContext,
-        plugins: PluginList,
-        status: Callable[[], Awaitable[ClusterStatus]],
-        measure: Callable[[], Awaitable[list[Distance]]],
-        host: HostedComponents,
-        drift: Callable[[Collection[int], Collection[int], bool], Awaitable[tuple[list[Finding], list[str]]]],
-    ) -> None:
-        self._rpc = rpc
-        self._local_node = rpc.local_node
-        self._daemon = rpc.daemon
-        self._plugins = plugins
-        self._status = status
-        self._measure = measure
-        self._host = host
-        self._drift = drift
+    def __init__(self, dcm: DcmHost, drift: DriftHandlers) -> None:
+        self._rpc = dcm.rpc
+        self._local_node = dcm.rpc.local_node
+        self._daemon = dcm.rpc.daemon
+        self._plugins = dcm.plugins
+        self._status = dcm.status.cluster_status
+        self._measure = dcm.networks.network_measure
+        self._host = dcm.components
+        self._drift = drift.findings
 
     @verb(Role.COMPONENT)
     async def health_brief(self) -> Health:
