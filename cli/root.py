@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TextIO
 import click
 
 from .. import __version__
-from ..errors import CoveyError, InternalError, Timeout, UsageError
+from ..errors import CoveyError, InternalError, NotImplementedYet, NoVerb, Timeout, UsageError
 from ..plugins.timed_import import TimeIsUp
 from .core.command_types import fail_unknown_command
 from .core.options import global_options, wants_json
@@ -241,6 +241,8 @@ def _report_error(error: Exception, arguments: Sequence[str]) -> int:
 
 
 def _to_covey_error(error: Exception) -> CoveyError:
+    if _lacks_management(error):
+        return NotImplementedYet("this command needs covey's management features, which are not installed")
     if isinstance(error, CoveyError):
         return error
     if isinstance(error, click.ClickException):
@@ -258,6 +260,21 @@ def _to_covey_error(error: Exception) -> CoveyError:
         f"internal error: {type(error).__name__}: {error}",
         "this is a bug; set COVEY_DEBUG=1 for a traceback, and check `covey log show`",
     )
+
+
+def _lacks_management(error: Exception) -> bool:
+    """Return whether a module or a method is missing because it belongs to the absent management features."""
+    if isinstance(error, ModuleNotFoundError):
+        return error.name == "covey.components.management"
+    if type(error) is not NoVerb:
+        return False
+    from ..components.interfaces.dcm import DcmMethods
+    from ..components.interfaces.resources import ResourcesMethods
+    from ..plugins import management
+
+    service, _, method = error.failed_call.partition(".")
+    interface = {"dcm": DcmMethods, "resources": ResourcesMethods}.get(service)
+    return hasattr(interface, method) and not management.is_installed()
 
 
 root = Root(

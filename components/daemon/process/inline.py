@@ -18,6 +18,7 @@ from ....config.utilities.hangup import sighup_reloads
 from ....config.utilities.thread_reserve import PoolWithReserve
 from ....errors import CoveyError
 from ....plugins import log_handlers
+from ....plugins.discovery import CORE
 from ....plugins.manager import PluginManager
 from ...dcm.node.spawner import Exit
 from ...dcm.storage.layout import Layout
@@ -28,9 +29,7 @@ from .child import (
     bus_endpoint_of,
     flatten_exceptions,
     is_plugin,
-    load_core_components,
     run_connected,
-    run_dcm,
     set_up_logging,
     summarize_failure,
 )
@@ -123,8 +122,10 @@ async def run_node(
     `listening` receives the in-process bus endpoint. Setting `reload` reloads the node file. With `threads`, each
     plugin component has its own event loop, which a virtual clock does not control.
     """
+    from .. import dcm_service
+
     plugins = PluginManager()
-    load_core_components(plugins)
+    plugins.load("covey.components", CORE)
     async with run_broker(await asyncio.to_thread(broker_settings, config, plugins)) as (broker, _):
         if listening is not None:
             listening.set_result(broker.endpoint)
@@ -134,7 +135,7 @@ async def run_node(
         try:
             async with connect(endpoint=broker.endpoint, name="dcm", component=True) as bus:
                 # The DCM gets its own manager, which shows the reported state of controllers without loading any.
-                await run_dcm(config, bus, PluginManager(), spawner, shutdown, on_serving)
+                await dcm_service.main(config, bus, PluginManager(), spawner, shutdown, on_serving)
         finally:
             await spawner.close()
 

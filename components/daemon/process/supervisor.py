@@ -34,7 +34,8 @@ from ....controllers.commands.pidfd import pidfd_open
 from ....controllers.runtime.runner import preload
 from ....controllers.schema.classes import ClassDescription
 from ....errors import CoveyError
-from ....plugins import log_handlers
+from ....plugins import log_handlers, management
+from ....plugins.discovery import CORE
 from ....plugins.manager import PluginManager
 from ...dcm.identity.node_key import ensure_key
 from ...dcm.node.config_file import reloadable_settings, with_reloaded_settings
@@ -60,8 +61,8 @@ PRELOADED_MODULES = (
     "covey.components.registry.service",
     "covey.components.liveness.service",
     "covey.components.groups.service",
-    "covey.components.daemon.wiring.resources",
-    "covey.components.daemon.wiring.dcm",
+    "covey.components.resources.service",
+    "covey.components.daemon.dcm_service",
     "concurrent.futures.thread",
     "encodings.idna",
     "zmq.utils.z85",
@@ -428,9 +429,10 @@ class Supervisor:
 
 
 def import_components() -> None:
-    """Import the modules that every node runs. This runs no plugin's code."""
+    """Import the modules that every node runs. This runs no plugin's code. Raises CoveyError."""
     for name in PRELOADED_MODULES:
         import_module(name)
+    management.load_hooks()
 
 
 def preload_shared(plugins: PluginManager, controllers: Mapping[str, Any]) -> None:
@@ -438,7 +440,7 @@ def preload_shared(plugins: PluginManager, controllers: Mapping[str, Any]) -> No
     for message_type in PRELOADED_TYPES:
         msgspec.msgpack.Decoder(message_type)
     import_components()
-    child.load_core_components(plugins)
+    plugins.load("covey.components", CORE)
     preload(plugins, controllers)
     gc.freeze()
 
