@@ -23,7 +23,8 @@ from covey.components.resources.local.absences import Absences
 from covey.errors import ResourceStays
 from msgspec.structs import replace
 from support.declared.removals.cluster import connect_plans
-from support.declared.removals.host import FOUND, Clock, Host, connect_hosts
+from support.declared.removals.host import FOUND, Host
+from support.declared.removals.node import Clock, connect_nodes
 from support.declared.removals.world import CHOICES, UNTIL_SETTLED, VARIANTS, RemovalWorld, generate
 from support.declared.world import play, shrink
 
@@ -53,7 +54,7 @@ SECOND_HOST = 96
 @pytest.fixture
 def world(monkeypatch):
     clock = Clock()
-    connect_hosts(monkeypatch, clock)
+    connect_nodes(monkeypatch, clock)
     connect_plans(monkeypatch)
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         yield partial(RemovalWorld, runner, clock)

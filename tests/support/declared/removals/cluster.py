@@ -28,7 +28,7 @@ from covey.components.sections.owners import entry_path
 from covey.components.sections.plan import ClusterFile, Plan, Stored
 from msgspec.structs import replace
 
-from support.declared.removals.host import CLASSES
+from support.declared.removals.node import do_nothing
 
 
 class Item(NamedTuple):
@@ -44,9 +44,6 @@ class Item(NamedTuple):
 
 def connect_plans(monkeypatch):
     """Send the calls that a plan makes over the bus to its `Cluster`, whose nodes have every feature."""
-
-    async def do_nothing(*_, **__):
-        pass
 
     async def find_none(*_):
         return set()
@@ -66,7 +63,7 @@ class Cluster:
 
     is_held = False
 
-    def __init__(self, hosts, clock):
+    def __init__(self, hosts, clock, classes):
         self.hosts = hosts
         self.by_number = {host.number: host for host in hosts}
         self.entries = {}
@@ -75,8 +72,9 @@ class Cluster:
         self.table = self
         self.on_complete = lambda: None
         self._clock = clock
+        self._classes = classes
         self._nodes = [host for host in hosts if not host.is_actor]
-        self._actors = {cls: CLASSES[cls].controller for host in hosts if host.is_actor for cls in host.resources}
+        self._actors = {cls: each.controller for cls, each in classes.items() if each.cluster_scoped}
         self._registry = {}
         self._history = {}
         self._removals = Removals()
@@ -112,7 +110,7 @@ class Cluster:
         return [Item(prefix, values[prefix])] if prefix in values else []
 
     async def fetch_variants(self, cls):
-        return [SimpleNamespace(description=CLASSES[cls])]
+        return [SimpleNamespace(description=self._classes[cls])]
 
     async def require(self, controller, _):
         return actor_number(controller)
@@ -122,18 +120,32 @@ class Cluster:
 
     # --- applies ---
 
-    async def apply(self, listed, undefine, **options):
-        """Plan, confirm and commit as the command does, with `--prune`. Return the plan that the user has seen."""
+    async def apply(self, listed, undefine, on_plan=lambda _: None, **options):
+        """Plan, confirm and commit as the command does, with `--prune`. Return the plan that the user has seen.
+
+        `on_plan` gets that plan before any node learns of it.
+        """
+        file, plan, after = await self.plan(listed, undefine, **options)
+        on_plan(plan)
+        if plan.changes or plan.cancelled_removals or plan.must_commit:
+            self.commit(file, plan, after)
+        elif plan.unfinished.get(SECTION) and (self.is_halted or self._rollout.parked):
+            self.start_rollout()
+        for host in self.online:
+            await host.declared_start_over()
+        return plan
+
+    async def plan(self, listed, undefine, **options):
+        """Return the file, its plan, and the entries that it leads to."""
         file = ClusterFile("", prune=True, role=Role.ADMIN, version=self.version, owners=self.owners, **options)
-        reviewer = review.Review(file, {cls: [each] for cls, each in CLASSES.items()}, _NO_UNITS)
+        no_units = Stored("", [Item(cls, {}) for cls in self._classes])
+        reviewer = review.Review(file, {cls: [each] for cls, each in self._classes.items()}, no_units)
         after = {name: entry for name, entry in self.entries.items() if not file.prunes(SECTION, name)}
         after |= await reviewer.revise(self, listed, self.entries)
-        shown = final = await self._plan(file, reviewer, listed, after)
-        if undefine and (confirmed := resources_to_undefine(shown)):
-            final = await self._plan(replace(file, undefine=sorted(confirmed)), reviewer, listed, after)
-        if final.changes or final.cancelled_removals or final.must_commit:
-            self.commit(file, final, after)
-        return shown
+        plan = await self._plan(file, reviewer, listed, after)
+        if undefine and (confirmed := resources_to_undefine(plan)):
+            plan = await self._plan(replace(file, undefine=sorted(confirmed)), reviewer, listed, after)
+        return file, plan, after
 
     async def _plan(self, file, reviewer, listed, after):
         plan = Plan(compare={GUARD_KEY: self.version})
@@ -173,8 +185,13 @@ class Cluster:
     def distribute(self):
         token = self.version if LEFTOVERS_KEY in self._registry else None
         unmatched = list_unmatched(self._rollout.wanted.values(), [host.labels for host in self._nodes])
+        tombstones = self._removals.tombstones()
         for host in self.online:
+            host.mirror.tombstones = {
+                name: each.for_node(host.id) for name, each in tombstones.items() if host.id in each.nodes
+            }
             host.mirror.removals = {item.tombstone_name: item for item in self._removals.items}
+            host.mirror.rollout = self._rollout
             assignment = self._rollout.assignment(host.node)
             host.assign(assignment._replace(finishing_token=token, unmatched=unmatched, settings_version=self.version))
 
@@ -183,8 +200,7 @@ class Cluster:
         for _ in range(rounds):
             for host in self.online:
                 if host.wake_at <= self._clock():
-                    await host.run()
-                    self._drop_removals(host)
+                    await self._run_host(host)
             if self._advance():
                 continue
             wake_at = min(host.wake_at for host in self.online)
@@ -192,6 +208,14 @@ class Cluster:
                 return True
             self._clock.time = max(self._clock.time, wake_at)
         return False
+
+    async def _run_host(self, host):
+        await host.run()
+        if host.has_crashed:
+            host.restart()
+            self.distribute()
+        else:
+            self._drop_removals(host)
 
     def _advance(self):
         """Return whether the rollout has moved on."""
@@ -211,10 +235,17 @@ class Cluster:
 
     def _drop_removals(self, host):
         if names := host.convergence.finished_removals():
-            self._removals = self._removals.without(lambda item, n: n == host.number and item.tombstone_name in names)
-            self._registry[REMOVALS_KEY] = msgspec.to_builtins(self._removals)
-            self._rollout = Rollout(self._wanted(), self._rollout.changes, self._rollout.progress)
-            self.distribute()
+            self._store_removals(lambda item, node: node == host.number and item.tombstone_name in names)
 
+    def _store_removals(self, is_over):
+        self._removals = self._removals.without(is_over)
+        self._registry[REMOVALS_KEY] = msgspec.to_builtins(self._removals)
+        self._rollout = Rollout(self._wanted(), self._rollout.changes, self._rollout.progress)
+        self.distribute()
 
-_NO_UNITS = Stored("", [Item(cls, {}) for cls in CLASSES])
+    async def keep(self, cls, key):
+        """Run `covey resource keep`, and return whether it has found something to give up."""
+        if all(item.resource != (cls, key) for item in self._removals.items):
+            return False
+        self._store_removals(lambda item, _: item.resource == (cls, key))
+        return True

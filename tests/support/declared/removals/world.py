@@ -28,7 +28,7 @@ from covey.components.sections.owners import entry_path
 from covey.errors import Refused
 
 from support.declared.removals.cluster import Cluster
-from support.declared.removals.host import FOUND, KEY, PARTIAL, Fault, Host, Stored
+from support.declared.removals.host import CLASSES, FOUND, KEY, PARTIAL, Fault, Host, Stored
 from support.declared.world import Broken
 
 UNTIL_SETTLED = 100
@@ -72,7 +72,7 @@ class RemovalWorld:
         for host in self.hosts:
             host.on_lost_copy = self._check_lost_copy
             host.on_skipped_deletion = lambda *place: self._doomed.discard(place)
-        self.cluster = Cluster(self.hosts, clock)
+        self.cluster = Cluster(self.hosts, clock, {cls: CLASSES[cls] for cls in self._classes})
         self.cluster.on_complete = self._check_completion
         self._has_lost_host = False
         self._has_switched = False
