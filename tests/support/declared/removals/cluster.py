@@ -1,7 +1,6 @@
 """A registry in memory, with the real plans and rollouts on it. A plan begins after the file's checks."""
 
 import itertools
-import math
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -28,7 +27,7 @@ from covey.components.sections.owners import entry_path
 from covey.components.sections.plan import ClusterFile, Plan, Stored
 from msgspec.structs import replace
 
-from support.declared.removals.node import do_nothing
+from support.declared.removals.node import HORIZON_SECONDS, do_nothing
 
 
 class Item(NamedTuple):
@@ -95,6 +94,10 @@ class Cluster:
     def changed_classes(self):
         """The classes that the completed rollout has changed."""
         return {each.cls for name, each in self._rollout.wanted.items() if name in self._rollout.progress.completed}
+
+    def withholds(self, host):
+        """Return whether the rollout has yet to bring some change to a host."""
+        return bool(self._rollout.withheld(host.node))
 
     async def read_prefix(self, prefix):
         if prefix == NODES_PREFIX:
@@ -204,7 +207,7 @@ class Cluster:
             if self._advance():
                 continue
             wake_at = min(host.wake_at for host in self.online)
-            if wake_at == math.inf:
+            if wake_at > self._clock.time + HORIZON_SECONDS:
                 return True
             self._clock.time = max(self._clock.time, wake_at)
         return False
@@ -244,8 +247,7 @@ class Cluster:
         self.distribute()
 
     async def keep(self, cls, key):
-        """Run `covey resource keep`, and return whether it has found something to give up."""
-        if all(item.resource != (cls, key) for item in self._removals.items):
-            return False
+        """Run `covey resource keep`, and return the hosts on which it has found something to give up."""
+        numbers = {node for item in self._removals.items if item.resource == (cls, key) for node in item.nodes}
         self._store_removals(lambda item, _: item.resource == (cls, key))
-        return True
+        return [self.by_number[number] for number in sorted(numbers)]

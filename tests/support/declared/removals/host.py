@@ -86,10 +86,10 @@ class Host(ModelledNode):
         self._hidden_until = dict.fromkeys(CLASSES, -math.inf)
         self._absences = Absences()
 
-    def restart(self, journal=None):
+    def restart(self, earlier_journal=None):
         """The controllers keep their copies."""
         self._interrupted_removals = self._saved_removals
-        super().restart(journal)
+        super().restart(earlier_journal)
 
     async def note_declined(self, name):
         """Pass on that a deletion is skipped because of a restart. The real function makes `--wait` fail."""

@@ -5,7 +5,7 @@ import math
 from contextlib import nullcontext
 from types import SimpleNamespace
 
-from covey.components.management.declared.node.execution import change_sender, class_reconciler
+from covey.components.management.declared.node.execution import change_sender, class_reconciler, journal
 from covey.components.management.declared.node.execution.journal import Journal, decode_records, encode_records
 from covey.components.management.declared.node.node_decisions.convergence import Convergence
 from covey.components.management.declared.node.reporting import previews, status
@@ -14,6 +14,8 @@ from covey.components.management.declared.node.state.declared_class import Decla
 from covey.components.management.declared.rollouts.state import Node, Report
 from covey.errors import CoveyError
 
+HORIZON_SECONDS = 86400.0
+"""A node that has nothing to do for this long is settled."""
 RETRY_SECONDS = 1.0
 PAUSE_SECONDS = 8.0
 MAX_PLANS_AT_ONCE = 50
@@ -53,7 +55,8 @@ def connect_nodes(monkeypatch, clock):
     monkeypatch.setattr(change_sender, "revision_of", return_zero)
     monkeypatch.setattr(change_sender, "note_declined", lambda host, name: host.note_declined(name))
     monkeypatch.setattr(change_sender.ChangeSender, "_is_spared", return_zero)  # No removal here comes from 0.6.0.
-    monkeypatch.setattr(change_sender.log, "disabled", True)
+    for module in (change_sender, journal):
+        monkeypatch.setattr(module.log, "disabled", True)
     monkeypatch.setattr(previews, "CLOCK_TICK_SECONDS", 0)
     monkeypatch.setattr(status.NodeStatus, "_list_orphans", return_no_items)
 
@@ -148,16 +151,19 @@ class ModelledNode:
         self.wake_at = math.inf
 
     def _new_class(self):
-        return DeclaredClass(1, self.name, lambda failures: failures * 2)
+        return DeclaredClass(1, self.name, self.back_off)
 
-    def restart(self, journal=None):
+    def back_off(self, failures):
+        return failures * 2
+
+    def restart(self, earlier_journal=None):
         """Start again with the journal as it was last written, or with an earlier one."""
         for task in self._tasks.values():
             task.cancel()
         self._tasks = {}
         self._pauses = []
         self.has_crashed = False
-        self.saved_journal = journal or self.saved_journal
+        self.saved_journal = earlier_journal or self.saved_journal
         self._start()
 
     async def crash(self):
