@@ -377,7 +377,7 @@ class ControllerService:
         """Save resources, each with its stored values. Return why that has failed for each, or an empty string."""
         description = self._find_class(cls)
         controller = self._require_restorable()
-        deadline = _limit_timeout(description.change_deadline or CALL_TIMEOUT_SECONDS, request)
+        deadline = _limit_timeout(description.copy_deadline, request)
 
         async def save_one(item: AssignedResource) -> str:
             resource = self._inventory.resource(description, item.key, item.values)
@@ -405,7 +405,7 @@ class ControllerService:
         description = self._find_class(cls)
         controller = self._require_restorable()
         resource = self._inventory.resource(description, key, stored)
-        deadline = _limit_timeout(description.change_deadline or CALL_TIMEOUT_SECONDS, request)
+        deadline = _limit_timeout(description.copy_deadline, request)
         result = await self._operate("restore", controller.restore, resource, point, deadline=deadline)
         self._inventory.forget(resource)
         if result is None:

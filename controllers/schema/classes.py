@@ -36,6 +36,9 @@ TYPES: tuple[TypeName, ...] = tuple(name for name in get_args(TypeName) if name 
 NUMERIC: tuple[TypeName, ...] = ("int32", "uint32", "int64", "uint64", "float32", "float64")
 """The types that may carry a unit; a duration is always in seconds."""
 
+MIN_COPY_DEADLINE_SECONDS = 300.0
+"""Saving or restoring a resource moves all its data, which takes longer than a change."""
+
 Kind = Literal["persistent", "dynamic"]
 
 CLUSTER_SCOPE = 0
@@ -172,6 +175,11 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """How many seconds a change may take to appear in a discovery, or None if it appears at once."""
     removes_first: bool = False
     """Whether removals precede creations (`replace: remove_first`), because the old and the new resource conflict."""
+
+    @property
+    def copy_deadline(self) -> float:
+        """The timeout of `save` and `restore` in seconds."""
+        return max(MIN_COPY_DEADLINE_SECONDS, self.change_deadline or 0.0)
 
     def attribute(self, name: str) -> Attribute | None:
         for attribute in self.attributes:

@@ -229,10 +229,12 @@ class ClassSection(Section):
         default=None, description="Format 3. With 1, the class keeps the rules of format 1, but may mark counters."
     )
     change_deadline: Annotated[Duration, between("100ms", "1h")] | None = Setting(
-        default=None, description="Format 4. Timeout of `define`, `set` and `undefine`, 100ms to 1h. Default 10s."
+        default=None,
+        description="Format 4. Timeout of `define`, `set` and `undefine`, 100ms to 1h. Default 10s. "
+        "`save` and `restore` get 5m, or this if it is longer.",
     )
     change_role: Literal["operator", "admin"] = Setting(
-        default="operator", description="Format 4. The role that they require: operator (the default) or admin."
+        default="operator", description="Format 4. The role that changes require: operator (the default) or admin."
     )
     replication: Literal["synchronous", "asynchronous"] | None = Setting(
         default=None, description="Format 4. synchronous or asynchronous. The controller must be `covey.Replicable`."

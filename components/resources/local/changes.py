@@ -274,7 +274,7 @@ class ChangeQueue:
             change.key = query.values
             stored = polled.resource.attributes if polled else None
             arguments = {"cls": query.cls, "key": change.key, "point": query.action, "stored": stored}
-            return Change(change.call_id, "restore", deadline, arguments)
+            return Change(change.call_id, "restore", description.copy_deadline, arguments)
         has_key = query.values.keys() == set(description.key)
         if polled is None and query.what == "undefine" and has_key:
             change.key = query.values
