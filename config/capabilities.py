@@ -176,6 +176,8 @@ class DcmCapability:
     """The daemon restarts on request, and has the methods `restart_check` and `daemon_id`."""
     HOST_CLAIMS = Capability("0.8.0")
     """`verdict` takes `claim`, and a member records the stranded hosts that call it."""
+    IF_REVERSIBLE = Capability("0.9.0")
+    """An apply takes `if_reversible`."""
 
 
 class ResourcesCapability:

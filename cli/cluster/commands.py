@@ -22,7 +22,7 @@ from ..core.waiting import confirm_subject, ignored_wait_option, should_wait, wa
 from ..registry.commands import render_registry_status
 from . import check, drift, history, resume, rollout, secret
 from .balance import parse_local_time, run_balance
-from .confirmation import if_version_option
+from .confirmation import if_reversible_option, if_version_option
 from .node_changes import undefine_option
 from .settings_file import apply_file, dump_file
 
@@ -333,6 +333,7 @@ def balance(file: str, plan: bool, at: Any, if_safe: bool) -> int:
 @if_version_option
 @rollout.rollout_wait_option
 @if_safe_option
+@if_reversible_option
 @yes_option
 def apply(
     file: str,
@@ -343,6 +344,7 @@ def apply(
     if_version: int | None,
     wait: bool,
     if_safe: bool,
+    if_reversible: bool,
     yes: bool,
 ) -> int:
     """Apply networks, conditions, declared resources and other settings from a YAML file.
@@ -357,7 +359,7 @@ def apply(
 
     On a terminal, it asks before it interrupts a running service. In a script or with -o json, it warns and proceeds.
     """
-    return apply_file(file, plan, prune, undefine, yes, if_version, wait, if_safe, take_over)
+    return apply_file(file, plan, prune, undefine, yes, if_version, wait, if_safe, if_reversible, take_over)
 
 
 @command.subcommand(

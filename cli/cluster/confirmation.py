@@ -26,6 +26,10 @@ if_version_option = click.option(
     help="Fail with exit code 3 unless the settings are at this version, which --plan shows.",
 )
 
+if_reversible_option = click.option(
+    "--if-reversible", is_flag=True, help="Refuse (exit code 5) if the plan has an irreversible step, even with --yes."
+)
+
 
 def create_change(
     send: Send,
@@ -34,6 +38,7 @@ def create_change(
     yes: bool,
     if_version: int | None = None,
     if_safe: bool = False,
+    if_reversible: bool = False,
 ) -> SettingsChange:
     """Return a `SettingsChange` for a command.
 
@@ -45,7 +50,7 @@ def create_change(
     """
     from ...components.client.operations.settings_change import SettingsChange
 
-    change = SettingsChange(send, kinds_to_confirm, format_question, yes, if_version, if_safe)
+    change = SettingsChange(send, kinds_to_confirm, format_question, yes, if_version, if_safe, if_reversible)
     change.announces_hazards = sys.stdin.isatty()
     change.confirms_interruptions = sys.stdin.isatty() and settings().output not in ("json", "yaml")
     return change

@@ -13,7 +13,7 @@ from ..core.hazards import if_safe_option
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from ..core.waiting import yes_option
-from .confirmation import create_change, if_version_option
+from .confirmation import create_change, if_reversible_option, if_version_option
 from .node_changes import undefine_option
 from .rollout import rollout_wait_option
 from .settings_file import TIMEOUT_SECONDS, render_changes, run_change
@@ -112,6 +112,7 @@ def diff(old: int, new: int | None, owner: str | None) -> int:
 @if_version_option
 @rollout_wait_option
 @if_safe_option
+@if_reversible_option
 @yes_option
 def rollback(
     version: int | None,
@@ -121,6 +122,7 @@ def rollback(
     if_version: int | None,
     wait: bool,
     if_safe: bool,
+    if_reversible: bool,
     yes: bool,
 ) -> int:
     """Restore the settings of an earlier version.
@@ -139,5 +141,6 @@ def rollback(
         raise click.UsageError("Missing argument 'VERSION'. Only --owner makes it optional.")
 
     format_question = partial(rollback_question, owner=owner)
-    change = create_change(prepare_rollback(version, owner), ["change"], format_question, yes, if_version, if_safe)
+    send = prepare_rollback(version, owner)
+    change = create_change(send, ["change"], format_question, yes, if_version, if_safe, if_reversible)
     return run_change(change, plan, undefine, wait)

@@ -21,7 +21,7 @@ from .rollout import render_rollout_outcome, run_with_rollout
 
 if TYPE_CHECKING:
     from ...components.client.operations.settings_change import SettingsChange
-    from ...components.interfaces.cluster_file import Applied, Change
+    from ...components.interfaces.cluster_file import Applied, Change, Question
 
 
 TIMEOUT_SECONDS = 60.0
@@ -37,6 +37,7 @@ def apply_file(
     if_version: int | None,
     wait: bool,
     if_safe: bool,
+    if_reversible: bool,
     take_over: bool,
 ) -> int:
     """Apply or plan a file, and print the changes."""
@@ -45,7 +46,8 @@ def apply_file(
         from ...components.client.operations.settings_change import prepare_apply
 
     send = prepare_apply(read_text(file), file, input_name(file), prune=prune, take_over=take_over, undefine=undefine)
-    change = create_change(send, ["deletion"] if prune else [], deletion_question, yes, if_version, if_safe)
+    questions: list[Question] = ["deletion"] if prune else []
+    change = create_change(send, questions, deletion_question, yes, if_version, if_safe, if_reversible)
     return run_change(change, plan, undefine, wait)
 
 

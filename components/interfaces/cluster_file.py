@@ -118,6 +118,7 @@ class Conditions(TypedDict, total=False):
     ask: list[Question]
     confirmed: str
     undefine: list[tuple[str, str, str]]
+    if_reversible: bool
 
 
 class CancelledRemoval(Result, frozen=True):
@@ -133,8 +134,8 @@ class CancelledRemoval(Result, frozen=True):
 class Applied(Result, frozen=True, kw_only=True):
     """What an apply has changed, or would change. `kept` names the objects that the file omits, by section.
 
-    `current_version` is that of the settings after the call, or 0. A plan's `digest` identifies its changes and
-    interruptions.
+    `current_version` is that of the settings after the call, or 0. A plan's `digest` identifies its changes,
+    interruptions and irreversible steps.
     """
 
     plan: bool
@@ -302,6 +303,7 @@ class ClusterFileMethods(Protocol):
         confirmed: str | None = ...,
         undefine: list[tuple[str, str, str]] | None = ...,
         take_over: bool = ...,
+        if_reversible: bool = ...,
     ) -> Applied: ...
     async def cluster_rollback(
         self,
@@ -313,6 +315,7 @@ class ClusterFileMethods(Protocol):
         ask: list[Question] | None = ...,
         confirmed: str | None = ...,
         undefine: list[tuple[str, str, str]] | None = ...,
+        if_reversible: bool = ...,
     ) -> RolledBack: ...
     async def cluster_dump(self, *, version: int | None = ..., owner: str | None = ...) -> dict[str, Any]: ...
 

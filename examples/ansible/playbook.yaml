@@ -105,7 +105,7 @@
 
     - name: Apply the cluster settings
       ansible.builtin.command:
-        cmd: "{{ covey }} -o json cluster apply - --if-safe"
+        cmd: "{{ covey }} -o json cluster apply - --if-safe --if-reversible"
         stdin: "{{ lookup('ansible.builtin.file', covey_settings | default('cluster.yaml')) }}"
       run_once: true
       register: applied

@@ -69,20 +69,24 @@ class Cluster:
         if_version: Maybe[int] | None = None,
         wait: bool = True,
         if_safe: bool = True,
+        if_reversible: bool = False,
         yes: bool = False,
         timeout: float | None = None,
     ) -> Applied:
         """Apply a cluster file with its sources, and wait for the rollout of its declared resources.
 
         Deleting entries, undefining resources and interrupting services need `yes`. `if_version` takes the
-        `current_version` of a plan. After InvalidFile, Refused or ChangedMeanwhile, nothing was changed. Failed means
-        that the settings were stored, but that the rollout has not succeeded. After another error, such as Timeout,
-        they may have been stored: `plan` tells.
+        `current_version` of a plan. `if_reversible` refuses a plan that has an irreversible step, even with `yes`.
+
+        After InvalidFile, Refused or ChangedMeanwhile, nothing was changed. Failed means that the settings were stored,
+        but that the rollout has not succeeded. After another error, such as Timeout, they may have been stored: `plan`
+        tells.
         """
-        require_booleans(wait=wait, if_safe=if_safe, yes=yes)
+        require_booleans(wait=wait, if_safe=if_safe, if_reversible=if_reversible, yes=yes)
         send = await _prepare_file(path, prune=prune, take_over=take_over, undefine=undefine)
         questions: list[Question] = ["deletion"] if prune else []
-        change = SettingsChange(send, questions, deletion_question, yes, _validate_if_version(if_version), if_safe)
+        expected_version = _validate_if_version(if_version)
+        change = SettingsChange(send, questions, deletion_question, yes, expected_version, if_safe, if_reversible)
         return await self._carry_out(change, undefine, wait, timeout)
 
     async def rollback(
@@ -95,6 +99,7 @@ class Cluster:
         if_version: Maybe[int] | None = None,
         wait: bool = True,
         if_safe: bool = True,
+        if_reversible: bool = False,
         yes: bool = False,
         timeout: float | None = None,
     ) -> Applied:
@@ -102,7 +107,7 @@ class Cluster:
 
         It also needs `yes` to cancel a pending removal or, without `owner`, to change entries that have one.
         """
-        require_booleans(plan=plan, undefine=undefine, wait=wait, if_safe=if_safe, yes=yes)
+        require_booleans(plan=plan, undefine=undefine, wait=wait, if_safe=if_safe, if_reversible=if_reversible, yes=yes)
         _check_version_type("version", version)
         if version is None and owner is None:
             raise UsageError("a rollback needs a version or an owner", "`covey cluster history` lists the versions")
@@ -117,7 +122,8 @@ class Cluster:
             return ""
 
         send = prepare_rollback(version, owner)
-        change = SettingsChange(send, ["change"], describe, yes, _validate_if_version(if_version), if_safe)
+        expected_version = _validate_if_version(if_version)
+        change = SettingsChange(send, ["change"], describe, yes, expected_version, if_safe, if_reversible)
         if plan:
             return await self._plan(change, undefine, timeout)
         return await self._carry_out(change, undefine, wait, timeout)

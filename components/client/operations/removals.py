@@ -65,6 +65,8 @@ class RemovingChange:
             self._change.undefine = sorted(self._planned)
             result = await self._change.commit(operation)
         except (BadArguments, Unsupported):  # A node without `ResourcesCapability.ROLLOUTS` cannot remember removals.
+            if self._change.if_reversible:  # The fallback deletes resources without saving them.
+                raise Refused("until all nodes are upgraded, a removal is irreversible; nothing was changed") from None
             self._change.undefine = []
             result = await self._change.commit(operation)
         if not (self._change.undefine and _has_stored_removals(result)):

@@ -54,6 +54,8 @@ class SettingsChange:
     """Everything is confirmed in advance."""
     if_version: int | None = None
     if_safe: bool = False
+    if_reversible: bool = False
+    """The node refuses each plan that has an irreversible step, including the one that it would commit."""
     confirms_interruptions: bool = True
     """Interrupting a service needs a confirmation too."""
     announces_hazards: bool = True
@@ -138,6 +140,8 @@ class SettingsChange:
     async def _call(self, operation: Operation, plan: bool, conditions: Conditions) -> Applied:
         if self.undefine:
             conditions = {**conditions, "undefine": list(self.undefine)}
+        if self.if_reversible:
+            conditions = {**conditions, "if_reversible": True}
         if self.if_version is None:
             return await self.send(operation, plan, conditions)
         try:
@@ -163,9 +167,9 @@ def prepare_apply(text: str, file: str, name: str, *, prune: bool, take_over: bo
 
     async def send(operation: Operation, plan: bool, conditions: Conditions) -> Applied:
         arguments = await sources.send(operation)
-        with newer_options(take_over=take_over or None) as options:  # Sent only if set: see DcmCapability.OWNERS.
+        with newer_options(take_over=take_over or None, if_reversible=conditions.get("if_reversible")) as options:
             result = await operation.dcm().cluster_apply(
-                text=text, file=name, plan=plan, prune=prune, **conditions, **arguments, **options
+                text=text, file=name, plan=plan, prune=prune, **arguments, **(conditions | options)
             )
         if undefine and result.kept.get("resources"):
             operation.warnings.append("the declarations that the file omits are kept; add --prune to undefine them")
@@ -182,8 +186,8 @@ def prepare_rollback(version: int | None, owner: str | None) -> Send:
 
     async def send(operation: Operation, plan: bool, conditions: Conditions) -> RolledBack:
         nonlocal version
-        with newer_options(owner=owner) as options:  # Sent only if set: see DcmCapability.OWNERS.
-            result = await operation.dcm().cluster_rollback(version=version, plan=plan, **conditions, **options)
+        with newer_options(owner=owner, if_reversible=conditions.get("if_reversible")) as options:
+            result = await operation.dcm().cluster_rollback(version=version, plan=plan, **(conditions | options))
         version = result.version  # The call that follows a plan must apply the same version.
         return take_warnings(operation, result)
 
@@ -194,7 +198,8 @@ def prepare_rollback(version: int | None, owner: str | None) -> Send:
 def newer_options(**options: object) -> Iterator[dict[str, Any]]:
     """Yield the options that are not None, as arguments of a call.
 
-    Raise Refused if the daemon rejects them, as it lacks `DcmCapability.OWNERS` or `DcmCapability.VERSION_DUMPS`.
+    Raise Refused if the daemon rejects them, as it lacks `DcmCapability.VERSION_DUMPS`, `DcmCapability.OWNERS` or
+    `DcmCapability.IF_REVERSIBLE`.
     """
     given = {name: value for name, value in options.items() if value is not None}
     try:
@@ -203,7 +208,7 @@ def newer_options(**options: object) -> Iterator[dict[str, Any]]:
         if not given:
             raise
         flags = " or ".join("--" + name.replace("_", "-") for name in given)
-        raise Refused(f"this node runs an older release without {flags}", "use an upgraded node") from None
+        raise Refused(f"this node runs an older release without {flags}", UPGRADE_HINT) from None
 
 
 def take_warnings(operation: Operation, result: WithWarnings) -> WithWarnings:

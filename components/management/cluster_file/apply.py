@@ -81,6 +81,7 @@ class _Conditions(NamedTuple):
     if_version: int | None = None
     ask: Sequence[Question] = ()
     confirmed: str | None = None
+    if_reversible: bool = False
 
 
 class ClusterFileHandlers:
@@ -109,6 +110,7 @@ class ClusterFileHandlers:
         undefine: list[tuple[str, str, str]] | None = None,
         sources: dict[str, ContentSource] | None = None,
         take_over: bool = False,
+        if_reversible: bool = False,
     ) -> Applied:
         """Apply a cluster file in one transaction.
 
@@ -121,11 +123,12 @@ class ClusterFileHandlers:
         `if_version`. `sources` describes the file of each `{source: PATH}`; see `resources.content_stage`.
 
         `undefine` has the class, key and node name of resources that are no longer declared, for their nodes to remove.
+        With `if_reversible`, raises Refused if the plan has an irreversible step.
 
         A file prunes only the entries of its `owner`, and changes those of another only with `take_over`. With
         `sections`, a file without an owner may change any entry, which keeps its owner.
         """
-        conditions = _Conditions(if_version, ask or (), confirmed)
+        conditions = _Conditions(if_version, ask or (), confirmed, if_reversible)
         cluster_file = ClusterFile(
             text,
             file,
@@ -149,6 +152,7 @@ class ClusterFileHandlers:
         ask: list[Question] | None = None,
         confirmed: str | None = None,
         undefine: list[tuple[str, str, str]] | None = None,
+        if_reversible: bool = False,
     ) -> RolledBack:
         """Apply a whole version, deleting the settings that it lacks. Returns and raises like `cluster_apply`.
 
@@ -189,7 +193,7 @@ class ClusterFileHandlers:
             owner=owner,
             restored_owners=wanted.owners,
         )
-        conditions = _Conditions(if_version, ask or (), confirmed)
+        conditions = _Conditions(if_version, ask or (), confirmed, if_reversible)
         try:
             applied = await self.apply(request, file, conditions, plan=plan)
         except InvalidFile as error:
@@ -245,9 +249,11 @@ class ClusterFileHandlers:
             planners = await self._planners.find(sections, file.text)
             version = await self._read_version(conditions)
             planned = await self._plan_file(msgspec.structs.replace(file, version=version), planners)
+            if conditions.if_reversible:
+                _require_reversible(planned, file)
             if request.role < planned.role:
                 planned.warnings.append(f"applying these changes requires the role {planned.role.name.lower()}")
-            result = _apply_result(planned, None, version, plan=True)
+            result = _apply_result(planned, file, None, version, plan=True)
             return msgspec.structs.replace(result, changes=await show_contents(self._bus, result.changes))
         if file.rollback_to is None:
             audited = self._rpc.audited(
@@ -412,13 +418,15 @@ class ClusterFileHandlers:
             version = await self._read_version(conditions)
             plan = await self._plan_file(msgspec.structs.replace(file, version=version), planners)
             record.update(_audit_details(plan))
+            if conditions.if_reversible:  # Even an apply that writes nothing may resume a pending removal.
+                _require_reversible(plan, file)
             if not (plan.all_changes or plan.cancelled_removals or plan.must_commit):
                 return None, plan
             _require_role(request, plan)
-            if conditions.confirmed is not None and conditions.confirmed != _digest(plan):
+            if conditions.confirmed is not None and conditions.confirmed != _digest(plan, file):
                 message = "the changes or their effects are no longer those that were confirmed; nothing was changed"
                 raise ChangedMeanwhile(message, "run the command again to see the new ones")
-            must_ask = _apply_result(plan, None, version, plan=False).raises(conditions.ask)
+            must_ask = _apply_result(plan, file, None, version, plan=False).raises(conditions.ask)
             if must_ask:
                 record.update(count=0, changes=[], asked=True)
                 return None, plan
@@ -447,7 +455,7 @@ class ClusterFileHandlers:
         )
         if revision is not None:
             record["revision"] = revision
-        return plan, _apply_result(plan, revision, version, plan=must_ask)
+        return plan, _apply_result(plan, file, revision, version, plan=must_ask)
 
     async def _roll_out(self, plan: Plan, planners: list[Planner]) -> None:
         """Tell the planners of their committed changes, and add their warnings to the plan."""
@@ -501,6 +509,25 @@ def _require_role(request: Request, plan: Plan) -> None:
     raise Denied(message, f"an admin must {' and '.join(steps)}")
 
 
+def _require_reversible(plan: Plan, file: ClusterFile) -> None:
+    if steps := _list_irreversible(plan, file):
+        message = f"the plan has irreversible steps for {format_some(steps)}; nothing was changed"
+        raise Refused(message, "to see them, use --plan instead of --if-reversible")
+
+
+def _list_irreversible(plan: Plan, file: ClusterFile) -> list[str]:
+    """Name the resources for which a plan has an irreversible step, each with its node."""
+    confirmed = set(file.undefine)
+    steps = {
+        f"{row.cls} {row.key} on {node}"
+        for row in plan.node_changes
+        for node in row.nodes
+        # The mark of a released resource is about its removal, which happens only if it is confirmed.
+        if row.is_irreversible and (row.action != "release" or (row.cls, row.key, node) in confirmed)
+    }
+    return sorted(steps)
+
+
 def without_duplicates(findings: list[Finding]) -> list[Finding]:
     """Drop the repeats of syntax findings, which every reader of the file reports."""
     first: dict[tuple[int, int, str], Finding] = {}
@@ -509,16 +536,17 @@ def without_duplicates(findings: list[Finding]) -> list[Finding]:
     return sort_findings(first.values())
 
 
-def _digest(plan: Plan) -> str:
-    """Identify what a user confirms: the changes with the values that they replace, interruptions and cancellations."""
+def _digest(plan: Plan, file: ClusterFile) -> str:
+    """Identify what a user confirms: the changes with the values that they replace, and what they entail."""
     changes = sorted(plan.all_changes, key=lambda change: (change.section, change.name))
     interruptions = [effect for effect in plan.effects if effect.interrupts]
-    # A removal is in flight during each of its retries, which must not make a confirmed cancellation fail.
+    # A call may begin or end while the user is asked, which must not make a confirmed cancellation fail.
     cancelled = [msgspec.structs.replace(each, is_in_flight=msgspec.UNSET) for each in plan.cancelled_removals]
-    return hashlib.sha256(msgspec.json.encode([changes, interruptions, cancelled], order="sorted")).hexdigest()
+    confirmed = [changes, interruptions, cancelled, _list_irreversible(plan, file)]
+    return hashlib.sha256(msgspec.json.encode(confirmed, order="sorted")).hexdigest()
 
 
-def _apply_result(planned: Plan, revision: int | None, version: int, *, plan: bool) -> Applied:
+def _apply_result(planned: Plan, file: ClusterFile, revision: int | None, version: int, *, plan: bool) -> Applied:
     return Applied(
         plan=plan,
         changed=bool(planned.all_changes),
@@ -530,7 +558,7 @@ def _apply_result(planned: Plan, revision: int | None, version: int, *, plan: bo
         effects=planned.effects,
         current_version=version,
         unfinished={section: names for section, names in planned.unfinished.items() if names},
-        digest=_digest(planned) if plan else msgspec.UNSET,
+        digest=_digest(planned, file) if plan else msgspec.UNSET,
         owner=planned.owner or msgspec.UNSET,
         cancelled_removals=planned.cancelled_removals or msgspec.UNSET,
         owners=list_affected(planned.all_changes) or msgspec.UNSET,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import click
@@ -9,7 +10,13 @@ import pytest
 from covey.cli.cluster.history import VERSION
 from covey.cli.cluster.settings_file import _render_result, render_changes
 from covey.components.client.operations.removals import resources_to_undefine
-from covey.components.client.operations.settings_change import newer_options
+from covey.components.client.operations.settings_change import (
+    Send,
+    SettingsChange,
+    newer_options,
+    prepare_apply,
+    prepare_rollback,
+)
 from covey.components.interfaces.cluster_file import Applied, Change, NodeChange, RolledBack
 from covey.components.management.declared.model.removal_table import Origin, Reason, ability_of, decide
 from covey.config.utilities.text_diff import differing_excerpts
@@ -38,6 +45,21 @@ def test_an_option_that_an_older_daemon_rejects_is_refused_and_not_dropped() -> 
     with pytest.raises(Refused, match="without --owner"), newer_options(version=None, owner="") as options:
         assert options == {"owner": ""}
         raise BadArguments("unknown argument")
+
+
+@pytest.mark.parametrize(
+    "send",
+    [prepare_apply("covey: 1", "-", "-", prune=True, take_over=True, undefine=False), prepare_rollback(1, "web")],
+)
+async def test_if_reversible_is_refused_on_a_node_that_would_not_check_it(send: Send) -> None:
+    async def reject(**arguments: Any) -> None:
+        assert arguments["if_reversible"]
+        raise BadArguments("unknown argument")
+
+    operation: Any = SimpleNamespace(dcm=lambda: SimpleNamespace(cluster_apply=reject, cluster_rollback=reject))
+    change = SettingsChange(send, ["change"], lambda _: "", yes=True, if_reversible=True)
+    with pytest.raises(Refused, match=r"older release without .* or --if-reversible"):
+        await change.commit(operation)
 
 
 def test_a_new_entry_lists_its_values_by_path() -> None:

@@ -1,0 +1,47 @@
+"""An irreversible step is taken only if the caller allows it, whatever has changed since an earlier plan."""
+
+import pytest
+import yaml
+from covey.errors import ChangedMeanwhile, Refused
+from covey.testing import clock, cluster
+from support.declared.stores import site
+
+__all__ = ["clock", "cluster", "site"]  # fixtures
+
+pytestmark = pytest.mark.slow
+
+
+def apply(site, resources, **options):
+    path = site.root / "cluster.yaml"
+    path.write_text(yaml.safe_dump({"covey": 1, "resources": resources}))
+    return site.node.run(site.node.bus.cluster.apply(path, prune=True, yes=True, **options))
+
+
+def test_if_reversible_refuses_only_the_plans_with_an_irreversible_step(site):
+    bucket = site.entries("new", classes=["Bucket"])
+    version = site.apply(site.entries("new"))["current_version"]
+    with pytest.raises(Refused, match="irreversible steps for Bucket new on actor:buckets; nothing was changed"):
+        apply(site, {}, undefine=True, if_reversible=True)
+    with pytest.raises(Refused, match="irreversible steps for Bucket new"):
+        site.node.run(site.node.bus.cluster.rollback(site.first, undefine=True, yes=True, if_reversible=True))
+    assert site.node.call("dcm", "cluster_history")[-1]["version"] == version
+    assert site.contents("new") == ["ours"] * 3
+
+    apply(site, bucket, undefine=True, if_reversible=True)
+    assert site.contents("new") == [None, None, "ours"]
+    with pytest.raises(Refused, match="irreversible steps for Account new on n1"):
+        apply(site, bucket | site.entries("new", "passes over the copy", ["Account"]), if_reversible=True)
+    assert apply(site, {}, if_reversible=True).changed, "without `undefine`, the bucket is only released"
+
+
+@pytest.mark.parametrize(("condition", "error"), [("if_reversible", Refused), ("confirmed", ChangedMeanwhile)])
+def test_a_step_that_has_become_irreversible_since_the_plan_is_not_taken(site, condition, error):
+    site.apply(site.entries("new", classes=["Account"]))
+    arguments = {"text": "{covey: 1, resources: {}}", "prune": True, "undefine": [("Account", "new", "n1")]}
+    planned = site.node.call("dcm", "cluster_apply", plan=True, if_reversible=True, **arguments)
+    site.plugin.copies["new", "removal"] = {"Content": "older"}
+    arguments[condition] = planned["digest"] if condition == "confirmed" else True
+    with pytest.raises(error, match="nothing was changed"):
+        site.node.call("dcm", "cluster_apply", **arguments)
+    site.node.clock.advance("6s")
+    assert (site.contents("new")[1], site.plugin.copies["new", "removal"]) == ("ours", {"Content": "older"})
