@@ -46,7 +46,12 @@ NOT_REMOVABLE = "its controller cannot remove resources of this class"
 """The `note` of such a release."""
 
 RETURNS_FROM_COPY = "it returns with the data that it had when covey deleted it"
-"""The `note` of a `define` that undoes a deletion."""
+"""The `note` by which a node marks a `define` that undoes a deletion. A planner of 0.8.0 compares this text.
+
+It promises too much, so a plan shows `RESTORED_FROM_COPY` instead.
+"""
+
+RESTORED_FROM_COPY = "it returns from its saved copy, which lacks anything written after the save"
 
 PASSES_OVER_COPY = "irreversible: it is created anew, and not from the copy that covey saved when it deleted it"
 """The `note` of a `define` whose values the deleted resource has never had."""

@@ -23,7 +23,7 @@ from .....bus.rpc.typed.interface import Interface
 from .....config.utilities.suggestions import format_some
 from .....controllers.schema.content import is_content_reference
 from .....errors import BadAttribute, CoveyError, NoVerb, ResourceNotFound, Timeout
-from ....interfaces.cluster_file import NODE_IS_OFFLINE, RETURNS_FROM_COPY, NodeChange
+from ....interfaces.cluster_file import NODE_IS_OFFLINE, RESTORED_FROM_COPY, RETURNS_FROM_COPY, NodeChange
 from ....interfaces.declarations import controller_of
 from ....interfaces.resources import DeclaredChange
 from ....resources.actors.directory import ActorDirectory
@@ -351,7 +351,8 @@ def _as_node_change(row: DeclaredChange, node: str, decisions: RemovalDecisions)
 
     A `release` row also gets the decision on what `--undefine` would do with its resource.
     """
-    change = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, row.note, row.diffs, row.is_adopted)
+    note = RESTORED_FROM_COPY if row.note == RETURNS_FROM_COPY else row.note
+    change = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, note, row.diffs, row.is_adopted)
     if row.action == "define" and row.has_copy:  # No later declaration can restore the copy or the original.
         return replace(change, is_irreversible=True)
     if row.action != "release":

@@ -33,6 +33,8 @@ from ..model.removal_table import (
 )
 from .removal_plan import Classes, PlacedResource
 
+SAVED_FIRST = "covey saves a copy first, but anything written after the save is lost"
+
 
 @dataclass
 class RemovalDecisions:
@@ -77,7 +79,10 @@ class RemovalDecisions:
         if decision.outcome == "delete" and not self.nodes_use_table:
             decision = decision._replace(is_irreversible=True)  # Up to 0.6.0, no rollback restored a deleted resource.
         has_copy = None if row.has_copy is UNSET else row.has_copy
-        return mark_lost_copies(decision, is_file=self.is_file(row.cls), has_copy=has_copy)
+        decision = mark_lost_copies(decision, is_file=self.is_file(row.cls), has_copy=has_copy)
+        if decision.outcome == "delete" and ability is Ability.RESTORE and not self.is_file(row.cls):
+            return decision._replace(explanation="; ".join(filter(None, (SAVED_FIRST, decision.explanation))))
+        return decision
 
     def list_allowed(self, confirmed: Sequence[PlacedResource], rows: Sequence[NodeChange]) -> list[PlacedResource]:
         """Return the confirmed removals, except those whose row says to leave the resource in place.

@@ -8,9 +8,9 @@ import pytest
 import yaml
 from covey.cli.cluster.node_changes import render_node_changes
 from covey.components.client.operations.removals import mark_undefined, resources_to_undefine
-from covey.components.interfaces.cluster_file import PASSES_OVER_COPY, RETURNS_FROM_COPY, RolledBack
+from covey.components.interfaces.cluster_file import PASSES_OVER_COPY, RESTORED_FROM_COPY, RolledBack
 from covey.components.management.declared.apply import cluster_check, removal_plan
-from covey.components.management.declared.apply.removal_decisions import RemovalDecisions
+from covey.components.management.declared.apply.removal_decisions import SAVED_FIRST, RemovalDecisions
 from covey.components.management.declared.node.class_decisions import undo
 from covey.components.management.declared.node.execution import journal
 from covey.components.management.declared.node.reporting.previews import UNKNOWN_COPIES_WARNING
@@ -127,7 +127,8 @@ def test_a_prune_deletes_any_origin_and_its_rollback_gives_back_what_was_saved(s
     for name in ("found", "new"):
         assert column(pruned, name) == ["delete"] * 3
         assert column(pruned, name, "is_irreversible") == [None, None, True]
-        assert column(undone, name, "note") == ["", RETURNS_FROM_COPY, ""]
+        assert column(pruned, name, "removal_note")[1].startswith(SAVED_FIRST)
+        assert column(undone, name, "note") == ["", RESTORED_FROM_COPY, ""]
         assert site.contents(name) == ["ours"] * 3
         assert site.objects["Account"][name]["mail"] == "unread"
     assert ["Bucket" in each for each in undone["warnings"] if "data is lost" in each] == [True, True]
@@ -176,7 +177,7 @@ def test_a_plan_marks_passing_over_a_copy_and_replacing_it(site, is_released):
     deleted = site.apply({})
     assert column(deleted, "new", "is_irreversible")[1]
     assert column(deleted, "new", "removal_note")[1].endswith("this replaces the copy from an earlier deletion")
-    assert column(declare("second"), "new", "note")[1] == RETURNS_FROM_COPY
+    assert column(declare("second"), "new", "note")[1] == RESTORED_FROM_COPY
     assert column(site.apply({}), "new", "is_irreversible")[1], "the copy may have data that was deleted since"
 
 
@@ -276,7 +277,7 @@ def test_a_deleted_resource_returns_with_its_reported_drift(site):
     for _ in range(2):
         site.apply({})
         assert site.contents("found")[:2] == site.contents("new")[:2] == [None] * 2
-        assert column(site.roll_back(version), "new", "note")[:2] == [RETURNS_FROM_COPY] * 2
+        assert column(site.roll_back(version), "new", "note")[:2] == [RESTORED_FROM_COPY] * 2
         assert site.contents("found")[:2] == site.contents("new")[:2] == ["edited"] * 2
         assert (site.root / "new").stat().st_mode & 0o777 == 0o640
         assert site.node.call("resources", "rollout_status")["state"] == "complete"
