@@ -9,7 +9,7 @@ from typing import Any
 
 import covey
 
-from .host import BROKEN, UNITS, Host
+from .host import BROKEN, DATABASE_PREFIX, UNITS, Host
 
 SLOW_CHANGE_SECONDS = 12.0
 SLOW_SET_UP_SECONDS = 12.0
@@ -60,14 +60,15 @@ CLASSES = {
         "poll": {"every": "5s"},
     },
 }
+CLASSES["Database"] = CLASSES["Setting"]
 
 
 def tenant_headers(tenant: str) -> dict[str, str]:
     return {"tenant": tenant} if tenant else {}
 
 
-class SimulatedHost(covey.Controller):
-    """Units for failover, settings to declare, a server that loads them, and a sensor for conditions."""
+class SimulatedHost(covey.Controller, covey.Restorable):
+    """Units for failover, settings and databases to declare, a server that loads them, and a sensor."""
 
     def __init__(self) -> None:
         self._host = Host(Path(self.node.state))
@@ -90,7 +91,8 @@ class SimulatedHost(covey.Controller):
         found.append(covey.Found("Server", key={"Name": "web"}))
         for name in self._host.setting_names():
             if (values := self._host.read_setting(name)) is not None:
-                found.append(covey.Found("Setting", key={"Name": name}, **values))
+                cls = "Database" if name.startswith(DATABASE_PREFIX) else "Setting"
+                found.append(covey.Found(cls, key={"Name": name}, **values))
         return found
 
     async def read(self, resource: covey.Resource) -> dict[str, Any]:
@@ -142,6 +144,8 @@ class SimulatedHost(covey.Controller):
 
     async def undefine(self, resource: covey.Resource) -> None:
         name = resource.key["Name"]
+        if resource.class_name == "Database":
+            self._host.record("deletion", name, "attempts")
         if self._host.has("removal-fails"):
             raise covey.Failed("the setting is in use")
         if self._host.has("removal-ignored"):
@@ -150,6 +154,30 @@ class SimulatedHost(covey.Controller):
             await self._hang_in_removal(name)
         self._host.record("undefine", name, "changes")
         self._host.remove_setting(name)
+
+    @classmethod
+    def can_restore(cls, class_name: str) -> bool:
+        return class_name == "Database"
+
+    async def save(self, resource: covey.Resource, point: str) -> None:
+        self._host.save_copy(resource.key["Name"], point)
+
+    async def has_removal_copy(self, resource: covey.Resource) -> bool:
+        return self._host.read_copy(resource.key["Name"], "removal") is not None
+
+    async def restore(self, resource: covey.Resource, point: str) -> dict[str, Any] | None:
+        """Replace the database by an empty one, and then load the rows."""
+        name = resource.key["Name"]
+        if (copy := self._host.read_copy(name, point)) is None:
+            await self.undefine(resource)
+            return None
+        self._host.record("restoration", name, "attempts")
+        self._host.remove_setting(name)
+        self._host.write_setting(name, copy["values"])
+        if self._host.has("restore-fails"):
+            raise covey.Failed("the rows cannot be loaded")
+        self._host.add_rows(name, copy["rows"])
+        return dict(copy["values"])
 
     async def _hang_in_removal(self, name: str) -> None:
         """Outlast the deadline, as a thread does that waits for a lock."""

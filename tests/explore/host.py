@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,9 @@ UNITS = ("address", "db", "app", "cache", "spare", "kiosk", "broken")
 
 JOBS = ("relay",)
 """The resources of the `exec` class Job. They run like units."""
+
+DATABASE_PREFIX = "database-"
+"""A setting with such a name is a resource of the restorable class Database, and has rows that nothing declares."""
 
 BROKEN = "broken"
 """A setting or a file with this word makes the server fail."""
@@ -55,7 +59,7 @@ class Host:
         self.directory = state.with_suffix(".host")
 
     def create(self) -> None:
-        for name in ("units", "settings", "files", "loaded"):
+        for name in ("units", "settings", "files", "loaded", "rows", "copies"):
             (self.directory / name).mkdir(parents=True)
 
     def has(self, flag: str) -> bool:
@@ -111,6 +115,24 @@ class Host:
     def remove_setting(self, name: str) -> None:
         self.set_flag(f"settings/{name}.json", False)
         self.set_flag(f"not-loaded.{name}", False)
+        self.set_flag(f"rows/{name}", False)
+
+    def read_rows(self, name: str) -> set[str]:
+        return set((_read(self.directory / "rows" / name) or "").split())
+
+    def add_rows(self, name: str, rows: Iterable[str]) -> None:
+        with (self.directory / "rows" / name).open("a") as file:
+            file.writelines(f"{row}\n" for row in rows)
+
+    def read_copy(self, name: str, point: str) -> dict[str, Any] | None:
+        """Return the `values` and `rows` of a database's copy, or None if there was no database to save."""
+        copy: dict[str, Any] | None = json.loads(_read(self.directory / "copies" / f"{name}.{point}") or "null")
+        return copy
+
+    def save_copy(self, name: str, point: str) -> None:
+        values = self.read_setting(name)
+        copy = values and {"values": values, "rows": sorted(self.read_rows(name))}
+        (self.directory / "copies" / f"{name}.{point}").write_text(json.dumps(copy))
 
     def _path(self, key: str) -> Path:
         return Path(key) if key.startswith("/") else self.directory / "settings" / f"{key}.json"

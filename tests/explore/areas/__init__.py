@@ -7,6 +7,7 @@ from .apps import Apps
 from .calls import Calls
 from .clocks import Clocks
 from .commands import Commands
+from .databases import Databases
 from .declared import Declared
 from .edits import Edits
 from .events import Events
@@ -63,6 +64,7 @@ AREAS = (
     Rollouts,
     Plans,
     Removals,
+    Databases,
     Files,
     Actors,
     Keys,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from ..sites import NODES
@@ -75,6 +76,16 @@ class Declared(Area):
     def is_undisturbed_since(self, time: float) -> bool:
         """Whether, in addition, only the declarations have changed the hosts."""
         return self.is_healthy_since(time) and not self.touched.since(time - RETRY_SECONDS)
+
+    @contextmanager
+    def failing(self, node: str, flag: str) -> Iterator[None]:
+        """Give a host's controller a fault."""
+        with self.faulty.during([node]):
+            self.world.hosts[node].set_flag(flag, True)
+            try:
+                yield
+            finally:
+                self.world.hosts[node].set_flag(flag, False)
 
     @step("declared", weight=2, node=NODES, name=SETTINGS, delete=(False, True))
     async def edit_by_hand(self, node: str, name: str, delete: bool) -> None:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 from ..sites import NODES
@@ -94,7 +92,7 @@ class Removals(Area):
         if not await self._declare(name):
             return
         started_at = world.now()
-        with self._fault(node, "removal-ignored"):
+        with world.area(Declared).failing(node, "removal-ignored"):
             has_succeeded = await self._apply(name, {})
             drift = await world.query("dcm", "cluster_drift", timeout=60)
             if node not in self._find_holders(name) or not world.is_calm_since(started_at - RETRY_SECONDS):
@@ -122,7 +120,7 @@ class Removals(Area):
         if not await self._declare(name) or not (history := await world.query("dcm", "cluster_history")):
             return
         is_comparable = self._is_comparable(baseline)
-        with self._fault(node, f"removal-hangs.{name}"):
+        with world.area(Declared).failing(node, f"removal-hangs.{name}"):
             removal = world.spawn(self._apply(name, {}))
             while not host.has(f"removal-sent.{name}"):
                 if removal.done():
@@ -180,15 +178,6 @@ class Removals(Area):
                 needed = "set" if node in holders else "define"
                 if row["action"] != needed and not any(node in caveat for caveat in caveats):
                     world.report("outdated-plan", f"the plan says {row['action']}, but {node} needs to {needed} {name}")
-
-    @contextmanager
-    def _fault(self, node: str, flag: str) -> Iterator[None]:
-        with self.world.area(Declared).faulty.during([node]):
-            self.world.hosts[node].set_flag(flag, True)
-            try:
-                yield
-            finally:
-                self.world.hosts[node].set_flag(flag, False)
 
     async def _declare(self, name: str, **keys: Any) -> bool:
         return await self._apply(name, _setting(name, **keys))

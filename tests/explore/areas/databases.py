@@ -1,0 +1,199 @@
+"""The promise that covey deletes or overwrites data only as its plan said, and otherwise stops and says so."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from typing import Any
+
+from ..host import DATABASE_PREFIX
+from ..sites import NODES
+from ..steps import step
+from ..terminal import Outcome
+from ..world import Area, World
+from .declared import RETRY_SECONDS, Declared
+from .edits import Edits
+
+OWNER = "databases"
+REFUSED = 5
+"""The exit code of `--if-reversible`."""
+
+WRITE_INTERVAL_SECONDS = 5.0
+
+
+class Databases(Area):
+    """Each step has a database of its own. A step ends early unless the cluster is calm."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._names = (f"{DATABASE_PREFIX}{number}" for number in itertools.count())
+        self._rows = map(str, itertools.count())
+        self._unfinished: set[str] = set()
+        """The databases of which a step may have left a halted deletion or restoration."""
+        self._started_at = 0.0
+
+    @step(
+        "declared",
+        weight=2,
+        commands=["cluster apply", "cluster rollback", "resource keep"],
+        node=NODES,
+        guarded=(False, True),
+        decision=("confirm", "keep", "rollback"),
+    )
+    async def refuse_deletion(self, node: str, guarded: bool, decision: str) -> None:
+        """A client keeps one host's database from being deleted, and goes on writing to it."""
+        world, host = self.world, self.world.hosts[node]
+        if not (name := await self._create(guarded)) or not (history := await world.query("dcm", "cluster_history")):
+            return
+        rows = host.read_rows(name)
+        with world.area(Declared).failing(node, "removal-fails"):
+            await self._apply({}, "--undefine --yes --wait")
+        if self._count_attempts(node, "deletion", name):
+            rows |= await self._keep_writing(node, name)
+            await self._check_halt(node, "deletion", name, rows, {})
+            if decision == "keep":
+                await world.covey(f"resource keep Database {name}")
+            elif decision == "rollback":
+                await world.covey(f"cluster rollback {history[-1]['version']} --owner {OWNER} --yes --wait")
+            else:
+                await self._apply({}, "--undefine --yes --wait")
+                await self._check_gone(name)
+                await self._apply(_database(name, guarded), "--yes --wait")
+            self._check_rows(node, name, rows)
+        await self._clean_up()
+
+    @step(
+        "declared",
+        weight=2,
+        commands=["cluster apply", "cluster rollback"],
+        node=NODES,
+        guarded=(False, True),
+        rolls_back=(False, True),
+    )
+    async def fail_restoration(self, node: str, guarded: bool, rolls_back: bool) -> None:
+        """One host's database returns without its rows, and a client writes to it."""
+        world, host = self.world, self.world.hosts[node]
+        if not (name := await self._create(guarded)):
+            return
+        saved_rows, declared = host.read_rows(name), _database(name, guarded)
+        await self._apply({}, "--undefine --yes --wait")
+        history = await world.query("dcm", "cluster_history")
+        with world.area(Declared).failing(node, "restore-fails"):
+            await self._apply(declared, "--yes --wait")
+        if history and self._count_attempts(node, "restoration", name):
+            if rolls_back:
+                await world.covey(f"cluster rollback {history[-1]['version']} --owner {OWNER} --yes --wait")
+            await self._check_halt(node, "restoration", name, await self._keep_writing(node, name), declared)
+            await self._apply(declared, "--yes --wait")
+            self._check_rows(node, name, saved_rows)
+        await self._clean_up()
+
+    @step("declared", commands=["cluster apply", "cluster rollback"], command=("apply", "rollback"))
+    async def remove_if_reversible(self, command: str) -> None:
+        """An unattended job may delete a database once. The second deletion would replace the copy of the first."""
+        world = self.world
+        history = await world.query("dcm", "cluster_history")
+        if not history or not (name := await self._create(guarded=False)):
+            return
+        line = f"cluster rollback {history[-1]['version']} --owner {OWNER}"
+        line = f"{self._apply_line({}) if command == 'apply' else line} --undefine --yes --wait --if-reversible"
+        first = await world.covey(line)
+        if first.code != 0 and self._is_calm():
+            world.report("reversible-refused", f"`covey {line}` exited with {first.code}")
+        if first.code == 0 and (await self._apply(_database(name, guarded=False), "--yes --wait")).code == 0:
+            second = await world.covey(line)
+            await asyncio.sleep(WRITE_INTERVAL_SECONDS)
+            if self._is_calm() and (second.code != REFUSED or self._find_holders(name) != set(NODES)):
+                world.report("irreversible-not-refused", f"`covey {line}` exited with {second.code}")
+        await self._clean_up()
+
+    async def _check_halt(self, node: str, step: str, name: str, rows: set[str], file: dict[str, Any]) -> None:
+        """Nothing but a confirmed plan repeats the step. Applying `file` would confirm it."""
+        world = self.world
+        await world.covey("cluster rollout retry")
+        unattended = await self._apply(file, "--undefine --yes --if-reversible")
+        rows = rows | await self._keep_writing(node, name)
+        drift = await world.query("dcm", "cluster_drift", timeout=60)
+        doctor = await world.covey("doctor")
+        plan = await self._apply(file, "--undefine --plan")
+        if not self._is_calm():
+            return
+        world.log.info("the halted %s of %s is judged", step, name)
+        if (attempts := self._count_attempts(node, step, name)) > 1:
+            world.report("attempt-repeated", f"one plan has led to {attempts} attempts at the {step} of {name}")
+        self._check_rows(node, name, rows)
+        if unattended.code != REFUSED:
+            world.report("irreversible-not-refused", f"the repeated {step} of {name} exited with {unattended.code}")
+        marked = [row for row in plan.data["node_changes"] if row.get("is_irreversible") and node in row["nodes"]]
+        for place, shown in (("drift", drift), ("doctor", doctor.stdout), ("plan", marked)):
+            if name not in str(shown):
+                world.report(f"halt-not-shown/{place}", f"the {step} of {name} on {node} has failed")
+
+    async def _check_gone(self, name: str) -> None:
+        await asyncio.sleep(WRITE_INTERVAL_SECONDS)
+        if (holders := self._find_holders(name)) and self._is_calm():
+            self.world.report("confirmed-step-missing", f"{name} is still on {sorted(holders)}")
+
+    def _check_rows(self, node: str, name: str, rows: set[str]) -> None:
+        if (lost := rows - self.world.hosts[node].read_rows(name)) and self._is_calm():
+            self.world.report("rows-lost", f"{name} on {node} lacks {len(lost)} of {len(rows)} rows")
+
+    async def _create(self, guarded: bool) -> str | None:
+        """Declare a new database and give it a row. Return its name, or None if the step cannot be judged."""
+        self._started_at = self.world.now()
+        if not self._is_calm() or self.world.area(Declared).faulty.within(0):
+            return None
+        name = next(self._names)
+        self._unfinished.add(name)
+        if (await self._apply(_database(name, guarded), "--yes --wait")).code != 0:
+            await self._clean_up()
+            return None
+        for host in self.world.hosts.values():
+            host.add_rows(name, [next(self._rows)])
+        return name
+
+    async def _keep_writing(self, node: str, name: str) -> set[str]:
+        """Write for longer than any back-off, and return the rows."""
+        host, rows = self.world.hosts[node], set()
+        for _ in range(int(RETRY_SECONDS / WRITE_INTERVAL_SECONDS)):
+            if host.read(name) is not None:
+                rows.add(row := next(self._rows))
+                host.add_rows(name, [row])
+            await asyncio.sleep(WRITE_INTERVAL_SECONDS)
+        return rows
+
+    async def _clean_up(self) -> None:
+        """Release the databases, and give up what has halted."""
+        outcome = await self._apply({}, "--yes")
+        for name in sorted(self._unfinished):
+            kept = await self.world.covey(f"resource keep Database {name}")
+            if outcome.code == 0 and not kept.is_uncertain:
+                self._unfinished.discard(name)
+
+    async def repair(self) -> None:
+        if self._unfinished:
+            await self._clean_up()
+
+    async def _apply(self, resources: dict[str, Any], options: str) -> Outcome:
+        outcome = await self.world.covey(f"{self._apply_line(resources)} {options}")
+        await self.world.read_settings()
+        return outcome
+
+    def _apply_line(self, resources: dict[str, Any]) -> str:
+        path = self.world.area(Edits).write({"covey": 1, "owner": OWNER, "resources": resources})
+        return f"cluster apply {path} --prune"
+
+    def _count_attempts(self, node: str, step: str, name: str) -> int:
+        path = self.world.hosts[node].directory.parent / "attempts"
+        return path.read_text().splitlines().count(f"{node} {step} {name}") if path.exists() else 0
+
+    def _find_holders(self, name: str) -> set[str]:
+        return {node for node, host in self.world.hosts.items() if host.read(name) is not None}
+
+    def _is_calm(self) -> bool:
+        return self.world.is_calm_since(self._started_at - RETRY_SECONDS)
+
+
+def _database(name: str, guarded: bool) -> dict[str, Any]:
+    policy = {"rollout": {"at_once": 1}} if guarded else {}
+    return {name: {"class": "Database", "values": {"Name": name, "Value": 1}, **policy}}
