@@ -46,7 +46,12 @@ NOT_REMOVABLE = "its controller cannot remove resources of this class"
 """The `note` of such a release."""
 
 RETURNS_FROM_COPY = "it returns with the data that it had when covey deleted it"
-"""The `note` of a `define` that undoes a deletion."""
+"""The `note` by which a node marks a `define` that undoes a deletion. A planner of 0.8.0 compares this text.
+
+It promises too much, so a plan shows `RESTORED_FROM_COPY` instead.
+"""
+
+RESTORED_FROM_COPY = "it returns from its saved copy, which lacks anything written after the save"
 
 PASSES_OVER_COPY = "irreversible: it is created anew, and not from the copy that covey saved when it deleted it"
 """The `note` of a `define` whose values the deleted resource has never had."""
@@ -118,6 +123,7 @@ class Conditions(TypedDict, total=False):
     ask: list[Question]
     confirmed: str
     undefine: list[tuple[str, str, str]]
+    if_reversible: bool
 
 
 class CancelledRemoval(Result, frozen=True):
@@ -133,8 +139,8 @@ class CancelledRemoval(Result, frozen=True):
 class Applied(Result, frozen=True, kw_only=True):
     """What an apply has changed, or would change. `kept` names the objects that the file omits, by section.
 
-    `current_version` is that of the settings after the call, or 0. A plan's `digest` identifies its changes and
-    interruptions.
+    `current_version` is that of the settings after the call, or 0. A plan's `digest` identifies its changes,
+    interruptions and irreversible steps.
     """
 
     plan: bool
@@ -302,6 +308,7 @@ class ClusterFileMethods(Protocol):
         confirmed: str | None = ...,
         undefine: list[tuple[str, str, str]] | None = ...,
         take_over: bool = ...,
+        if_reversible: bool = ...,
     ) -> Applied: ...
     async def cluster_rollback(
         self,
@@ -313,6 +320,7 @@ class ClusterFileMethods(Protocol):
         ask: list[Question] | None = ...,
         confirmed: str | None = ...,
         undefine: list[tuple[str, str, str]] | None = ...,
+        if_reversible: bool = ...,
     ) -> RolledBack: ...
     async def cluster_dump(self, *, version: int | None = ..., owner: str | None = ...) -> dict[str, Any]: ...
 
