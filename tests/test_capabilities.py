@@ -28,6 +28,7 @@ RELEASED_FEATURES = {
     "0.5.0": {"uncompressed", "rollouts.2"},
     "0.6.0": {"cluster", "labels", "owners", "rollouts.3", "descriptions.5", "actors", "failover.shutdown"},
     "0.7.0": {"groups.forgetting", "covey-queue", "rollouts.4", "descriptions.6"},
+    "0.8.0": {"streams", "covey-queue.2", "rollouts.5", "protect"},
 }
 
 ROW = re.compile(r"\b\w+Capability\.[A-Z][A-Z0-9_]*")

@@ -1,6 +1,6 @@
 """Write the files that the files test_released_*.py open. Run it with the interpreter of a release:
 
-    PYTHONPATH=tests .venv/release-c20a2d8/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/c20a2d8
+    PYTHONPATH=tests .venv/release-c72329d/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/c72329d
 
 It needs etcd, PostgreSQL, and pytest in that environment. The nodes have generated identities and no controllers for
 hardware, so that no host data is stored. Their keys, passwords and secrets are throwaway values that protect nothing.
@@ -28,11 +28,13 @@ from covey.testing import Cluster, Node
 from support.nodes.backup_package import KEY, SECOND
 from support.registry.etcd import running_etcd
 from upgrade.make_actor_fixtures import record_actor_state
+from upgrade.make_blocked_fixtures import record_blocked_service
 from upgrade.make_declared_fixtures import record_declared_state
 from upgrade.make_queue_fixtures import record_queues
 from upgrade.make_replicated_fixtures import record_replicated_service
 from upgrade.make_retained_fixtures import record_retained_events
 from upgrade.make_rollback_fixtures import record_rollback
+from upgrade.make_stream_fixtures import record_stream
 from upgrade.recording import (
     archive_stopped_node,
     check_anonymous,
@@ -254,4 +256,6 @@ if __name__ == "__main__":
     record_queues(directory / "queues")
     record_retained_events(directory / "retained")
     record_replicated_service(directory / "replicated")
+    record_blocked_service(directory / "blocked.json")
+    record_stream(directory / "stream.json")
     (directory / "covey.service").write_text(render_packaged_unit())

@@ -1,4 +1,4 @@
-"""Record a node that has a job in each state, with headers. See make_fixtures.py."""
+"""Record a node that has a job in each state, with headers, and a durable event. See make_fixtures.py."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from covey.testing import Cluster, Node
 from upgrade.recording import archive_stopped_node, check_anonymous, record_keys, run, write_json, write_node_file
 
 QUEUE = "shop.mail"
+EVENT_QUEUE = "shop.audit"
 WORKER = "worker-1"
 YEAR_SECONDS = 365 * 86_400
 
@@ -26,6 +27,16 @@ STATES = {
 """The state of each job by its id, in the order of their arrival. The last id must be escaped in a registry key."""
 
 
+def lose_an_event(node: Node) -> None:
+    """Leave a subscription, and the job of an event whose worker has stopped responding."""
+    with covey.connect_sync(node.state) as bus:
+        bus.queue(EVENT_QUEUE).subscribe("shop.*")
+        bus.publish("shop.paid", {"order": 7}, durable=True, id="order-7")
+    (job,) = node.call("covey-queue", "exchange", queue=EVENT_QUEUE, worker="lost", sequence=1, take=1)["jobs"]
+    asked = {"ask": ("covey-queue", "job"), "queue": EVENT_QUEUE, "id": job["id"]}
+    node.wait("the worker's lease to expire", lambda shown: shown["state"] == "ready", **asked)
+
+
 def add_jobs(node: Node) -> None:
     with covey.connect_sync(node.state) as bus:
         for job_id in STATES:
@@ -38,7 +49,7 @@ def add_jobs(node: Node) -> None:
 def work_on_jobs(node: Node) -> None:
     """Take the first four jobs, and report an outcome for three. Unlike `work`, these calls can leave one running."""
     node.call("covey-queue", "exchange", queue=QUEUE, worker=WORKER, sequence=1, take=4)
-    error = {"code": "failed", "message": "the mailbox is full"}
+    error = {"code": "failed", "message": "the mailbox is full", "classes": ["shop.Full"], "traceback": "line 1\n"}
     outcomes = [
         {"id": "done", "claim": 1, "result": {"sent": [1, 2.5, None]}},
         {"id": "failed", "claim": 1, "error": error, "final": True},
@@ -55,6 +66,7 @@ def record_queues(target: Path) -> None:
         write_node_file(node)
         node.start()
         node.wait_ready()
+        lose_an_event(node)
         add_jobs(node)
         work_on_jobs(node)
         run(node, "registry", "backup", target / "registry.backup")

@@ -11,7 +11,8 @@ V0_4 = "60786a9"  # Added files, rollouts, the hold, applications, fence devices
 V0_5 = "27fcddd"  # Added parked changes, turns for removals, and format 2 of the journal and of a database's identity.
 V0_6 = "407499e"  # Added labels, owners, actors, paced links, and format 3 of the journal and of saved files.
 V0_7 = "c20a2d8"  # Added job queues, headers, the journal of retained events, and format 4 of the journal.
-RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7)
+V0_8 = "c72329d"  # Added streams, durable events, and the formats 2 of jobs, 5 of the journal and 8 of failover.
+RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8)
 
 FIXTURES = Path(__file__).parent / "fixtures"
 

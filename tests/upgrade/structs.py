@@ -27,10 +27,12 @@ ENCODED = {
     " Subscribed",
     "bus.peers.session": "Counters",
     "bus.rpc.component_context": "Local",
+    "bus.rpc.streams.outflow": "Batch",
     "bus.server.grants": "Grant",
     "bus.server.local.json_gateway": "_Options _EventOptions",
     "bus.server.routing.locator": "_Status",
     "bus.server.events.retained_files": "Changes",
+    "bus.streams": "Started StreamCall",
     "bus.transport.trust": "Refusal",
     "components.backups.interface": "Schedule ScheduleReport",
     "components.cluster_file.controller_settings": "NodeTrial",
@@ -43,7 +45,7 @@ ENCODED = {
     "components.diagnostics.doctor.checks": "Finding Health",
     "components.dcm.identity.join_check": "Verdict",
     "components.dcm.lifecycle.crash_records": "_Crash",
-    "components.dcm.membership.excluded_hosts": "ExcludedHost",
+    "components.dcm.membership.excluded_hosts": "ExcludedHost StrandedHost",
     "components.dcm.messages": "NodeReport Knock Admitted Prepare Prepared Commit Committed Abort Aborted"
     " Declined Resolve Resolved",
     "components.dcm.plugins.dependencies": "DependencyGraphs",
@@ -64,15 +66,15 @@ ENCODED = {
     "components.interfaces.catch_up": "Prerequisites CaughtUp",
     "components.interfaces.cluster_file": "Origin VersionSummary",
     "components.interfaces.conditions": "Silence",
-    "components.interfaces.failover": "Definition State Fenced",
+    "components.interfaces.failover": "Definition State Fenced StartOutcome",
     "components.interfaces.health": "ProbeResult",
     "components.interfaces.hold": "Hold",
-    "components.interfaces.queue": "NewJob Added Outcome Exchanged JobDetails JobList Changed Stats",
+    "components.interfaces.queue": "NewJob NewEvent JobDefaults Added Published Outcome Exchanged JobDetails JobList"
+    " Changed Stats",
     "components.liveness.departures": "Departure",
     "components.liveness.messages": "ViewDelta RejoinDelay ViewChanged Heartbeat HeartbeatAck ProbeKey Alert Reprobe"
     " Join JoinRefused JoinDelayed Configured Leave Removed ViewsAnnounced",
     "components.liveness.path_states": "PathObservation",
-    "components.queue.records": "Data Record Submission",
     "components.registry.admin.backup": "BackupHeader",
     "components.registry.etcd.layout": "Header PrimaryRecord Successor Outcome EntryHeader LeaseRecord StoredServer",
     "components.registry.etcd.progress": "Progress",
@@ -108,6 +110,7 @@ ENCODED = {
     "controllers.builtin.file.store": "History",
     "controllers.builtin.postgresql.backlog": "Backlog",
     "controllers.schema.classes": "ClassDescription",
+    "plugins.builtin.queue.records": "Data Record Submission Publication",
 }
 """The structs that reach the wire, the disk or JSON output, by their names in the release that was recorded last.
 

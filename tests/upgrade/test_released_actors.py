@@ -20,11 +20,9 @@ from covey.testing import Cluster
 from support.failover.flags import kill_guard
 from support.nodes.backup_package import SECOND, put_backup
 from support.waiting import block_until
-from upgrade.releases import FIXTURES, V0_6, since
+from upgrade.releases import FIXTURES, RELEASES, V0_6, since
 from upgrade.test_released_declarations import is_whole, read_json
 from upgrade.test_released_files import check_output, unpack
-
-pytestmark = pytest.mark.parametrize("release", [FIXTURES / name / "actor" for name in since(V0_6)], ids=since(V0_6))
 
 VALUE_TYPES = {
     "/declared/": Declaration,
@@ -32,6 +30,11 @@ VALUE_TYPES = {
     "/declared-caught-up/services/": Prerequisites,
     "/failover/services/": Definition,
 }
+
+
+@pytest.fixture(params=since(V0_6))
+def release(request: pytest.FixtureRequest) -> Path:
+    return FIXTURES / request.param / "actor"
 
 
 @pytest.mark.parametrize("prefix", VALUE_TYPES)
@@ -55,6 +58,7 @@ def test_a_retained_event_is_restored(release: Path) -> None:
 
 @pytest.mark.system
 @pytest.mark.cluster
+@pytest.mark.parametrize("release", [V0_6, RELEASES[-1]], indirect=True)
 def test_a_node_acts_on_the_settings_of_an_owner_by_its_labels(release: Path) -> None:
     with closing(Cluster(1, isolation="inline", fresh=True)) as cluster, chdir(cluster.folder):
         node = cluster[1]

@@ -26,7 +26,7 @@ from support.failover.flags import kill_guard, remove_cgroups
 from support.nodes.backup_package import KEY, put_backup
 from support.registry.etcd import needs_etcd, running_etcd
 from support.waiting import block_until
-from upgrade.releases import FIXTURES, RELEASES, V0_1, V0_2, V0_3, V0_7, since
+from upgrade.releases import FIXTURES, RELEASES, V0_1, V0_2, V0_3, V0_7, V0_8, since
 
 pytestmark = [pytest.mark.cluster, pytest.mark.system]
 
@@ -350,3 +350,15 @@ def test_failover_values_keep_their_meaning_and_fingerprints(release: Path) -> N
     assert contains(json.loads(msgspec.json.encode(decoded)), stored)
     for name in ("web", "db"):
         assert decoded[f"/failover/services/{name}"].fingerprint == stored[f"/failover/state/{name}"]["fingerprint"]
+
+
+@releases_since(V0_8)
+def test_a_failed_stop_and_a_restore_keep_their_marks(release: Path) -> None:
+    """The node was defined again after the restore, so only the ids tell it from the host on which the stop failed."""
+    stored = json.loads((release / "blocked.json").read_text())
+    state = msgspec.convert(stored["/failover/state/web"], failover.State)
+    member = msgspec.convert(stored["/failover/members/n1"], messages.Member)
+    assert contains(json.loads(msgspec.json.encode(state)), stored["/failover/state/web"])
+    assert state.blocked_ids == {"n1": state.owner_id}
+    assert member.definition_id not in ("", state.owner_id)
+    assert failover.RESTORED_KEY in stored

@@ -8,22 +8,24 @@ from pathlib import Path
 import covey
 import pytest
 from covey.plugins.builtin.queue.records import decode_record
-from covey.plugins.builtin.queue.storage import FENCE_KEY, FENCE_VALUES, _parse_key
+from covey.plugins.builtin.queue.storage import FENCE_KEY, FENCE_VALUES, JOBS_PREFIX, _parse_key
 from covey.testing import Node
-from upgrade.releases import FIXTURES, V0_7, since
+from upgrade.releases import FIXTURES, V0_7, V0_8, since
 from upgrade.test_released_declarations import is_whole, read_json
 from upgrade.test_released_files import contains, node, unpack
 
 __all__ = ["node"]  # a fixture
 
-pytestmark = pytest.mark.parametrize("release", [FIXTURES / name / "queues" for name in since(V0_7)], ids=since(V0_7))
-
 QUEUE = "shop.mail"
+EVENT_QUEUE = "shop.audit"
 
 
-def test_a_job_in_each_state_is_read_whole(release: Path) -> None:
+@pytest.mark.parametrize("version", since(V0_7))
+def test_a_job_in_each_state_is_read_whole(version: str) -> None:
+    release = FIXTURES / version / "queues"
     stored, jobs = read_json(release / "registry.json"), read_json(release / "jobs.json")
-    assert stored.pop(FENCE_KEY) in FENCE_VALUES.values()
+    assert stored[FENCE_KEY] in FENCE_VALUES.values()
+    stored = {key: value for key, value in stored.items() if key.startswith(JOBS_PREFIX)}
     records = {_parse_key(key): decode_record(value) for key, value in stored.items()}
     assert is_whole(list(records.values()), list(stored.values()))
     assert is_whole({key[1]: record.describe(key) for key, record in records.items()}, jobs)
@@ -58,10 +60,22 @@ def check_jobs_finish(node: Node) -> None:
             assert headers == {"tenant": "acme", "job": job_id}
 
 
+def check_events(node: Node) -> None:
+    """The worker that the release has lost can still report its event, and the subscription gets new ones."""
+    (job,) = node.call("covey-queue", "jobs", queue=EVENT_QUEUE)["jobs"]
+    outcome = {"id": job["id"], "claim": 1, "result": "late"}
+    node.call("covey-queue", "exchange", queue=EVENT_QUEUE, worker="lost", sequence=2, outcomes=[outcome])
+    done = node.call("covey-queue", "job", queue=EVENT_QUEUE, id=job["id"])
+    assert (done["topic"], done["state"], done["result"]) == ("shop.paid", "done", "late")
+    assert node.call("covey-queue", "publish", topic="shop.sent", id="order-8")["queues"] == [EVENT_QUEUE]
+
+
 @pytest.mark.system
 @pytest.mark.cluster
-@pytest.mark.parametrize("source", ["state directory", "backup"])
-def test_a_node_finishes_the_jobs_of_a_release(release: Path, source: str, node: Node) -> None:
+@pytest.mark.parametrize(("version", "source"), [(V0_7, "backup"), (V0_8, "state directory")])
+def test_a_node_finishes_the_jobs_of_a_release(version: str, source: str, node: Node) -> None:
+    """These releases wrote the formats 1 and 2. A job is stored in the same way in both sources."""
+    release = FIXTURES / version / "queues"
     if source == "backup":
         result = node.covey("registry", "restore", str(release / "registry.backup"), "--node", str(node.file), "--yes")
         assert result.code == 0, result.err
@@ -71,3 +85,5 @@ def test_a_node_finishes_the_jobs_of_a_release(release: Path, source: str, node:
     node.wait_online()
     check_stored_jobs(node, release)
     check_jobs_finish(node)
+    if version in since(V0_8):
+        check_events(node)

@@ -21,11 +21,14 @@ from covey.controllers.builtin.file.changes import Changer
 from covey.controllers.builtin.file.store import Store
 from covey.testing import Cluster
 from support.nodes.backup_package import SECOND, put_backup
-from upgrade.releases import FIXTURES, V0_7, since
+from upgrade.releases import FIXTURES, V0_7, V0_8, since
 from upgrade.test_released_declarations import is_whole, read_json
 from upgrade.test_released_files import check_output, unpack
 
-pytestmark = pytest.mark.parametrize("release", [FIXTURES / name / "rollback" for name in since(V0_7)], ids=since(V0_7))
+
+@pytest.fixture(params=since(V0_7))
+def release(request: pytest.FixtureRequest) -> Path:
+    return FIXTURES / request.param / "rollback"
 
 
 def test_the_journal_is_read_whole(release: Path) -> None:
@@ -61,6 +64,7 @@ def test_a_mode_whose_validation_was_interrupted_is_undone(release: Path, tmp_pa
 
 @pytest.mark.system
 @pytest.mark.cluster
+@pytest.mark.parametrize("release", [V0_7, pytest.param(V0_8, marks=pytest.mark.extended)], indirect=True)
 def test_the_rollback_of_a_release_is_repeated_with_undefine(release: Path) -> None:
     with closing(Cluster(1, isolation="inline", fresh=True)) as cluster, chdir(cluster.folder):
         node = cluster[1]

@@ -1,4 +1,4 @@
-"""A stream that involves a node or a provider of 0.7.0 is refused clearly, and its method does not run."""
+"""Streams work between versions since 0.8.0. One that involves 0.7.0 is refused, and its method does not run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import covey
 import pytest
 from support.bus.brokers import Brokers
-from upgrade.releases import V0_7
+from upgrade.releases import V0_7, V0_8, since
 from upgrade.test_rolling_headers import NEW, OLD, RELEASED_BROKER, run_released
 
 pytestmark = pytest.mark.long
@@ -22,6 +22,13 @@ def count():
 with covey.connect_sync(sys.argv[1]) as bus, bus.serve("released", {"count": count}):
     print("ready", flush=True)
     signal.pause()
+"""
+
+RELEASED_READER = """
+import sys, covey
+
+with covey.connect_sync(sys.argv[1]) as bus, bus.stream("current", "count", node=int(sys.argv[2])) as stream:
+    print("ready", list(stream), sep="\\n", flush=True)
 """
 
 
@@ -54,4 +61,20 @@ async def test_streams_need_new_providers_and_nodes(folder: Path) -> None:
             with pytest.raises(covey.CoveyError, match=message) as raised:
                 await read(bus, service, node)
             assert not raised.value.may_have_run
+    await brokers.stop(NEW)
+
+
+@pytest.mark.parametrize("release", since(V0_8))
+async def test_each_version_reads_a_stream_of_the_other(release: str, folder: Path) -> None:
+    brokers = Brokers(folder)
+    await brokers.start(NEW)
+    async with (
+        run_released(release, RELEASED_BROKER, folder, OLD, brokers.port),
+        run_released(release, RELEASED_PROVIDER, folder / str(OLD)),
+        covey.connect(folder / str(NEW)) as new,
+        new.serve("current", {"count": count}),
+    ):
+        assert await read(new, "released", OLD) == [1]
+        async with run_released(release, RELEASED_READER, folder / str(OLD), NEW) as output:
+            assert await output.readline() == b"[1]\n"
     await brokers.stop(NEW)
