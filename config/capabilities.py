@@ -204,6 +204,8 @@ class ResourcesCapability:
     """The node follows `management/declared/model/removal_table.py`, and reads format 4 of an actor's journal."""
     UNUSED_COPIES = Feature("0.8.0", "rollouts.5")
     """The node knows which saved copies it has not restored, and reads format 5 of an actor's journal."""
+    SINGLE_ATTEMPTS = Feature("0.9.0", "rollouts.6")
+    """The node halts after a failed deletion or restoration of data, and reads format 6 of an actor's journal."""
     PROTECTION = Feature("0.8.0", "protect")
     """A declaration can have `protect`."""
     CLASS_FORMAT_5 = Feature("0.6.0", "descriptions.5")

@@ -13,10 +13,13 @@ HOLD_KEY = "/hold"
 REMOVALS_KEY = "/declared-removals"
 """The pending removals of declared resources. A restore deletes it, since their keys may name newer resources now."""
 
+VERDICTS_KEY = "/declared-verdicts"
+"""The users' decisions about halted deletions and restorations. A restore deletes it, since they may be outdated."""
+
 ROSTERS_KEY = "/failover-rosters"
 """Failover trusts only the rosters that name this key's revision. A restore deletes it, since they may be stale."""
 
-RESET_KEYS = (REMOVALS_KEY, ROSTERS_KEY)
+RESET_KEYS = (REMOVALS_KEY, VERDICTS_KEY, ROSTERS_KEY)
 """What is deleted whenever the registry goes back in time."""
 
 

@@ -75,7 +75,7 @@ class RemovalDecisions:
         if row.note:  # It says why the key may not name the resource that is meant.
             return Decision("refuse", row.note)
         if decision.outcome == "delete" and row.stays:
-            decision = decide_declined(row.stays, origin, ability)
+            decision = decide_declined(row.stays, origin, is_file=self.is_file(row.cls))
         if decision.outcome == "delete" and not self.nodes_use_table:
             decision = decision._replace(is_irreversible=True)  # Up to 0.6.0, no rollback restored a deleted resource.
         has_copy = None if row.has_copy is UNSET else row.has_copy

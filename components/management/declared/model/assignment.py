@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from .declaration import Declaration
+from .halts import Verdict
 
 NEW_AND_STAYING = "the resource was newly defined, and stays"
 """Part of a failed turn's message if the undo has not removed a new resource. The rollout's status looks for it."""
@@ -46,6 +47,8 @@ class Assignment(NamedTuple):
     """The declarations whose selectors match no node. That may be a typo, so their resources keep their records."""
     settings_version: int | None = None
     """The latest version in the history of the settings."""
+    verdicts: Mapping[str, Verdict] = {}
+    """The users' decisions about halted steps, by the ids of those."""
 
 
 class Outcome(NamedTuple):

@@ -20,8 +20,6 @@ class Reason(Enum):
     """An apply with `--undefine` no longer declares it."""
     ROLLED_BACK = "rolled back"
     """A rollback with `--undefine` goes to a version that does not declare it."""
-    FAILED = "failed"
-    """The guarded change that has defined it has failed. Nobody has confirmed a removal."""
     SLIP = "slip"
     """An apply no longer declares it, but probably by mistake."""
 
@@ -65,9 +63,6 @@ MISSED_RELEASE = Decision("leave", "its node has kept it through a version that 
 OTHER_OPTIONS = Decision("leave", "the options of its controller have changed, so its key may name another resource")
 """Options may select a backend. What a node knows about a resource may therefore be about a namesake on another one."""
 
-FORGOTTEN_ATTEMPT = Decision("leave", "its node cannot tell whether an attempt before its restart has damaged it")
-"""That attempt has saved a copy. Either the copy or the resource may have data that the other lacks, so both stay."""
-
 
 def has_missed_release(managed_since: int | None, last_undeclared: int | None) -> bool:
     """Return whether a node has kept managing a resource through a version of the settings that did not declare it.
@@ -99,9 +94,6 @@ def decide(reason: Reason, origin: Origin, ability: Ability) -> Decision:
         return Decision("leave", "its removal does not seem intended")
     if ability is Ability.MANAGE:
         return Decision("leave", "covey never removes a systemd unit")
-    if reason is Reason.FAILED:
-        is_harmless = origin is Origin.CREATED and ability is Ability.RESTORE
-        return Decision("delete") if is_harmless else Decision("leave", "nobody has confirmed its removal")
     if reason is Reason.ROLLED_BACK and origin is not Origin.CREATED:
         return _give_back(origin, ability)
     if origin is Origin.FOREIGN:
@@ -112,10 +104,10 @@ def decide(reason: Reason, origin: Origin, ability: Ability) -> Decision:
     return Decision("delete", explanation, is_irreversible=ability is Ability.DELETE)
 
 
-def decide_declined(objection: str, origin: Origin, ability: Ability) -> Decision:
+def decide_declined(objection: str, origin: Origin, *, is_file: bool) -> Decision:
     """Return what becomes of a resource that is to be deleted, if its controller has an objection."""
-    if ability is Ability.RESTORE and origin is Origin.ADOPTED:
-        return Decision("restore", f"it stays, without covey's changes: {objection}", is_irreversible=True)
+    if is_file and origin is Origin.ADOPTED:
+        return Decision("restore", f"it stays, without covey's changes: {objection}")
     return Decision("leave", objection)
 
 

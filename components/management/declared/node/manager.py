@@ -36,6 +36,7 @@ from ....resources.messages import ChangeRequest
 from ....resources.rpc.class_variants import ClassVariants
 from ..model.actors import actor_name
 from ..model.declaration import Declaration
+from ..model.halts import HaltedStep
 from ..model.removals import Removal
 from ..rollouts.driver import RolloutDriver
 from ..rollouts.mirror import MAX_EXPLAINED, MAX_MESSAGE_LENGTH, DeclarationMirror
@@ -63,6 +64,9 @@ log = logging.getLogger(__name__)
 
 MAX_REMEMBERED_CORRECTIONS = 20
 """The corrections of drift that a status lists."""
+
+MAX_STORED_HALTS = 500
+"""The halted steps that fit in a node's registry value. Further ones appear there as these are decided."""
 
 SECRET_DELAY_SECONDS = 5.0
 """How long a node waits before it asks for a turn, so that the nodes whose secrets change together share a rollout."""
@@ -146,6 +150,8 @@ class DeclaredResources:
         """That of its last assignment. An actor runs no service, so it keeps the empty one."""
         self._caught_up_changed = asyncio.Event()
         """Wakes `_store_caught_up`."""
+        self._data_steps_changed = asyncio.Event()
+        """Wakes `_store_data_steps`."""
         self._tasks = asyncio.TaskGroup()
         self.rollouts = RolloutDriver(bus, identity.number, machine.versions, self._mirror)
         # On a virtual clock, a discovery that has read the outdated listing may have begun at this very time.
@@ -179,6 +185,7 @@ class DeclaredResources:
             self._tasks.create_task(self._drop_finished_removals())
             self._tasks.create_task(self._ask_for_turns())
             self._tasks.create_task(self._store_caught_up())
+            self._tasks.create_task(self._store_data_steps())
             await self._mirror.follow(self._on_registry_change)
 
     # --- requests ---
@@ -387,6 +394,7 @@ class DeclaredResources:
                 self._secret_changed.set()
             if self._unstored_caught_up():
                 self._caught_up_changed.set()
+            self._data_steps_changed.set()
             if step.report:
                 self._mirror.report(*step.report)
             for job in step.jobs:
@@ -438,6 +446,24 @@ class DeclaredResources:
             return node == self._identity.number and removal.tombstone_name in finished
 
         await drop_removals(self._context.bus, is_over)
+
+    async def _store_data_steps(self) -> None:
+        """Store that a step has halted or data are being copied, without waiting for an idle reconciler."""
+        report = partial(log.info, "cannot store the state of deletions and restorations yet: %s")
+        while await self._data_steps_changed.wait():
+            self._data_steps_changed.clear()
+            stored = self._mirror.applied
+            is_assigned = self._labels is not None
+            if is_assigned and (stored.halted, stored.is_copying) != (self._list_halted(), self._is_copying()):
+                await RetryDelay(*RETRY_SECONDS).until_success(
+                    partial(self._mirror.save_applied, self._applied), report
+                )
+
+    def _list_halted(self) -> list[HaltedStep]:
+        return reports.list_halted(self._workload.classes)[:MAX_STORED_HALTS]
+
+    def _is_copying(self) -> bool:
+        return any(declared.copying for declared in self._workload.classes.values())
 
     async def _store_caught_up(self) -> None:
         """Tell failover how far this node has caught up, until cancelled."""
@@ -509,6 +535,8 @@ class DeclaredResources:
             failing=_shorten(self._convergence.failing(now())),
             awaiting=self._convergence.awaiting_turn(),
             selected=list_selected(self._workload, self._mirror.applied.selected),
+            halted=self._list_halted(),
+            is_copying=self._is_copying(),
         )
 
 

@@ -40,8 +40,10 @@ from ....resources.model.class_table import VersionTable
 from ....resources.rpc.change_router import audit
 from ..model.actors import Actors, actor_number, assign_to_actors, read_actors
 from ..model.declaration import GUARD_KEY, Declaration, source_name
+from ..model.halts import HaltedStep
 from ..model.linked_secrets import with_shared_rollouts
 from ..store.actors import list_writes, with_actors
+from ..store.halts import read_halted
 from .blame import has_held_up_changes, needs_continuation
 from .mirror import DeclarationMirror
 from .services import Service, read_services
@@ -205,6 +207,7 @@ class RolloutDriver:
         members = (await self._fetch_cluster()).members
         status = self._describe(members)
         findings = list(_find_failing_nodes(self._mirror.rollout, members))
+        findings += _describe_halted(await read_halted(self._bus), members)
         findings += _find_standstill(self._mirror.rollout, members, status)
         # A node without `ResourcesCapability.ROLLOUTS` matters only during a rollout, or if some declaration has a key
         # that it would ignore.
@@ -331,9 +334,9 @@ class RolloutDriver:
         if self._mirror.held:
             self._first_seen = {}  # No node changes anything until `covey cluster resume`, so no turn runs out.
             return
-        ages = self._measure_turns(rollout.progress, now)
         numbers = list_online(self._table, self._mirror.actors, rollout.progress.arriving)
         members = read_members(self._entries, numbers, rollout.wanted)
+        ages = self._measure_turns(rollout.progress, members, now)
         online = [member.number for member in members if member.node.is_online and not member.node.is_actor]
         if self._node not in online:
             return  # This node does not know yet who is online, or it is an actor, which only stores its reports.
@@ -381,9 +384,16 @@ class RolloutDriver:
             rollout.set_progress(replace(rollout.progress, arriving=present.progress.arriving))
             await self._store_rollout(revision, rollout)
 
-    def _measure_turns(self, progress: Progress, now: float) -> dict[str, float]:
-        """Return the seconds since this node first saw each turn, by the turn's id. Former turns are forgotten."""
+    def _measure_turns(self, progress: Progress, members: list[Member], now: float) -> dict[str, float]:
+        """Return the seconds since this node first saw each turn, by the turn's id. Former turns are forgotten.
+
+        Copying data may take longer than a turn's limit, so a turn without a failure starts to age only after that.
+        """
         self._first_seen = {each.id: self._first_seen.get(each.id, now) for each in progress.turns.values()}
+        for member in members:
+            turn = progress.turns.get(member.node.id)
+            if member.is_copying and turn and turn.state == "applying":
+                self._first_seen[turn.id] = now
         return {turn: now - seen for turn, seen in self._first_seen.items()}
 
     def _excuse_short_absences(self, nodes: list[Node], progress: Progress, now: float) -> list[Node]:
@@ -445,6 +455,15 @@ def _find_failing_nodes(rollout: Rollout, members: Iterable[Member]) -> Iterator
             message = f"resources/{source_name(name)} keeps failing on {member.node.name}: {member.failing[name]}"
             number = None if member.node.is_actor else member.number
             yield Finding("doctor.rollout", "error", number, message, "see `covey cluster drift`")
+
+
+def _describe_halted(halted: Iterable[tuple[int, HaltedStep]], members: Iterable[Member]) -> Iterator[Finding]:
+    """Yield an error for each halted step, given with the number of its node."""
+    names = {member.number: member.node.name for member in members}
+    for number, step in halted:
+        if number in names:
+            message = f"on {names[number]}, {step.describe()}"
+            yield Finding("doctor.rollout", "error", number if number > 0 else None, message, step.hint)
 
 
 def _find_standstill(rollout: Rollout, members: list[Member], status: RolloutStatus) -> Iterator[Finding]:

@@ -19,7 +19,7 @@ from ....client.registry.mirror import RegistryMirror
 from ....client.registry.watch import RegistryBatch, RegistryWatch
 from ....interfaces import failover
 from ....interfaces.catch_up import CAUGHT_UP_PREFIX, PREREQUISITES_PREFIX, CaughtUp, Prerequisites
-from ....interfaces.hold import HOLD_KEY, REMOVALS_KEY
+from ....interfaces.hold import HOLD_KEY, REMOVALS_KEY, VERDICTS_KEY
 from ....interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
 from ....interfaces.registry_keys import NODES_PREFIX
 from ....resources.messages import APPLIED_PREFIX
@@ -28,6 +28,7 @@ from ....sections.versions import HEAD_KEY, Head
 from ..model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
 from ..model.assignment import Assignment, Outcome, Turn
 from ..model.declaration import GUARD_KEY, PREFIX, Declaration
+from ..model.halts import read_verdicts
 from ..model.linked_secrets import with_shared_rollouts
 from ..model.removals import Removal, Removals
 from ..model.selectors import list_unmatched
@@ -35,7 +36,16 @@ from ..store.leftovers import LEFTOVERS_KEY
 from .state import Node, Progress, Report, Rollout
 from .stored import CHANGES_KEY, PROGRESS_KEY, Applied, decode_changes, decode_progress, read_owners
 
-FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, ACTORS_PREFIX, failover.SERVICES, failover.STATES)
+FENCING_PREFIXES = (
+    GUARD_KEY,
+    HOLD_KEY,
+    PROGRESS_KEY,
+    REMOVALS_KEY,
+    VERDICTS_KEY,
+    ACTORS_PREFIX,
+    failover.SERVICES,
+    failover.STATES,
+)
 """The keys whose revisions show whether the copy is current, besides the node's definition with its labels.
 
 `GUARD_KEY` stands for all declarations, since each apply that changes one rewrites it. It is unrelated to guarded
@@ -180,7 +190,11 @@ class DeclarationMirror:
         self._unmatched = self._list_unmatched()
         version = self._history.values.get("", Head()).newest or None
         return assignment._replace(
-            owners=owners | removal_owners, finishing_token=token, unmatched=self._unmatched, settings_version=version
+            owners=owners | removal_owners,
+            finishing_token=token,
+            unmatched=self._unmatched,
+            settings_version=version,
+            verdicts=read_verdicts(self._fencing.values.get(VERDICTS_KEY)),
         )
 
     def _list_unmatched(self) -> tuple[Declaration, ...]:
@@ -254,7 +268,7 @@ class DeclarationMirror:
         """
         async with self._save_lock:
             if (applied := current()) != self.applied:
-                value = {"node": self._node, **msgspec.structs.asdict(applied)}
+                value = {"node": self._node, **msgspec.to_builtins(applied)}
                 put = Operation("put", self._applied_key, value)
                 if not (await call_registry(self._bus).txn(compare=self.guards, then=(put,))).succeeded:
                     raise ChangedMeanwhile("this node is no longer the actor")

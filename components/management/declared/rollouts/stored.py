@@ -16,6 +16,7 @@ from ....resources.messages import APPLIED_PREFIX, ROLLOUT_KEY
 from ....sections.owners import OWNERS_KEY, split_path
 from ..model.actors import ACTORS_PREFIX, actor_definitions, read_actors
 from ..model.declaration import SECTION, Declaration
+from ..model.halts import HaltedStep
 from .services import SERVICE_PREFIXES
 from .state import Change, Node, Progress, Rollout
 
@@ -44,7 +45,7 @@ MAX_CHANGES_BYTES = 960 * 1024
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """What a node stores about its work outside its turns. Each field is by the name of a declaration."""
+    """What a node stores about its work besides its turns' outcomes. It refers to declarations by name."""
 
     digests: dict[str, str] = {}
     """The digests of the declarations with `drift: report` that it has applied."""
@@ -58,6 +59,9 @@ class Applied(msgspec.Struct, frozen=True):
     """The declarations for which it needs a turn, because their secret files have changed."""
     selected: list[str] = []
     """The declarations with selectors whose resources it has begun to change, or has found as declared."""
+    halted: list[HaltedStep] = []
+    is_copying: bool = False
+    """Whether it is waiting for a call that saves, deletes or restores data, which has a time limit of its own."""
 
 
 class Member(NamedTuple):
@@ -71,6 +75,7 @@ class Member(NamedTuple):
     is_outdated: bool
     failing: Mapping[str, str] = {}
     ignores_selectors: bool = False
+    is_copying: bool = False
 
 
 def read_members(
@@ -103,7 +108,7 @@ def read_members(
         node = node._replace(given_up=_still_given_up(applied, node, wanted))
         if node.is_online:
             node = node._replace(awaiting=frozenset(name for name in applied.awaiting if name in wanted))
-        members.append(Member(number, node, is_outdated, applied.failing, ignores_selectors))
+        members.append(Member(number, node, is_outdated, applied.failing, ignores_selectors, applied.is_copying))
     return sorted(members)
 
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 import msgspec
 
+from .....bus.messages import Role
 from .....bus.rpc.client import Client
 from .....controllers.schema.classes import CLUSTER_SCOPE, resource_id
 from .....controllers.schema.key_notation import names_resource
@@ -21,6 +22,7 @@ from ....sections.service import read_stored
 from ....sections.versions import SUMMARIES_PREFIX
 from ..model.removals import Removal, Removals
 from .endings import note_skipped
+from .halts import read_halted, store_verdicts
 
 STATUS_TIMEOUT_SECONDS = 3.0
 """How long a cancellation waits for a node to tell whether it comes too late."""
@@ -90,9 +92,10 @@ async def find_in_flight(bus: Client, removals: Collection[Removal]) -> set[tupl
 async def give_up_removal(
     bus: Client, cls: str, key: str, of_node: int | None, may_cancel: Callable[[Removal], bool]
 ) -> KeptResource:
-    """Drop the pending removal of a resource, on one node or on all. Raises ResourceNotFound and Denied.
+    """Give up the pending removal or the halted restoration of a resource, on one node or on all.
 
     The resource then stays. `key` is as the user has written it: the key's value, `NAME=VALUE,…`, or the resource's id.
+    Raises ResourceNotFound and Denied.
     """
 
     def is_meant(item: Removal, node: int) -> bool:
@@ -111,13 +114,24 @@ async def give_up_removal(
         return True
 
     stored, _ = await read_removals(bus)
-    nodes = sorted({max(node, CLUSTER_SCOPE) for item in stored.items for node in item.nodes if is_meant(item, node)})
+    # A halted restoration is named and authorized like a removal that an admin has confirmed.
+    restorations = {
+        step.id: Removal(
+            name=step.name, cls=step.cls, key=step.key, values=step.values, token=0, nodes=[node], role=Role.ADMIN
+        )
+        for node, step in await read_halted(bus)
+        if step.is_restoring
+    }
+    items = [*stored.items, *restorations.values()]
+    nodes = sorted({max(node, CLUSTER_SCOPE) for item in items for node in item.nodes if is_meant(item, node)})
     if not nodes:
         raise ResourceNotFound(f"no removal of {cls} '{key}' is pending", "`covey cluster drift` lists those that are")
     given_up = stored.without(lambda item, node: not is_given_up(item, node)).items
+    kept = [step_id for step_id, item in restorations.items() if is_given_up(item, *item.nodes)]
     in_flight = await find_in_flight(bus, given_up)
     await note_skipped(bus, given_up, is_final=True)  # Dropping them may end the rollout, and with it a `--wait`.
     await drop_removals(bus, is_given_up)
+    await store_verdicts(bus, dict.fromkeys(kept, "keep"))  # Only now, or the removal would no longer be halted.
     return KeptResource(cls, key, nodes, is_in_flight=bool(in_flight) or msgspec.UNSET)
 
 

@@ -20,7 +20,6 @@ from ......errors import BadAttribute, CoveyError, OtherKey
 from .....resources.messages import ChangeRequest
 from ...model.declaration import Secrets, resolve
 from ...model.removal_table import (
-    FORGOTTEN_ATTEMPT,
     MISSED_RELEASE,
     OTHER_OPTIONS,
     Decision,
@@ -58,8 +57,6 @@ class PlannedChange:
         self._removal_result: ExpectedResult | None = None
         self.has_kept_edits = False
         """Set once the resource has returned from its copy, and was left as it is."""
-        self.has_forgotten_attempt = False
-        """Set if the controller has a copy from an attempt at this removal that an earlier run has made."""
 
     @property
     def key(self) -> dict[str, Any]:
@@ -89,12 +86,17 @@ class PlannedChange:
     def save_points(self) -> list[SavePoint]:
         """Return the copies of the resource that the controller must save before the change.
 
-        A rollback restores the `original`, and whatever undoes a removal restores the `removal` copy. A copy that
-        an interrupted try has made is not made again, since the resource may have been altered after it.
+        A rollback restores the `original`, and whatever undoes a removal restores the `removal` copy. What a failed
+        restoration has left replaces neither.
         """
         record = self._declared.record_of(self.entry)
         points: list[SavePoint] = []
-        if not self._declared.is_restorable or self.assessment.is_resend or self._distrusts_record:
+        if (
+            not self._declared.is_restorable
+            or self.assessment.is_resend
+            or self._leaves_resource
+            or record.is_restoring
+        ):
             return points
         # A resource that covey has created before its class became restorable has no original.
         needs_original = not record.is_original_saved and not record.is_created
@@ -109,32 +111,21 @@ class PlannedChange:
     def _needs_removal_copy(self, record: Record) -> bool:
         """Return whether the controller must save a copy of the resource before this removal.
 
-        A guarded removal, which is undone after a failure, needs a copy. Any other needs one only if data could be
-        lost. In both cases, a retry keeps the copy from the first try, which may have destroyed part of the resource.
+        Data are saved before each attempt. A file needs a copy only for the undo of a guarded removal or for its manual
+        edits, and a retry keeps the copy from the first try.
         """
-        # A restoration without effect has cleared `has_unused_copy`, but not `copy_digests`.
-        may_need_copy = self._declared.restores_deleted and (record.has_unused_copy or record.copy_digests)
-        if self.assessment.state == "missing" and may_need_copy:
-            return False  # A note of the absence would replace the only copy of the data.
+        if self._declared.restores_deleted:
+            return True
         if self._declared.is_guarded(self.entry):
-            has_copy_from_first_try = isinstance(record.undo, Restore)
-            return not has_copy_from_first_try
+            return not isinstance(record.undo, Restore)
         return self._may_hold_data and not self._is_retry
 
     @property
     def _may_hold_data(self) -> bool:
         """Whether the resource may contain data that covey could not recreate from a declaration."""
-        if self.assessment.state == "missing":
-            return False
-        if self._declared.restores_deleted:  # This is any restorable class but `File`.
-            return True
         # A file may have manual edits only with `drift: report`, and only then does its record have `matched_digests`.
-        return bool(self._declared.record_of(self.entry).matched_digests)
-
-    @property
-    def _deletes_restorable_data(self) -> bool:
-        """Whether this removal deletes a resource that a later declaration can bring back from its copy."""
-        return self._may_hold_data and self._removal_decision.outcome == "delete"
+        has_data = self._declared.restores_deleted or bool(self._declared.record_of(self.entry).matched_digests)
+        return has_data and self.assessment.state != "missing"
 
     def note_saved(self, point: SavePoint) -> None:
         """Note that the controller has saved a copy."""
@@ -142,9 +133,8 @@ class PlannedChange:
         if point == "removal":
             # The copy of a resource that has never matched its declaration returns for one that has only the key.
             digests = record.matched_digests or (self.entry.declaration.digest,)
-            record.copy_digests = digests if self._deletes_restorable_data else ()
-            record.has_unused_copy = False  # The new copy has replaced any earlier one.
-            record.has_outdated_copy = False
+            record.copy_digests = digests if self._may_hold_data and self.is_deletion else ()
+            record.has_unused_copy = self._declared.restores_deleted and self.is_deletion
         else:
             record.is_original_saved = True
             record.removed_digest = ""  # The new copy replaces the original that was kept from an earlier removal.
@@ -179,13 +169,16 @@ class PlannedChange:
         return decide(reason, origin, ability)
 
     @property
+    def is_deletion(self) -> bool:
+        """Whether this is a removal that deletes the resource, perhaps by restoring an original that did not exist."""
+        return self.entry.declaration.tombstone is not None and self._removal_decision.outcome == "delete"
+
+    @property
     def _removal_decision(self) -> Decision:
         """Whether to delete, restore or leave the resource. This change must be a removal."""
         tombstone = self.entry.declaration.tombstone
         assert tombstone is not None
         record = self._declared.record_of(self.entry)
-        if self.has_forgotten_attempt:
-            return FORGOTTEN_ATTEMPT
         if has_missed_release(record.managed_since, tombstone.last_undeclared):
             # This node has missed a version of the settings that did not declare the resource. Its record may therefore
             # have the wrong origin, so the decision is to leave the resource.
@@ -198,32 +191,30 @@ class PlannedChange:
         return self._decide(reason, record.origin)
 
     @property
-    def _distrusts_record(self) -> bool:
-        """Whether this is a removal that must leave the resource, because the record may not be about it."""
-        return self.entry.declaration.tombstone is not None and self._removal_decision in (
-            FORGOTTEN_ATTEMPT,
-            MISSED_RELEASE,
-            OTHER_OPTIONS,
-        )
+    def _leaves_resource(self) -> bool:
+        """Whether this is a removal that must leave the resource, because no record is known to be about it."""
+        tombstone = self.entry.declaration.tombstone
+        if tombstone is None:
+            return False
+        record = self._declared.records.get(self.entry.id) or self._declared.new_record(self.name)
+        is_foreign = tombstone.needs_record and record.is_foreign
+        return is_foreign or self._removal_decision in (MISSED_RELEASE, OTHER_OPTIONS)
 
     @property
     def _restores_original(self) -> bool:
         """Whether this is the removal by a rollback, which gives the resource back as covey has found it."""
         tombstone = self.entry.declaration.tombstone
-        if tombstone is None or self._distrusts_record:
+        if tombstone is None or self._leaves_resource:
             return False
         return tombstone.restores and self._declared.is_restorable
 
     @property
     def _removes_something(self) -> bool:
-        """Whether this removal may alter the host. If the resource is missing, only a restoration can."""
-        if self.assessment.action != "undefine" or self._distrusts_record:
+        """Whether this removal takes away what an undo may bring back. Of a file, that includes its absence."""
+        if self.assessment.action != "undefine" or self._leaves_resource:
             return False
-        if self.assessment.state != "missing":
-            return True
-        # With an outdated record, this very removal may have deleted it, and saving the absence would replace its copy.
-        is_deletion_done = self._declared.restores_deleted and self._removal_decision.outcome == "delete"
-        return self._restores_original and not is_deletion_done
+        # The absence of data is never saved, since that would replace their only copy.
+        return self.assessment.state != "missing" or (self._restores_original and not self._declared.restores_deleted)
 
     def begin(self, now: float, observation: Observation) -> None:
         """Record that the change is about to be made, and how to undo it. Sending the same secrets is no change."""
@@ -242,8 +233,6 @@ class PlannedChange:
             record.applied_digest = ""
         if self.assessment.action == "undefine":
             record.note = ""  # It says why an earlier removal has left the resource in place.
-            if self._is_retry and self.assessment.state != "missing":
-                self._declared.note_copy_outdated(record)
         elif self._takes_removal_back:
             record.take_removal_back()
         elif self.assessment.action == "set" and self._declared.is_restorable:
@@ -293,7 +282,8 @@ class PlannedChange:
         if action == "define":
             # If this node has seen or created the resource before, somebody has deleted it and this is a repair.
             is_repair = self.entry.was_seen or record.is_created
-            if self._decide(Reason.FAILED, Origin.ADOPTED if is_repair else Origin.CREATED).outcome == "delete":
+            if self._declared.is_restorable and not self._declared.restores_deleted and not is_repair:
+                # Nobody has confirmed this deletion, so it is only for a file, whose controller keeps what it removes.
                 return Undefine(self.key)
             return SetBack(unknown=record.unknown_attributes)  # Without values, it does nothing.
         # A resource that this unfinished change has defined has no previous values to return to.
@@ -347,8 +337,10 @@ class PlannedChange:
         """
         declaration = self.entry.declaration
         assert declaration.tombstone is not None
-        if self._restores_original and self._declared.record_of(self.entry).is_foreign:
+        if self._declared.record_of(self.entry).is_foreign and self._removal_decision.outcome == "restore":
             return None  # It is as it was found. The controller's original may be that of an earlier declaration.
+        if self._declared.find_halted_step(self.entry):
+            return None  # The attempt is used, and a discovery has shown that it has deleted the resource.
         if self._restores_original and (request := self.original_request()):
             return request
         decision = self._removal_decision
@@ -436,6 +428,8 @@ class PlannedChange:
         if self.assessment.action == "undefine":
             record.note_removed(self.entry.version)
             has_stayed = bool(record.note)  # See `note_staying`.
+            if not has_stayed:
+                record.note_step_result("")
             if self._restores_original or has_stayed:
                 record.adopted_digest = ""  # The host has its own resource, so no removal is left to take back.
             return
@@ -451,9 +445,6 @@ class PlannedChange:
         action = self.assessment.action
         if error is None:
             self._note_success(record)
-        elif action == "undefine":
-            self._declared.note_copy_outdated(record)
-            record.has_unused_copy |= record.has_outdated_copy  # The call may have left only the copy intact.
         elif action == "define" and self._has_saved_original and not self._declared.has_copy_for(self.entry):
             # The saved original says that the resource does not exist. Somebody else may create it before the next
             # attempt, which must therefore save it again. What a failed restoration has left is no original, though.

@@ -27,6 +27,7 @@ from ...model.declaration import Secrets, Target
 from ...model.removal_table import OTHER_OPTIONS
 from ..state.declared_class import DeclaredClass
 from ..state.entries import OUTSTANDING, Assessment, Entry, Observation
+from ..state.record import HALTED, UNKNOWN_OUTCOME
 from ..state.states import Changing
 
 MAX_WHOLE_TEXT_CHARACTERS = 75
@@ -36,7 +37,7 @@ NOT_WRITABLE = "only a new resource can get that value"
 KEY_CHANGES = "defining it again would create another copy"
 AMBIGUOUS = "covey cannot tell which one is meant; remove the others in the backend"
 MAY_BE_NAMESAKE = f"{OTHER_OPTIONS.explanation}; undefine it by hand to have the copy restored"
-FAILING_OBSTACLES = (NOT_WRITABLE, KEY_CHANGES, AMBIGUOUS, MAY_BE_NAMESAKE)
+FAILING_OBSTACLES = (NOT_WRITABLE, KEY_CHANGES, AMBIGUOUS, MAY_BE_NAMESAKE, HALTED)
 """The obstacles that last until somebody changes the declaration or the resource."""
 
 DRIFT_IS_REPORTED = "its declaration has `drift: report`"
@@ -63,10 +64,9 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
         return Assessment("different", "exists more than once", obstacle=AMBIGUOUS)
     actual = observation.attributes(entry.id)
     if entry.declaration.tombstone:
-        # A missing resource is still to be "undefined", because the actions of its `on_change` must run.
-        return Assessment("missing" if actual is None else "different", "is not removed yet", action="undefine")
-    if actual is not None and declared.is_partly_restored(entry):
-        return _assess_partly_restored(declared, entry)
+        return _assess_removal(declared, entry, is_missing=actual is None)
+    if declared.record_of(entry).is_restoring:
+        return _assess_restoration(declared, entry, is_missing=actual is None)
     if actual is not None:
         return _assess_values(declared, entry, actual, observation)
     # An earlier `define` has created the resource under another key than the declared one.
@@ -80,12 +80,23 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
     return Assessment("missing", "does not exist", action="define")
 
 
-def _assess_partly_restored(declared: DeclaredClass, entry: Entry) -> Assessment:
-    """Assess a resource that exists although its restoration has not succeeded. Repeating that overwrites it."""
-    message = "has not been restored successfully from its copy"
-    if declared.has_had_other_options(declared.record_of(entry)):
-        return Assessment("different", message, obstacle=MAY_BE_NAMESAKE)
-    return Assessment("different", message, action="define")
+def _assess_removal(declared: DeclaredClass, entry: Entry, *, is_missing: bool) -> Assessment:
+    """Assess a tombstone. A missing resource is still to be "undefined", because its `on_change` must run."""
+    assessment = Assessment("missing" if is_missing else "different", "is not removed yet", action="undefine")
+    step = declared.find_halted_step(entry)
+    if step is None or (is_missing and step.problem == UNKNOWN_OUTCOME and not step.is_restoring):
+        return assessment  # In the second case, a discovery has shown the outcome, and no further call is needed.
+    return replace(assessment, message=f"is not removed ({step.problem})", action="", obstacle=HALTED)
+
+
+def _assess_restoration(declared: DeclaredClass, entry: Entry, *, is_missing: bool) -> Assessment:
+    """Assess a declared resource whose restoration has not succeeded. Repeating that overwrites what there is."""
+    assessment = Assessment("missing" if is_missing else "different", "has not been restored from its copy")
+    if step := declared.find_halted_step(entry):
+        return replace(assessment, message=f"{assessment.message} ({step.problem})", obstacle=HALTED)
+    if not is_missing and declared.has_had_other_options(declared.record_of(entry)):
+        return replace(assessment, obstacle=MAY_BE_NAMESAKE)
+    return replace(assessment, action="define")
 
 
 def _assess_values(

@@ -82,6 +82,7 @@ class _Planner:
             self._verify_removal(entry, record)
             if record.has_failed:
                 return "failed", record.describe_failure()
+        self._verify_restoration(entry, record)
         assessment = assess(self._declared, entry, self._observation)
         is_past_step_1 = isinstance(record.state, Applying) and not isinstance(record.state, Changing)
         if is_past_step_1:
@@ -226,13 +227,24 @@ class _Planner:
         has_actions = bool(record.actions or record.change.on_change)
         if has_actions and self._observation.listed_at < record.attempts.observe_at:
             return
-        record.note_not_removed()
-        self._declared.note_copy_outdated(record)
+        message = f"a discovery after the removal shows that it {contradiction}"
+        record.removed = ""
+        record.note_step_result(message)
         if entry.removal_result is None:
             # An earlier run has made the call, which may have restored an original. Only a repetition can tell.
             record.handle(self._now, ChangeBegun((), record.undo, is_new=False))
         else:
-            self._note_ineffective(entry, record, f"a discovery after the removal shows that it {contradiction}")
+            self._note_ineffective(entry, record, message)
+
+    def _verify_restoration(self, entry: Entry, record: Record) -> None:
+        """Halt if a resource that has just returned from its copy is missing, since its attempt is used up."""
+        if not self._declared.restores_deleted or entry.declaration.tombstone or record.is_restoring:
+            return
+        has_returned = entry.declaration.digest in record.copy_digests and not record.has_unused_copy
+        if has_returned and self._observation.listed_at >= entry.declared_at and self._observation.is_gone(entry.id):
+            assert entry.target is not None
+            record.begin_data_step(self._now, entry.id, entry.target.key, "", is_restoring=True)
+            record.note_step_result("a discovery after the restoration shows that it does not exist")
 
     def _verify(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
         """Judge a change by the discovery that follows its actions. Return the assessment to act on meanwhile.

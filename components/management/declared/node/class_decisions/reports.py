@@ -6,7 +6,7 @@ An `Assessment` compares a resource with its declaration. Its `action` is the ch
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -32,10 +32,11 @@ from .....interfaces.resources import (
 )
 from .....resources.messages import ChangeRequest
 from ...model.declaration import Declaration, Target, source_name
+from ...model.halts import HaltedStep
 from ...model.removal_table import Origin
 from ..state.declared_class import DeclaredClass, dropped_attributes
 from ..state.entries import Assessment, Entry, Observation
-from ..state.record import OUTDATED_COPY, Record
+from ..state.record import Record
 from ..state.states import Changing, GivenUp, RunningActions
 from ..state.transitions import is_unverified
 from .change_requests import secret_problem
@@ -52,10 +53,8 @@ KEEPS_CHANGING = "it was corrected three times in five minutes, so something els
 
 MAX_NODE_DIFF_LINES = 50
 
-MAY_BE_DAMAGED = (
-    "a failed attempt to remove it may have damaged it; "
-    "to get its saved copy back, let the removal finish before you declare it again"
-)
+MAY_BE_DAMAGED = "a failed attempt to remove it may have damaged it, and its saved copy is not restored"
+MAY_BE_OTHER_COPY = "the options of its controller have changed since its deletion, so its copy may be another's"
 
 
 # --- drift ---
@@ -128,6 +127,19 @@ def _explain_difference(now: float, entry: Entry, record: Record, found: Assessm
     return found.state, found.message, hint
 
 
+def list_halted(classes: Mapping[str, DeclaredClass]) -> list[HaltedStep]:
+    """Return the halted steps of a node. A resource whose key is not known is named by its id."""
+    halted = []
+    for cls, declared in classes.items():
+        for resource_id, record in declared.records.items():
+            if (step := record.halted) and resource_id not in declared.copying:
+                name, key = source_name(record.name), key_text(step.key) or resource_id
+                halted.append(
+                    HaltedStep(step.id, name, cls, key, step.is_restoring, step.problem, step.key, step.removal)
+                )
+    return halted
+
+
 def with_hold_hint(items: Iterable[DeclaredDifference]) -> list[DeclaredDifference]:
     """Replace the hints that promise a correction by one that says that the cluster is held.
 
@@ -159,15 +171,11 @@ def _describe_adjustments(entry: Entry, record: Record) -> Iterator[str]:
 def turn_warnings(name: str, entry: Entry, record: Record) -> list[str]:
     """Return how a resource that has passed its turn is not quite as declared.
 
-    Its controller has adjusted a value or lacks its data, its removal has left an outdated copy, or it stays for the
-    reason in `note`.
+    Its controller has adjusted a value or lacks its data, or it stays after its removal for the reason in `note`.
     """
-    if not entry.declaration.tombstone:
-        messages = [*_describe_adjustments(entry, record), entry.missing_data]
-    elif record.has_outdated_copy and not record.note:
-        messages = [f"is removed, but {OUTDATED_COPY}"]
-    else:
-        messages = [record.note]
+    messages = (
+        [record.note] if entry.declaration.tombstone else [*_describe_adjustments(entry, record), entry.missing_data]
+    )
     return [f"resources/{source_name(name)} {message}" for message in messages if message]
 
 
@@ -185,8 +193,6 @@ def removal_item(
     state = NOT_REMOVED if failure else REMOVING
     message = f"{cls} '{key}' {failure or 'is being removed'}"
     hint = f"see `covey cluster rollout status`; `covey resource keep {cls} {key}` gives up"
-    if record is not None and record.has_outdated_copy and not record.has_failed:
-        hint = f"{OUTDATED_COPY}; {hint}"
     return DeclaredDifference(source_name(name), cls, key, state, [], message, hint)
 
 
@@ -196,7 +202,8 @@ def _describe_removal_failure(entry: Entry, record: Record, default: str) -> str
     While a failed removal is being undone without errors, return "", so that it still counts as in progress.
     """
     if record.has_failed:
-        is_undone = isinstance(record.state, GivenUp) and not record.actions
+        is_retried = record.change is not None and not record.change.version
+        is_undone = isinstance(record.state, GivenUp) and not record.actions and not is_retried
         return f"is not removed yet: {record.describe_failure()}" if is_undone or record.error else ""
     is_carried_out = record.removed == entry.version
     if is_carried_out and record.error:
@@ -219,14 +226,14 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
             note = f"{attribute} stays as it is, because covey knows no earlier value"
             yield DeclaredChange(name, entry.declaration.cls, entry.key, "skip", note)
         record = declared.record_of(entry)
-        if record.is_removing and record.has_unused_copy and found.action != "define":
+        if record.halted and not record.is_restoring and record.has_unused_copy and found.action != "define":
             note = "its removal is cancelled"
             yield DeclaredChange(name, entry.declaration.cls, entry.key, "skip", note, warnings=[MAY_BE_DAMAGED])
         if found.state == "ok":
             continue
         action, note = _describe_action(found)
         returns_from_copy = action == "define" and declared.has_copy_for(entry)
-        passes_over_copy = declared.has_unused_copy(entry.id) and not returns_from_copy
+        passes_over_copy = declared.has_unused_copy(entry.id) and not (returns_from_copy or record.is_restoring)
         if returns_from_copy:
             note = RETURNS_FROM_COPY
         elif action == "define" and passes_over_copy:
@@ -235,17 +242,9 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
             note = f"will fail: {problem.message}"
         diffs = _text_diffs(entry, observation) if action in ("set", "skip") else {}
         row = DeclaredChange(name, entry.declaration.cls, entry.key, action, note, diffs or UNSET)
-        if returns_from_copy:
-            row = replace(row, warnings=_doubts_about_copy(declared, record) or UNSET)
+        if returns_from_copy and declared.has_other_options(record):
+            row = replace(row, warnings=[MAY_BE_OTHER_COPY])
         yield replace(row, has_copy=passes_over_copy or UNSET)
-
-
-def _doubts_about_copy(declared: DeclaredClass, record: Record) -> list[str]:
-    """Return why the copy from which a deleted resource returns may not have the data that the user expects."""
-    doubts = [OUTDATED_COPY] if record.has_outdated_copy else []
-    if declared.has_other_options(record):
-        doubts.append("the options of its controller have changed since its deletion, so its copy may be another's")
-    return doubts
 
 
 def _without_earlier_value(declared: DeclaredClass, entry: Entry, observation: Observation) -> list[str]:
@@ -297,7 +296,7 @@ def preview_releases(
             row = _release_row(name, cls, identity.key, record)
             row = replace(row, has_had_other_options=after.has_had_other_options(record) or UNSET)
             row = replace(row, has_other_options=after.has_other_options(record) or UNSET)
-            row = replace(row, has_copy=after.has_unused_copy(identity.id))
+            row = replace(row, has_copy=after.has_unused_copy(identity.id) or record.is_restoring)
             yield replace(row, is_unlisted=is_unlisted or UNSET)
         elif name not in after.entries and (key_change := after.record_of(entry).key_change):
             # Its resource exists under a key that no declaration has, so not even `--undefine` removes it.

@@ -11,6 +11,8 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from msgspec.structs import replace
+
 from ......controllers.schema.classes import ClassDescription
 from ......controllers.schema.file_declarations import is_absence
 from ......errors import CoveyError, ResourceStays
@@ -30,7 +32,18 @@ from ..state.entries import (
     is_comparable,
 )
 from ..state.record import Record
-from ..state.states import Applying, Changing, Failed, Failure, GivenUp, Restore, Reverting, SetBack, Settled, Undefine
+from ..state.states import (
+    Applying,
+    Changing,
+    Failed,
+    Failure,
+    GivenUp,
+    Restore,
+    Reverting,
+    SetBack,
+    Settled,
+    Undefine,
+)
 from ..state.transitions import (
     ActionsLeft,
     ChangeAbandoned,
@@ -55,6 +68,10 @@ REPLACED = "the declaration was replaced before the change had succeeded"
 
 UNDO_DROPPED = f"it is not undone, because {OTHER_OPTIONS.explanation}"
 
+TURN_FAILED = "its turn has failed after the attempt"
+
+LEFT_AS_IT_IS = "it is left as it is, because an undo neither deletes nor overwrites data"
+
 MAX_FORMER_RESOURCES = 500
 """The removed resources of a class whose records stay for a later rollback."""
 
@@ -64,17 +81,21 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
 
     This also drops the settled records that are no longer needed.
     """
+    for resource_id in declared.records:
+        _review_data_step(declared, resource_id)
     if declared.description is None:
         return  # Without the class, it is not known which declaration belongs to which record.
     former_resources = 0
     upcoming = declared.find_upcoming() if declared.records.keys() - declared.names_by_id.keys() else {}
     for resource_id, record in reversed(list(declared.records.items())):  # The last change is undone first.
         _review_options(now, declared, resource_id, observation)
+        if declared.restores_deleted and isinstance(record.undo, Undefine):  # 0.8.0 has recorded that.
+            _drop_undo(now, record, LEFT_AS_IT_IS)
         if isinstance(record.state, Settled):
             if record.is_released and resource_id in upcoming and not upcoming[resource_id].tombstone:
                 declared.release(resource_id)  # It is declared again, even if this node's turn never comes.
                 continue
-            if resource_id in upcoming or _is_declared(declared, resource_id):
+            if record.halted or resource_id in upcoming or _is_declared(declared, resource_id):
                 continue
             is_needed = _note_release(declared, resource_id, observation)
             if is_needed and record.is_released:
@@ -91,6 +112,37 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
             _Review(now, declared, resource_id, observation, work).run()
 
 
+def _review_data_step(declared: DeclaredClass, resource_id: str) -> None:
+    """Halt a removal whose turn has failed, and end a halted step about which somebody has decided."""
+    record = declared.records[resource_id]
+    if (step := record.data_step) is None:
+        return
+    entry = declared.entry_of(resource_id)
+    if not step.key and entry and entry.target:  # 0.8.0 has recorded none.
+        record.data_step = replace(step, key=entry.target.key)
+    if not step.problem:
+        if record.has_failed and isinstance(record.undo, Restore):
+            record.note_step_result(TURN_FAILED)
+    elif not step.is_restoring:
+        if not declared.is_pending(step.removal):  # The removal is cancelled, or replaced by a new one.
+            record.data_step = None
+    elif declared.verdicts.get(step.id) == "keep":
+        record.data_step = None
+        if _is_declared(declared, resource_id):
+            record.copy_digests = ()  # The declaration must not restore the copy again.
+
+
+def _drop_undo(now: float, record: Record, reason: str) -> None:
+    """Leave the resource as it is, instead of removing it or bringing it back."""
+    if isinstance(record.state, Reverting):
+        record.handle(now, ErrorNoted(reason))
+        record.handle(now, UndoEnded(has_changed=False))
+    elif is_undo_unverified(record.state):
+        record.handle(now, UndoSeen())  # It must not be repeated, whatever a discovery shows.
+    elif not isinstance(record.state, GivenUp):
+        record.handle(now, UndoReplaced(SetBack()))
+
+
 def _review_options(now: float, declared: DeclaredClass, resource_id: str, observation: Observation) -> None:
     """Keep a record from being applied to a namesake on another backend, if the controller's options have changed.
 
@@ -103,13 +155,7 @@ def _review_options(now: float, declared: DeclaredClass, resource_id: str, obser
     if not declared.has_other_options(record):
         return
     if isinstance(record.undo, Undefine | Restore):
-        if isinstance(record.state, Reverting):
-            record.handle(now, ErrorNoted(UNDO_DROPPED))
-            record.handle(now, UndoEnded(has_changed=False))
-        elif is_undo_unverified(record.state):
-            record.handle(now, UndoSeen())  # No discovery can show it any more, and it must not be repeated.
-        elif not isinstance(record.state, GivenUp):
-            record.handle(now, UndoReplaced(SetBack()))
+        _drop_undo(now, record, UNDO_DROPPED)
     entry = declared.entry_of(resource_id)
     if entry is None or entry.declaration.tombstone or observation.problem:
         return
@@ -189,6 +235,8 @@ def note_undo(
     if not isinstance(record.state, Reverting):
         return  # Somebody has carried out the record's tombstone by hand meanwhile.
     if not isinstance(record.undo, SetBack):
+        if record.data_step:  # The resource is whole again, but the attempt to remove it is used.
+            record.data_step = replace(record.data_step, is_restoring=False, problem=TURN_FAILED)
         record.handle(now, UndoMade(declared.expect_result(before, restored)))
         return
     replaced = {}
@@ -316,13 +364,14 @@ class _Review:
         its declaration is no longer the present one.
         """
         record = self._record
+        restores_data = self._declared.restores_deleted and isinstance(record.undo, Restore)
+        if restores_data and not self._may_restore_data():
+            return
         is_gone = self._observation.is_gone(self._id)
-        is_hopeless = self._is_outdated and record.attempts.failures >= PATIENT_ATTEMPTS
+        is_hopeless = self._is_outdated and record.attempts.failures >= PATIENT_ATTEMPTS and not restores_data
         # A failed `undefine` may have removed only the part of the resource that a discovery looks for.
         may_have_remains = isinstance(record.undo, Undefine) and bool(record.undo.key and record.attempts.failures)
         is_removed = is_gone and isinstance(record.undo, Undefine) and (is_hopeless or not may_have_remains)
-        if is_gone and isinstance(record.undo, Restore) and record.copy_digests:
-            record.has_unused_copy = True  # Even a failed removal may have left only the copy.
         if self._observation.is_outstanding(self._id):
             record.handle(self._now, ErrorNoted(record.error or OUTSTANDING))  # The turn reports this, and ends.
         elif is_removed:  # The undo's aim is reached, so its actions are due.
@@ -333,6 +382,24 @@ class _Review:
             self._work.plan_at(record.attempts.retry_at)
         elif not self._observation.is_paused:
             self._work.undos.append(self._id)
+
+    def _may_restore_data(self) -> bool:
+        """Return whether a discovery since the failure shows that the resource is gone. End the undo if it exists.
+
+        It also ends once a restoration has failed, since that has only one attempt.
+        """
+        record, observation = self._record, self._observation
+        if record.is_restoring:
+            _drop_undo(self._now, record, record.error or LEFT_AS_IT_IS)
+        elif observation.problem or observation.is_outstanding(self._id):
+            record.handle(self._now, ErrorNoted(observation.problem or OUTSTANDING))  # The turn reports this, and ends.
+        elif observation.listed_at < record.attempts.since:
+            self._work.discover(record.attempts.since)
+        elif not observation.is_settling(self._id):
+            if observation.is_gone(self._id):
+                return True
+            _drop_undo(self._now, record, LEFT_AS_IT_IS)
+        return False
 
     def _verify_undo(self) -> None:
         """Judge an undo by a discovery that follows it, and have it repeated if it has had no effect."""
@@ -355,6 +422,9 @@ class _Review:
             return
         record.handle(self._now, UndoMissed(f"a discovery after the return shows that it {contradiction}"))
         assert isinstance(record.state, Reverting)
+        if self._declared.restores_deleted and isinstance(record.undo, Restore):
+            record.begin_data_step(self._now, self._id, record.undo.key, record.name, is_restoring=True)
+            record.note_step_result(record.error)
         self._declared.back_off(self._now, record, record.state.misses)
 
     def _find_contradiction(self) -> str:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import MutableSequence, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator, MutableSequence, Sequence
+from contextlib import contextmanager, suppress
 from typing import get_args
 
 from ......bus.wall_clock import current_timestamp
@@ -18,7 +18,18 @@ from ......controllers.runtime.interface import call_controller
 from ......controllers.runtime.rpc import CALL_TIMEOUT_SECONDS
 from ......controllers.schema.key_notation import names_resource
 from ......controllers.schema.queries import AssignedResource, Row
-from ......errors import Busy, CoveyError, Failed, Gone, PluginError, Refused, ResourceStays, ServiceDied, Timeout
+from ......errors import (
+    Busy,
+    CoveyError,
+    Failed,
+    Gone,
+    PluginError,
+    Refused,
+    ResourceStays,
+    Retry,
+    ServiceDied,
+    Timeout,
+)
 from .....interfaces.resources import DeclaredCorrection
 from .....resources.local.changes import was_unavailable
 from .....resources.messages import SERVICE, ChangeRequest
@@ -35,13 +46,15 @@ from ..class_decisions.reports import status_item
 from ..class_decisions.undo import note_undo, note_undo_error, undo_request
 from ..state.declared_class import DeclaredClass
 from ..state.entries import Observation
-from ..state.states import Reverting, SetBack
+from ..state.states import Restore, Reverting, SetBack
 from .surroundings import Surroundings, now
 
 log = logging.getLogger(__name__)
 
 SAVE_BATCH_SIZE = 100
 """The resources that one request asks the controller to save."""
+
+FORGOTTEN_ATTEMPT = "its node cannot tell whether an attempt before its restart has damaged it"
 
 _POSTPONED = "postponed"
 """The outcome of a change that must be planned again, because its controller is stopping or asks for a pause."""
@@ -82,10 +95,7 @@ class ChangeSender:
         return changes
 
     async def _refuse_before_saving(self, change: PlannedChange, observation: Observation) -> bool:
-        """Fail a removal that needs a copy but is refused, and return whether it is. Raises CoveyError.
-
-        A retry keeps the first copy, which would lack all that is written to the resource while the refusal lasts.
-        """
+        """Fail a removal that needs a copy but is refused, and return whether it is. Raises CoveyError."""
         if "removal" not in change.save_points():
             return False
         try:
@@ -98,7 +108,7 @@ class ChangeSender:
         return False
 
     async def _look_for_forgotten_attempt(self, change: PlannedChange, observation: Observation) -> None:
-        """Note whether an earlier run has tried a removal that needs a new copy. Raises Refused if that is unknown.
+        """Halt a removal that an earlier run may have tried, and raise Refused then. Raises CoveyError.
 
         If the plan has seen no copy, one that exists now is from such an attempt, and must not be replaced. The journal
         cannot show that the attempt has left the resource intact, since it may have been lost or reverted.
@@ -108,16 +118,56 @@ class ChangeSender:
             return
         if not self._declared.restores_deleted or change.name in self._declared.watched_removals:
             return
+        if self._declared.record_of(change.entry).data_step:
+            return  # A verdict permits this attempt.
         assert observation.description is not None
         service = f"controller.{observation.description.controller}"
         controller = call_controller(self._surroundings.bus, service=service, timeout=CALL_TIMEOUT_SECONDS)
         responses = await controller.has_removal_copy(cls=self._cls, items=[AssignedResource(change.key, change.key)])
-        if responses == [True]:
-            change.has_forgotten_attempt = True
-        elif responses == [False]:
+        if responses == [False]:
             self._declared.watched_removals.add(change.name)
-        else:
+            return
+        if responses != [True]:
             raise Refused("its controller cannot tell whether an earlier attempt has saved a copy")
+        record = self._declared.keep_record(change.entry)
+        record.begin_data_step(now(), change.entry.id, change.key, change.name, is_restoring=False)
+        record.note_step_result(FORGOTTEN_ATTEMPT)
+        raise Refused(FORGOTTEN_ATTEMPT)
+
+    @contextmanager
+    def _copying(self, resource_ids: Collection[str]) -> Iterator[None]:
+        """Stop the clock of a turn while the controller works on the data of some resources."""
+        if self._declared.restores_deleted:
+            self._declared.copying.update(resource_ids)
+            self._surroundings.progressed.set()
+        try:
+            yield
+        finally:
+            self._declared.copying.difference_update(resource_ids)
+            self._surroundings.progressed.set()
+
+    async def _attempt(self, request: ChangeRequest, removal: str, *, is_restoring: bool) -> Row:
+        """Send an `undefine` or a `restore`. If it concerns data, first store that its attempt is used.
+
+        `removal` names its tombstone, if it has one. The caller notes a success. Raises CoveyError.
+        """
+        if not self._declared.restores_deleted or request.what == "set":
+            return await self._surroundings.runner.request(request)
+        record = self._declared.records[request.id]
+        earlier = record.data_step
+        with self._copying([request.id]):
+            record.begin_data_step(now(), request.id, request.values, removal, is_restoring=is_restoring)
+            if problem := await self._surroundings.journal.save():
+                record.data_step = earlier
+                raise Failed(problem)
+            try:
+                return await self._surroundings.runner.request(request)
+            except CoveyError as error:
+                if was_unavailable(error) or isinstance(error, Retry | ResourceStays):  # Nothing was done.
+                    record.data_step = earlier
+                elif not isinstance(error, Timeout | ServiceDied):
+                    record.note_step_result(f"{request.what} failed: {error.message}")
+                raise
 
     async def _save_batch(
         self, batch: list[PlannedChange], point: SavePoint, observation: Observation
@@ -126,11 +176,13 @@ class ChangeSender:
         description = observation.description
         assert description is not None
         items = [AssignedResource(each.key, dict(observation.attributes(each.entry.id) or {})) for each in batch]
-        timeout = (description.change_deadline or CALL_TIMEOUT_SECONDS) * len(batch)
+        timeout = description.copy_deadline * len(batch)
         service = f"controller.{description.controller}"
         controller = call_controller(self._surroundings.bus, service=service, timeout=timeout)
+        with self._copying([change.entry.id for change in batch]):
+            failures = await controller.save(cls=self._cls, items=items, point=point)
         failed = []
-        for change, failure in zip(batch, await controller.save(cls=self._cls, items=items, point=point), strict=True):
+        for change, failure in zip(batch, failures, strict=True):
             if failure:
                 self.finish(change, observation, Failed(f"it cannot be saved first: {failure}"))
                 failed.append(change)
@@ -215,13 +267,18 @@ class ChangeSender:
             return False
         record = self._declared.record_of(change.entry)
         try:
-            row = await self._surroundings.runner.request(request)
+            row = await self._attempt(request, "", is_restoring=True)
         except ResourceStays as error:
+            if record.is_restoring:
+                record.begin_data_step(now(), request.id, change.key, "", is_restoring=True)  # The verdict is used.
+                record.note_step_result(f"restore failed: {error.message}")
+                raise
             change.entry.missing_data = f"is defined without its earlier data: {error.message}"
             log.warning("resources/%s %s", change.name, change.entry.missing_data)
             record.copy_digests = ()
             return False
-        record.note_copy_restored()
+        record.note_copy_restored(change.entry.declaration.digest)
+        await self._surroundings.journal.save()  # Otherwise a crash during the `set` would halt the restoration.
         return _is_restored(request, row)
 
     async def _require_same_settings(self, change: PlannedChange, observation: Observation) -> None:
@@ -251,9 +308,9 @@ class ChangeSender:
             await self._request_removal(change, request)
         except ResourceStays as error:  # The controller declines, and that ends the removal without a failure.
             change.note_staying(error.message)
-            # The resource is not covey's to remove, but what covey has changed about it still goes back, if its
-            # original was saved.
-            if request.what == "undefine" and (restore_original := change.original_request()):
+            # A file that stays gets its original back. For other classes, that would overwrite data unannounced.
+            may_restore = request.what == "undefine" and not self._declared.restores_deleted
+            if may_restore and (restore_original := change.original_request()):
                 with suppress(ResourceStays):
                     await self._request_removal(change, restore_original)
 
@@ -264,7 +321,7 @@ class ChangeSender:
         attempts = record.attempts
         attempts.is_unanswered = True
         try:
-            row = await self._surroundings.runner.request(request)
+            row = await self._attempt(request, change.name, is_restoring=not change.is_deletion)
         except CoveyError as error:
             attempts.is_unanswered = isinstance(error, Timeout | ServiceDied)
             has_controller_failed = isinstance(error, Failed | Gone | PluginError)
@@ -342,12 +399,14 @@ class ChangeSender:
         before = self._surroundings.observe_for(self._cls, self._declared).attributes(resource_id)
         if self._declared.has_other_options(record) and not isinstance(record.undo, SetBack):
             return  # The controller has restarted with other options since the plan.
+        if self._declared.restores_deleted and isinstance(record.undo, Restore) and before is not None:
+            return  # The resource has appeared since the plan.
         is_repetition = record.attempts.failures > 0
         is_repeated_miss = record.state.misses > 0
         request = undo_request(self._cls, resource_id, record)
         failure = None
         try:
-            row = await self._surroundings.runner.request(request)
+            row = await self._attempt(request, record.name, is_restoring=True)
         except CoveyError as error:
             failure = error
             note_undo_error(now(), self._declared, record, error)

@@ -25,7 +25,9 @@ from .....resources.messages import Term
 from .....sections.service import read_stored, revision_of
 from ...model.actors import JOURNALS_PREFIX
 from ...model.compatibility import ReleasedJournal, upgrade_journal
-from ..state.record import Records
+from ...model.declaration import FILE_CLASS, source_name
+from ..state.record import Record, Records
+from ..state.states import Applying, Restore, Reverting, Undefine
 
 log = logging.getLogger(__name__)
 
@@ -33,20 +35,29 @@ T = TypeVar("T")
 
 FILE_NAME = "declared.journal"
 
-FORMAT: Final = 5
+FORMAT: Final = 6
 
 ADDED_FIELDS = {
     4: ("is_foreign", "managed_since", "released_for", "matched_digests", "copy_digests", "overwritten", "selector"),
     5: (
         "has_unused_copy",
-        "has_outdated_copy",
         "has_removal_error",
         "applied_digest",
         "options_digest",
         "has_had_other_options",
     ),
 }
-"""The fields of a record that each format has added. 0.6.0 writes format 3, and 0.7.0 format 4."""
+"""The fields of a record that each format has added. 0.6.0 writes format 3, 0.7.0 format 4, and 0.8.0 format 5.
+
+Format 6 has added `data_step`. An actor writes that in any format, so that an upgraded successor knows of it.
+"""
+
+FORMAT_FEATURES = {
+    4: ResourcesCapability.REMOVAL_TABLE,
+    5: ResourcesCapability.UNUSED_COPIES,
+    6: ResourcesCapability.SINGLE_ATTEMPTS,
+}
+"""What a node needs in order to read each format."""
 
 MAX_STORED_BYTES = 960 * 1024
 """The compressed size of an actor's journal, which must fit in one value."""
@@ -64,7 +75,7 @@ class _Header(msgspec.Struct):
 class _File(msgspec.Struct):
     """A journal in the format of 0.6.0 or a later one. 0.4.0 and 0.5.0 wrote the formats 1 and 2."""
 
-    format: Literal[3, 4, 5]
+    format: Literal[3, 4, 5, 6]
     records: Records
 
 
@@ -81,6 +92,8 @@ def decode_records(data: bytes) -> Records:
     file = msgspec.msgpack.decode(data, type=_File)
     if file.format == 4:
         _infer_unused_copies(file.records)
+    if file.format < 6:
+        _infer_data_steps(file.records)
     return file.records
 
 
@@ -89,6 +102,37 @@ def _infer_unused_copies(records: Records) -> None:
     for by_id in records.values():
         for record in by_id.values():
             record.has_unused_copy = bool(record.copy_digests and record.removed) and not record.is_new
+
+
+def _infer_data_steps(records: Records) -> None:
+    """Count each unfinished deletion or restoration as attempted, since earlier releases have retried them at will."""
+    for cls in records.keys() - {FILE_CLASS}:
+        for resource_id, record in records[cls].items():
+            if record.data_step or record.change is None:
+                continue
+            undo, state = record.undo, record.state
+            is_removal = source_name(record.name) != record.name
+            if is_removal:
+                # Only a deletion notes `copy_digests`, so without them a rollback may be restoring the original.
+                is_restoring = record.is_original_saved and not (record.copy_digests or record.is_created)
+                is_attempted = bool(record.copy_digests or record.is_original_saved) and not record.note
+            else:
+                is_restoring = record.is_new and record.has_unused_copy and bool(record.copy_digests)
+                is_attempted = is_restoring
+            if is_attempted:
+                key = undo.key if isinstance(undo, Undefine | Restore) else {}
+                is_restoring |= isinstance(state, Reverting) and isinstance(undo, Restore)
+                removal = record.name if is_removal else ""
+                record.begin_data_step(0.0, resource_id, key, removal, is_restoring=is_restoring)
+                _infer_result(record)
+
+
+def _infer_result(record: Record) -> None:
+    """Note how the attempt of an earlier release has ended, as far as its record shows."""
+    if record.is_removing and record.has_removal_error:
+        record.note_step_result("an attempt has failed")
+    elif isinstance(record.state, Applying) and record.removed == record.state.change.version:
+        record.note_step_result("")
 
 
 def _as_format(data: bytes, number: int) -> bytes:
@@ -199,7 +243,7 @@ class RegistryJournal(Journal):
 
     async def _write(self, data: bytes) -> str:
         """Store the content compressed and as text. Only its size can make this fail, since the rest is retried."""
-        for number, feature in ((4, ResourcesCapability.REMOVAL_TABLE), (5, ResourcesCapability.UNUSED_COPIES)):
+        for number, feature in FORMAT_FEATURES.items():
             if number == self._format + 1 and await self._retry(partial(has_feature, self._bus, feature.name)):
                 self._format = number
         content = data if self._format >= FORMAT else _as_format(data, self._format)

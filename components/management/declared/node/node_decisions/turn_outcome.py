@@ -108,8 +108,8 @@ class LocalTurn:
     def _count_waiting(self, now: float) -> None:
         """Add up the time that does not count towards the turn's timeout, and note whether the turn is waiting now.
 
-        The turn's clock stops while it waits for a controller, for the transfer of contents, for a change to become
-        visible, or for an absence to be confirmed. Each of those has a time limit of its own.
+        The turn's clock stops while it waits for a controller, for the transfer of contents or data, for a change to
+        become visible, or for an absence to be confirmed. Each of those has a time limit of its own.
         """
         if self._waiting_since is not None:
             self._waited += now - self._waiting_since
@@ -159,9 +159,10 @@ class LocalTurn:
         return classes
 
     def _is_unavailable(self, cls: str) -> bool:
-        """Return whether a class cannot be changed yet, because its controller or its contents are on their way."""
+        """Return whether a class cannot be changed yet, because its controller, contents or data are on their way."""
         declared = self._workload.classes.get(cls)
-        return self._workload.observe(cls).expects_controller or (declared is not None and declared.awaits_contents)
+        is_transferring = declared is not None and (declared.awaits_contents or bool(declared.copying))
+        return self._workload.observe(cls).expects_controller or is_transferring
 
     def _find_failure(self, now: float) -> Problem | None:
         """Return what makes a guarded turn fail: a failed step, an impossible declaration, or the timeout."""

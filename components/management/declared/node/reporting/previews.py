@@ -163,6 +163,7 @@ class NodePreview:
             declared.describe(running.description, running.units)  # Unchanged entries then keep their targets.
             declared.entries = {name: copy.copy(entry) for name, entry in running.entries.items()}
             declared.records = dict(running.records)
+            declared.copying = running.copying
         return declared
 
     async def _with_unlisted(

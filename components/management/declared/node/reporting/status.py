@@ -13,7 +13,7 @@ from ......controllers.schema.key_notation import key_text
 from .....client.registry.listing import read_prefix
 from .....interfaces.hold import HELD
 from .....interfaces.registry_keys import NODES_PREFIX
-from .....interfaces.resources import DeclaredCorrection, DeclaredDifference, DeclaredStatus
+from .....interfaces.resources import NOT_REMOVED, DeclaredCorrection, DeclaredDifference, DeclaredStatus
 from .....interfaces.rollouts import FAILED_STATES
 from ...model.declaration import source_name
 from ...rollouts.blame import is_held_up
@@ -69,7 +69,22 @@ class NodeStatus:
             count += len(declared.entries.keys() - self._mirror.tombstones.keys()) - len(exempt)
             items += [item for item in reports.differences(now(), declared, observation) if item.name not in exempt]
             adjusted += reports.adjustments(declared)
+        halted = self._describe_halted_restorations()
+        items = [item for item in items if (item.cls, item.key) not in halted] + list(halted.values())
         return DeclaredStatus(count, items, adjusted[:MAX_LISTED_ADJUSTMENTS])
+
+    def _describe_halted_restorations(self) -> dict[tuple[str, str], DeclaredDifference]:
+        """Return an item for each by its class and key, unless it is about to go on or a pending removal shows it."""
+        removals = {(each.cls, key_text(each.values)) for each in self._mirror.tombstones.values()}
+        items = {}
+        for step in reports.list_halted(self._workload.classes):
+            verdict = self._workload.assignment.verdicts.get(step.id)
+            is_decided = verdict == "keep" or (verdict == "restore" and step.name in self._mirror.declarations)
+            if step.is_restoring and not is_decided and step.resource not in removals:
+                items[step.resource] = DeclaredDifference(
+                    step.name, *step.resource, "failed", [], step.describe(), step.hint
+                )
+        return items
 
     async def _rediscover(self, since: float) -> None:
         """Discover the declared classes, and wait for those whose controllers work."""
@@ -136,6 +151,8 @@ class NodeStatus:
     def _describe_removals(self) -> Iterator[DeclaredDifference]:
         """Yield the removals that this node has not finished."""
         in_flight = set(self._list_in_flight())
+        verdicts = self._workload.assignment.verdicts
+        halted = {step.removal: step for step in reports.list_halted(self._workload.classes)}
         for name, tombstone in self._mirror.tombstones.items():
             entry = self._workload.entries.get(name)
             if entry is None:  # The rollout has not assigned it to this node yet.
@@ -145,6 +162,8 @@ class NodeStatus:
                 item = reports.removal_item(name, tombstone, obstacle, entry, self._workload.record_of(name))
             else:
                 continue
+            if (step := halted.get(name)) and verdicts.get(step.id) != "remove":
+                item = msgspec.structs.replace(item, state=NOT_REMOVED, message=step.describe(), hint=step.hint)
             yield msgspec.structs.replace(item, is_in_flight=True) if name in in_flight else item
 
     def _list_in_flight(self) -> Iterator[str]:

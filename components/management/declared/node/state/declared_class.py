@@ -12,10 +12,11 @@ from ......controllers.schema.key_notation import key_text
 from ......errors import BadAttribute
 from ...model.compatibility import is_built_in_file, is_reversible
 from ...model.declaration import Declaration, Target, declared_key, interpret
+from ...model.halts import Verdict
 from ...model.units import Units, parse_quantities, with_units
 from .entries import Entry, ExpectedResult, Wait, is_comparable
 from .record import Record
-from .states import Applying, Failure, Settled
+from .states import Applying, DataStep, Failure, Settled
 from .transitions import (
     ChangeFailed,
     Closed,
@@ -53,6 +54,8 @@ class DeclaredClass:
         """Whether a changed secret of a declaration with `rollout:` waits until that is among the `guarded`."""
         self.awaited: Collection[str] = ()
         """The declarations that a later turn may bring to this node, or remove. Their records are kept."""
+        self.lacking: Collection[str] = ()
+        """The same, but with the tombstones under their own names."""
         self.upcoming: Collection[Declaration] = ()
         """The declarations of this class that a later turn brings, or whose selectors match no node.
 
@@ -65,6 +68,9 @@ class DeclaredClass:
         """The selectors of the declarations that a label may bring to this node."""
         self.watched_removals: set[str] = set()
         """The tombstones whose resources had no copy when this run first looked, so it knows all their attempts."""
+        self.verdicts: Mapping[str, Verdict] = {}
+        self.copying: set[str] = set()
+        """The ids of the resources whose data a running call saves, deletes or restores."""
         self.needs_plan = False
         """Whether something has happened since the last plan that may make a change due."""
         self.awaits_contents = False
@@ -302,6 +308,13 @@ class DeclaredClass:
             if record.has_failed and record.failed_turn != turn_id:
                 record.handle(now, RetryAllowed())
 
+    def note_verdicts(self, now: float, verdicts: Mapping[str, Verdict]) -> None:
+        """Replace the verdicts. A halted step that has a new one is tried afresh, as in a turn of its own."""
+        for resource_id, record in self.records.items():
+            if (step := record.halted) and verdicts.get(step.id) != self.verdicts.get(step.id):
+                self.begin_turn(now, (record.name, self.names_by_id.get(resource_id, "")), step.id)
+        self.verdicts = verdicts
+
     # --- records ---
 
     def record_of(self, entry: Entry) -> Record:
@@ -336,6 +349,8 @@ class DeclaredClass:
         since then, and has vanished for another reason, the copy is not used.
         """
         record = self.record_of(entry)
+        if record.is_restoring:
+            return True
         if entry.declaration.digest not in record.copy_digests:
             return False
         # A `File` is restored from its copy only to preserve manual edits. Other restorable classes always use theirs.
@@ -350,9 +365,24 @@ class DeclaredClass:
         """Return whether the next removal would replace the only copy of deleted data. Files keep several copies."""
         return self.restores_deleted and self.records.get(resource_id, _NO_RECORD).has_unused_copy
 
-    def note_copy_outdated(self, record: Record) -> None:
-        """Note that a resource may have outlasted the copy for its removal. A file is saved only as it is deleted."""
-        record.has_outdated_copy = self.restores_deleted and bool(record.copy_digests)
+    def find_halted_step(self, entry: Entry) -> DataStep | None:
+        """Return the halted step that needs a verdict before a declaration or a tombstone may be carried out.
+
+        A later tombstone comes from a new plan. A declaration cancels a removal, but must not adopt incomplete data.
+        """
+        step = self.record_of(entry).halted
+        if step is None or entry.id in self.copying:
+            return None
+        if entry.declaration.tombstone:
+            is_later = self.names_by_id.get(entry.id, step.removal) != step.removal
+            is_halted = not is_later and self.verdicts.get(step.id) != "remove"
+        else:
+            is_halted = step.is_restoring and self.verdicts.get(step.id) != "restore"
+        return step if is_halted else None
+
+    def is_pending(self, name: str) -> bool:
+        """Return whether this node has a declaration or a tombstone, or gets it with a later turn."""
+        return name in self.entries or name in self.lacking
 
     def expect_result(self, before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> ExpectedResult:
         """Return what a discovery must show after a call that has turned the attributes `before` into `after`.
@@ -374,11 +404,6 @@ class DeclaredClass:
     def has_had_other_options(self, record: Record) -> bool:
         """Return whether the controller's options have changed at any time since a record began."""
         return record.has_had_other_options or self.has_other_options(record)
-
-    def is_partly_restored(self, entry: Entry) -> bool:
-        """Return whether a restoration from the copy has begun but not succeeded, so that data may be missing."""
-        record = self.record_of(entry)
-        return record.is_being_defined and record.has_unused_copy and self.has_copy_for(entry)
 
     def values_to_give_back(self, entry: Entry) -> dict[str, Any]:
         """Return the earlier values of the attributes that a rollback has dropped, until they have been set.
@@ -433,7 +458,8 @@ class DeclaredClass:
 
     def keep_record(self, entry: Entry) -> Record:
         """Return the record of a declaration's resource, and add it to the journal if it is not there."""
-        name = self.names_by_id[entry.id]
+        # The declaration may have been dropped during a call.
+        name = self.names_by_id.get(entry.id) or self.records.get(entry.id, _NO_RECORD).name
         if entry.id not in self.records:
             self.records[entry.id] = self.new_record(name)
         record = self.records[entry.id]

@@ -9,12 +9,14 @@ from functools import cached_property
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from ...model.assignment import NEW_AND_STAYING
 from ...model.declaration import Declaration, RolloutPolicy, Trigger, source_name
 from ...model.removal_table import Origin
 from . import transitions
-from .states import Change, Changing, GivenUp, Restore, SetBack, Settled, State, Undefine, Undo, Undoing
+from .entries import digest
+from .states import Change, Changing, DataStep, GivenUp, Restore, SetBack, Settled, State, Undefine, Undo, Undoing
 from .transitions import (
     ChangeAbandoned,
     ChangeBegun,
@@ -35,7 +37,12 @@ from .transitions import (
 MAX_MATCHED_DIGESTS = 20
 """The versions of a declaration to which a rollback can go, and still get a deleted resource back from its copy."""
 
-OUTDATED_COPY = "its saved copy is from before a failed attempt to remove it, and lacks anything written since"
+UNKNOWN_OUTCOME = "the outcome of its attempt is unknown"
+"""The `problem` of a data step from before its call until the controller responds."""
+
+HALTED = "covey makes no further attempt until a new plan permits one"
+
+MAX_PROBLEM_LENGTH = 300
 
 
 @dataclass(eq=False)
@@ -105,9 +112,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     copy_digests: tuple[str, ...] = ()
     """The `matched_digests` of a resource that was saved and then deleted. Declaring any of them restores the copy."""
     has_unused_copy: bool = False
-    """Whether covey has deleted the resource, and has not restored the copy that it saved first."""
-    has_outdated_copy: bool = False
-    """Whether the resource may have been used after that copy was saved, because a removal has failed at first."""
+    """Whether covey has saved a copy in order to delete the resource, and has not restored it."""
+    data_step: DataStep | None = None
     has_removal_error: bool = False
     """Whether the controller has reported an error for the present removal, as opposed to not having responded."""
     overwritten: dict[str, str] = {}
@@ -152,6 +158,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         if isinstance(event, Closed | Released):
             self.replaced_secrets = ""
             self.has_removal_error = False
+        if isinstance(event, RemovedByHand) or (isinstance(event, Closed) and not self.halted):
+            self.data_step = None
         match event:
             case Opened() | ResourceChanged() | ChangeAbandoned() | UndoMade() | UndoMissed():
                 self.attempts = Attempts(now)
@@ -176,7 +184,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     def _note_undone(self) -> None:
         """Note that the resource is as it was before the failed change."""
         if isinstance(self.undo, Undefine):
-            self.has_unused_copy |= bool(self.copy_digests)  # The resource may have come from that copy.
+            self.has_unused_copy |= bool(self.copy_digests)  # The file may have come from that copy.
             self._forget_origin()
         elif isinstance(self.undo, Restore):
             self.has_unused_copy = False
@@ -218,15 +226,26 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         if self.copy_digests and not has_stayed:
             self.has_unused_copy = True
 
-    def note_not_removed(self) -> None:
-        """Take `note_removed` back, because a discovery contradicts it."""
-        self.removed = ""
-        self.has_unused_copy = False
-
-    def note_copy_restored(self) -> None:
-        """Note that the controller has restored a deleted resource. The copy stays usable until a discovery agrees."""
+    def note_copy_restored(self, declared: str) -> None:
+        """Note that a deleted resource is back for the values with the digest `declared`. A discovery must agree."""
+        self.data_step = None
         self.has_unused_copy = False
         self.matched_digests = ()
+        if declared not in self.copy_digests:  # A user has permitted that after a failed restoration.
+            self.copy_digests = (declared, *self.copy_digests)
+
+    def begin_data_step(
+        self, now: float, resource_id: str, key: dict[str, Any], removal: str, *, is_restoring: bool
+    ) -> None:
+        """Use up an attempt, whose outcome is unknown as yet. What an earlier restoration has left stays suspect."""
+        step_id = digest([now, resource_id, self.data_step])
+        self.data_step = DataStep(step_id, key, removal, is_restoring or self.is_restoring, UNKNOWN_OUTCOME)
+        self.has_unused_copy |= bool(self.copy_digests)
+
+    def note_step_result(self, problem: str) -> None:
+        """Halt the data step because of a `problem`, or with "" note its success. Other classes have no such step."""
+        if self.data_step is not None:
+            self.data_step = replace(self.data_step, problem=problem[:MAX_PROBLEM_LENGTH])
 
     def note_match(self, digest: str) -> None:
         """Record whether covey has created or adopted the resource, now that it matches its declaration.
@@ -254,7 +273,6 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         self.matched_digests = (*others, digest)[-MAX_MATCHED_DIGESTS:]
         if isinstance(self.state, Settled):  # An unfinished change may be undone, and the copy needed again.
             self.copy_digests = ()
-            self.has_outdated_copy = False
 
     def note_secrets_sent(self, stamp: str) -> None:
         """Note the secret files that a change has used. `stamp` identifies them by their modification times.
@@ -277,6 +295,16 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         values = {name: value for name, value in self.earlier.values.items() if name in declared}
         self.earlier = SetBack(values, self.earlier.units if values else {})
         self.given_back = ""
+
+    @property
+    def halted(self) -> DataStep | None:
+        """The data step, unless it has succeeded. Its call may still be running."""
+        return self.data_step if self.data_step and self.data_step.problem else None
+
+    @property
+    def is_restoring(self) -> bool:
+        """Whether a restoration has begun and has not succeeded, so that the resource may lack data."""
+        return self.halted is not None and self.halted.is_restoring
 
     @property
     def change(self) -> Change | None:
@@ -407,10 +435,10 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
             parts.append(NEW_AND_STAYING)  # This says that the undo has not removed the new resource.
         elif self.has_something_to_undo:
             parts.append("the previous values are back")
-        if isinstance(self.undo, Restore) and self.has_outdated_copy:
-            parts.append(OUTDATED_COPY)
         if isinstance(self.undo, Undefine) and self.copy_digests:
             parts.append("its saved copy stays, but lacks anything written during this turn")
+        if self.halted and isinstance(self.state, GivenUp):
+            parts.append(HALTED)
         if self.unknown_attributes:
             names = ", ".join(self.unknown_attributes)
             parts.append(f"the previous value of {names} is not known, so the new one stays")

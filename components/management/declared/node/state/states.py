@@ -62,7 +62,7 @@ class SetBack(_Stored, frozen=True, tag="set_back"):
 
 
 class Undefine(_Stored, frozen=True, tag="undefine"):
-    """Undoes the creation of a resource. Only a restorable class has this. 0.7.0 has recorded no `key`."""
+    """Undoes the creation of a file. Up to 0.8.0, any restorable class had this. 0.7.0 has recorded no `key`."""
 
     key: dict[str, Any] = {}
 
@@ -94,6 +94,20 @@ class Failure(_Stored, frozen=True):
 
     message: str
     turn: str = ""
+
+
+class DataStep(_Stored, frozen=True):
+    """The last attempt to delete or restore the resource with this `key`, if its class holds data.
+
+    `removal` names the tombstone whose attempt it has used. `problem` is empty after a success, and any other step is
+    *halted* once its call has ended. `model/halts.py` explains the rest.
+    """
+
+    id: str
+    key: dict[str, Any] = {}
+    removal: str = ""
+    is_restoring: bool = False
+    problem: str = ""
 
 
 class Settled(_Stored, frozen=True, tag="settled"):

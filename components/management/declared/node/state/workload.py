@@ -75,6 +75,7 @@ class Workload:
         for cls, declared in self.classes.items():
             declared.node_name = node_name
             declared.awaited = awaited
+            declared.lacking = assignment.lacking
             declared.upcoming = [each for each in upcoming if each.cls == cls]
             declared.unselected = assignment.unselected
             declared.finishing_token = assignment.finishing_token
@@ -83,6 +84,7 @@ class Workload:
             # their rollout. That node may be upgraded by now, so each assignment makes them wait for a turn again.
             declared.secrets_take_turns = True
             declared.declare(since, by_class.get(cls, {}), applied)
+            declared.note_verdicts(since, assignment.verdicts)
             self.entries |= declared.entries
         self._sort()
 

@@ -1,0 +1,49 @@
+"""Reads the halted steps of all nodes, and stores the verdicts about them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from .....bus.rpc.client import Client
+from ....client.registry.listing import read_prefix
+from ....interfaces.hold import VERDICTS_KEY
+from ....interfaces.registry import Comparison, Operation, call_registry
+from ....resources.messages import APPLIED_PREFIX
+from ....sections.plan import Plan
+from ....sections.service import read_stored
+from ..model.declaration import MAX_DECLARATIONS
+from ..model.halts import HaltedStep, Verdict, read_verdicts
+
+
+async def read_halted(bus: Client) -> list[tuple[int, HaltedStep]]:
+    """Return each halted step that nobody has given up, with the number of its node or actor, which may be offline."""
+    reports = [entry.value for entry in await read_prefix(bus, APPLIED_PREFIX)]
+    steps = [(each["node"], msgspec.convert(step, HaltedStep)) for each in reports for step in each.get("halted", ())]
+    if not steps:
+        return []
+    verdicts = read_verdicts((await read_stored(bus, VERDICTS_KEY)).values.get(""))  # The key is the whole prefix.
+    return [(node, step) for node, step in steps if verdicts.get(step.id) != "keep"]
+
+
+async def plan_verdicts(bus: Client, plan: Plan, verdicts: Mapping[str, Verdict]) -> None:
+    """Make a plan store some verdicts, which are given by the ids of their steps. Only the latest ones are kept."""
+    if not verdicts:
+        return
+    stored = await read_stored(bus, VERDICTS_KEY)
+    pairs = [list(pair) for pair in (read_verdicts(stored.values.get("")) | dict(verdicts)).items()]
+    plan.compare[VERDICTS_KEY] = stored.revisions.get("", 0)
+    plan.put[VERDICTS_KEY] = pairs[-MAX_DECLARATIONS:]
+    plan.must_commit = True
+
+
+async def store_verdicts(bus: Client, verdicts: Mapping[str, Verdict]) -> None:
+    """Store some verdicts outside an apply. Raises CoveyError."""
+    while verdicts:
+        plan = Plan()
+        await plan_verdicts(bus, plan, verdicts)
+        unchanged = Comparison(VERDICTS_KEY, plan.compare[VERDICTS_KEY])
+        put = Operation("put", VERDICTS_KEY, plan.put[VERDICTS_KEY])
+        if (await call_registry(bus).txn(compare=(unchanged,), then=(put,))).succeeded:
+            return
