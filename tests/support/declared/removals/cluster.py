@@ -78,6 +78,8 @@ class Cluster:
         self._history = {}
         self._removals = Removals()
         self._rollout = Rollout({}, {}, Progress())
+        self._standstill = None
+        """The last inputs with which the rollout did not move on. Remembering them saves time."""
         self._rollout_numbers = itertools.count(1)
         self._section = section.DeclarationSection(self, self, None, self)
         self._section._directory = self
@@ -227,8 +229,12 @@ class Cluster:
             return False
         ages = {turn.id: 0.0 for turn in rollout.progress.turns.values()}
         reports = [host.report for host in self.online if host.report]
-        progress = turns.advance(rollout, [host.node for host in self.hosts], reports, ages, [])
+        nodes = [host.node for host in self.hosts]
+        if (rollout, nodes, reports) == self._standstill:
+            return False
+        progress = turns.advance(rollout, nodes, reports, ages, [])
         if progress == rollout.progress:
+            self._standstill = (rollout, nodes, reports)
             return False
         self._rollout = Rollout(rollout.wanted, rollout.changes, progress)
         self.distribute()
