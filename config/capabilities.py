@@ -178,6 +178,8 @@ class DcmCapability:
     """`verdict` takes `claim`, and a member records the stranded hosts that call it."""
     IF_REVERSIBLE = Capability("0.9.0")
     """An apply takes `if_reversible`."""
+    HALTED_STEPS = Capability("0.9.0")
+    """The method `cluster_halted_steps`. An apply takes `attempts`."""
 
 
 class ResourcesCapability:

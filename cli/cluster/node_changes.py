@@ -44,7 +44,7 @@ def _action(row: NodeChange) -> str:
 
 def _note(row: NodeChange) -> str:
     if row.action == "undefine":
-        mark = "irreversible" if row.removal == "restore" else "irreversible: its data is lost"
+        mark = "irreversible" if row.removal_note else "irreversible: its data is lost"
         notes = [mark] if row.is_irreversible else []
         return "; ".join(note for note in (*notes, row.removal_note, row.note) if note)
     if row.removal == "leave":

@@ -102,6 +102,9 @@ def _render_result(data: Applied) -> Iterator[Block]:
         ending = "stopped" if any(each.is_in_flight for each in data.cancelled_removals) else "cancelled"
         outcome = f"would be {ending}; nothing was written" if data.plan else ending
         yield f"the settings already match {source}; {len(data.cancelled_removals)} pending removal(s) {outcome}"
+    elif not counts and any(row.is_another_attempt for row in data.node_changes or ()):
+        outcome = "would get another attempt; nothing was written" if data.plan else "get another attempt"
+        yield f"the settings already match {source}; the halted steps {outcome}"
     elif not counts and list_removed(data):
         outcome = "this would finish the rollback; nothing was written" if data.plan else "this finishes the rollback"
         yield f"the settings already match {source}; {outcome}"

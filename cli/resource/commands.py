@@ -335,10 +335,10 @@ def undefine(name: str, key: str, node: str | None, yes: bool, force: bool) -> i
 @click.argument("key")
 @_node_option
 def keep(name: str, key: str, node: str | None) -> int:
-    """Give up the pending removal of a resource.
+    """Give up the pending removal or the halted restore of a resource.
 
-    After `covey cluster apply --undefine`, each node tries until the resource is gone. This makes all nodes, or that of
-    --node, leave it as it is.
+    All nodes, or that of --node, then leave the resource as it is. If it is declared, covey adopts it in that state,
+    and does not use its saved copy.
     """
 
     async def request(session: Session) -> KeptResource:

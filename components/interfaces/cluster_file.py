@@ -85,6 +85,15 @@ class NodeChange(Result, frozen=True):
     """Marks a step after which covey cannot bring some data back: its own, or that of a saved copy."""
     is_correction: Maybe[bool] = UNSET
     """Marks a step for an unchanged declaration of the file. No rollout of the apply includes it."""
+    halted_step: Maybe[str] = UNSET
+    """The id of a deletion or a restore whose one attempt has failed."""
+    next_action: Maybe[Annotated[str, one_of("define", "undefine")]] = UNSET
+    """Present if the apply may permit another attempt. It is the row's `action` if `attempts` has `halted_step`."""
+
+    @property
+    def is_another_attempt(self) -> bool:
+        """Whether the row repeats a halted step."""
+        return self.action == self.next_action
 
 
 class Effect(Result, frozen=True):
@@ -123,6 +132,7 @@ class Conditions(TypedDict, total=False):
     ask: list[Question]
     confirmed: str
     undefine: list[tuple[str, str, str]]
+    attempts: list[str]
     if_reversible: bool
 
 
@@ -308,6 +318,7 @@ class ClusterFileMethods(Protocol):
         confirmed: str | None = ...,
         undefine: list[tuple[str, str, str]] | None = ...,
         take_over: bool = ...,
+        attempts: list[str] | None = ...,
         if_reversible: bool = ...,
     ) -> Applied: ...
     async def cluster_rollback(
@@ -320,8 +331,10 @@ class ClusterFileMethods(Protocol):
         ask: list[Question] | None = ...,
         confirmed: str | None = ...,
         undefine: list[tuple[str, str, str]] | None = ...,
+        attempts: list[str] | None = ...,
         if_reversible: bool = ...,
     ) -> RolledBack: ...
+    async def cluster_halted_steps(self) -> list[NodeChange]: ...
     async def cluster_dump(self, *, version: int | None = ..., owner: str | None = ...) -> dict[str, Any]: ...
 
     # history/handlers.py

@@ -75,6 +75,8 @@ class ClusterFile(msgspec.Struct, frozen=True):
     is_rollback: bool = False
     undefine: list[tuple[str, str, str]] = []
     """The class, key and node name of each resource whose removal the user has confirmed."""
+    attempts: list[str] = []
+    """The ids of the halted steps for which the user has confirmed another attempt."""
     version: int = 0
     """The version of the settings before this apply."""
     rollback_to: int | None = None

@@ -16,9 +16,10 @@ from .operation import Operation
 def list_removed(applied: Applied) -> set[str]:
     """Return the names of the former declarations whose resources this apply removes or restores.
 
-    Rows with a `note` are left out, because they describe the pending removals of earlier applies.
+    A row with a `note` describes a pending removal of an earlier apply, which counts only if it gets another attempt.
     """
-    return {row.name for row in applied.node_changes or () if row.action == "undefine" and not row.note}
+    rows = [row for row in applied.node_changes or () if row.action == "undefine"]
+    return {row.name for row in rows if not row.note or row.is_another_attempt}
 
 
 async def list_changed_since(operation: Operation, rollback: RolledBack) -> set[str]:

@@ -19,6 +19,17 @@ def deletion_question(planned: Applied) -> str:
     return f"Delete {', '.join(deleted)}?" if deleted else ""
 
 
+def attempt_question(planned: Applied) -> str:
+    """Return the question about the halted steps that a plan repeats, or ""."""
+    rows = [row for row in planned.node_changes or () if row.is_another_attempt]
+    sentences = []
+    if restored := [f"{row.cls} {row.key} on {row.nodes[0]}" for row in rows if row.action == "define"]:
+        sentences.append(f"Restore the saved copy of {format_some(restored)}? This destroys what is there now.")
+    if removed := [f"{row.cls} {row.key} on {row.nodes[0]}" for row in rows if row.action == "undefine"]:
+        sentences.append(f"Try again to remove {format_some(removed)}? This may destroy data for good.")
+    return " ".join(sentences)
+
+
 def rollback_question(planned: Applied, owner: str | None) -> str:
     """Return the question about a rollback, or "" if it changes no settings.
 

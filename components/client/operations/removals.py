@@ -43,6 +43,7 @@ class RemovingChange:
 
     def __init__(self, change: SettingsChange, *, waits_for_rollout: bool) -> None:
         self._change = change
+        self._change.repeats_removals = True
         self._waits_for_rollout = waits_for_rollout
         self._planned: set[Removal] = set()
         self._pending: set[Removal] = set()
@@ -69,12 +70,15 @@ class RemovingChange:
                 raise Refused("until all nodes are upgraded, a removal is irreversible; nothing was changed") from None
             self._change.undefine = []
             result = await self._change.commit(operation)
-        if not (self._change.undefine and _has_stored_removals(result)):
-            return await self._remove_directly(operation, result)
-        left = _resources_of(row for row in result.node_changes or () if row.removal == "leave")
-        reason = "it can no longer be removed as planned"
-        _raise_failures(dict.fromkeys(self._planned & left, reason), REMOVE_BY_HAND_HINT)
-        self._pending = self._planned
+        if self._change.undefine and _has_stored_removals(result):
+            left = _resources_of(row for row in result.node_changes or () if row.removal == "leave")
+            reason = "it can no longer be removed as planned"
+            _raise_failures(dict.fromkeys(self._planned & left, reason), REMOVE_BY_HAND_HINT)
+            self._pending |= self._planned
+        else:
+            await self._remove_directly(operation, result)
+        rows = result.node_changes or ()
+        self._pending |= _resources_of(row for row in rows if row.is_another_attempt and row.action == "undefine")
         if not self._waits_for_rollout:
             await self.finish(operation)
         return mark_undefined(result, self._planned)
@@ -90,7 +94,7 @@ class RemovingChange:
                 hint = f"{rollout.message}; {hint}" if rollout.state in ("halted", "stuck") else hint
         _raise_failures(failures, hint)
 
-    async def _remove_directly(self, operation: Operation, result: Applied) -> Applied:
+    async def _remove_directly(self, operation: Operation, result: Applied) -> None:
         """Undefine the resources that the user has confirmed (`_planned`), with calls from this client.
 
         This is the fallback if the apply has not stored the removals for the nodes to carry out, as with a node before
@@ -103,7 +107,6 @@ class RemovingChange:
         failures |= dict.fromkeys(to_restore, "it cannot be restored until all nodes are upgraded")
         failures |= dict.fromkeys(self._planned - removals, "its node did not confirm that it is still there")
         _raise_failures(failures, REMOVE_BY_HAND_HINT)
-        return mark_undefined(result, removals)
 
 
 def removal_question(planned: Applied) -> str:

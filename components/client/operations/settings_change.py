@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from ....errors import BadArguments, ChangedMeanwhile, Refused
+from ....errors import BadArguments, ChangedMeanwhile, CoveyError, Refused
 from ...interfaces.cluster_file import Applied, Conditions, Question, RolledBack, VersionDiff
 from .hazards import check_safety, describe_effects
 from .operation import Operation
+from .questions import attempt_question
 from .sources import Sources
 
 WithWarnings = TypeVar("WithWarnings", bound=Applied | VersionDiff)
@@ -62,9 +63,22 @@ class SettingsChange:
     """Hazards are announced before the commit, and not only reported with its result."""
     undefine: Sequence[tuple[str, str, str]] = ()
     """The resources to remove, each as its class, key and node."""
+    repeats_removals: bool = False
+    """Halted removals get another attempt. Halted restores always do, once that is confirmed."""
+    _attempts: list[str] = field(default_factory=list)
+    """The halted steps that the last plan has shown with another attempt."""
     _confirmed: Applied | None = None
 
     async def plan(self, operation: Operation) -> Applied:
+        """Return the plan, with another attempt at each halted step that this change may repeat."""
+        planned = await self._call(operation, True, {})
+        actions = ("define", "undefine") if self.repeats_removals else ("define",)
+        rows = planned.node_changes or ()
+        attempts = [row.halted_step for row in rows if row.halted_step and row.next_action in actions]
+        if attempts == self._attempts:
+            return planned
+        self._attempts = attempts
+        operation.warnings.clear()  # The second plan repeats them.
         return await self._call(operation, True, {})
 
     async def commit(self, operation: Operation) -> Applied:
@@ -72,6 +86,11 @@ class SettingsChange:
 
         Raises Unconfirmed if the caller must first `review` and `confirm` the plan.
         """
+        if self._confirmed is None and await _has_halted_steps(operation):
+            planned = await self.plan(operation)
+            if attempt_question(planned) and not self.yes:
+                raise Unconfirmed(planned, operation.warnings)
+            operation.warnings.clear()  # The apply repeats the plan's warnings.
         questions = self._questions_to_ask()
         if self._confirmed is not None and self._confirmed.digest:
             result = await self._call(operation, False, {"confirmed": self._confirmed.digest})
@@ -101,7 +120,7 @@ class SettingsChange:
         A *hazard* is a lasting outage that the plan may cause as a side effect. Raises Refused if the plan has hazards
         and `if_safe` is set.
         """
-        questions = [self.describe(planned), further_question]
+        questions = [self.describe(planned), further_question, attempt_question(planned)]
         must_confirm_interruption = "interruption" in self._questions_to_ask() and planned.raises(["interruption"])
         if must_confirm_interruption:
             names = dict.fromkeys(effect.service for effect in planned.effects or () if effect.interrupts)
@@ -140,6 +159,8 @@ class SettingsChange:
     async def _call(self, operation: Operation, plan: bool, conditions: Conditions) -> Applied:
         if self.undefine:
             conditions = {**conditions, "undefine": list(self.undefine)}
+        if self._attempts:
+            conditions = {**conditions, "attempts": self._attempts}
         if self.if_reversible:
             conditions = {**conditions, "if_reversible": True}
         if self.if_version is None:
@@ -148,6 +169,13 @@ class SettingsChange:
             return await self.send(operation, plan, {**conditions, "if_version": self.if_version})
         except BadArguments:  # The daemon lacks `DcmCapability.CONDITIONAL_APPLY`.
             raise Refused("this node runs an older release without --if-version", UPGRADE_HINT) from None
+
+
+async def _has_halted_steps(operation: Operation) -> bool:
+    try:
+        return bool(await operation.dcm().cluster_halted_steps())
+    except CoveyError:  # The apply reports any cause except that the daemon lacks `DcmCapability.HALTED_STEPS`.
+        return False
 
 
 def _warn_of_interruptions(result: Applied) -> list[str]:

@@ -38,7 +38,7 @@ from ...dcm.compare_and_swap import compare_and_swap
 from ...dcm.lifecycle.rpc_context import RpcContext
 from ...dcm.node.cluster_queries import read_hold
 from ...dcm.node_transactions import Transaction
-from ...interfaces.cluster_file import Applied, Change, ContentSource, Origin, Question, RolledBack
+from ...interfaces.cluster_file import Applied, Change, ContentSource, NodeChange, Origin, Question, RolledBack
 from ...interfaces.hold import HELD
 from ...interfaces.resources import call_resources
 from ...registry.settings import MAX_OPERATIONS
@@ -46,6 +46,7 @@ from ...sections import versions
 from ...sections.owners import entry_path, list_affected
 from ...sections.plan import MAX_AUDITED_CHANGES, ClusterFile, Plan, Planner
 from ...sections.service import TIMEOUT_SECONDS
+from ..declared.apply.halted_plan import read_halts
 from ..declared.model.declaration import FILE_CLASS
 from ..declared.store.leftovers import read_leftovers
 from ..declared.store.removals import read_removals
@@ -110,6 +111,7 @@ class ClusterFileHandlers:
         undefine: list[tuple[str, str, str]] | None = None,
         sources: dict[str, ContentSource] | None = None,
         take_over: bool = False,
+        attempts: list[str] | None = None,
         if_reversible: bool = False,
     ) -> Applied:
         """Apply a cluster file in one transaction.
@@ -123,6 +125,7 @@ class ClusterFileHandlers:
         `if_version`. `sources` describes the file of each `{source: PATH}`; see `resources.content_stage`.
 
         `undefine` has the class, key and node name of resources that are no longer declared, for their nodes to remove.
+        `attempts` has the `halted_step` of each row of the plan whose `next_action` is to be taken.
         With `if_reversible`, raises Refused if the plan has an irreversible step.
 
         A file prunes only the entries of its `owner`, and changes those of another only with `take_over`. With
@@ -135,6 +138,7 @@ class ClusterFileHandlers:
             prune,
             sources=sources or {},
             undefine=undefine or [],
+            attempts=attempts or [],
             take_over=take_over,
             is_single_command=sections is not None,
         )
@@ -152,6 +156,7 @@ class ClusterFileHandlers:
         ask: list[Question] | None = None,
         confirmed: str | None = None,
         undefine: list[tuple[str, str, str]] | None = None,
+        attempts: list[str] | None = None,
         if_reversible: bool = False,
     ) -> RolledBack:
         """Apply a whole version, deleting the settings that it lacks. Returns and raises like `cluster_apply`.
@@ -176,8 +181,8 @@ class ClusterFileHandlers:
         current = await self._history.current()
         rollback = Rollback(version, wanted, current, owner, summaries)
         is_repeated = version == finishable and not rollback.sections
-        if is_repeated or await self._has_later_removals(version, owner):
-            rollback.include("resources")  # Its planner adds, cancels or lists removals, even without a change.
+        if is_repeated or await self._has_later_removals(version, owner) or await read_halts(self._bus):
+            rollback.include("resources")  # Its planner deals with removals and halted steps, even without a change.
         if missing := sorted(rollback.sections.keys() - (await self._planners.read_settings(0)).keys()):
             message = f"version {version} changes the section '{missing[0]}', and no component of this node serves it"
             raise Refused(message, "see `covey plugin ls`, or use another node")
@@ -190,6 +195,7 @@ class ClusterFileHandlers:
             rollback_to=version,
             is_repeated=is_repeated,
             undefine=undefine or [],
+            attempts=attempts or [],
             owner=owner,
             restored_owners=wanted.owners,
         )
@@ -208,6 +214,11 @@ class ClusterFileHandlers:
         skipped = await self._warn_of_skipped_files(version, owner, known_paths)
         applied = msgspec.structs.replace(applied, warnings=[*rollback.warnings, *(applied.warnings or ()), *skipped])
         return RolledBack(**msgspec.structs.asdict(applied), version=version)
+
+    @verb(Role.OPERATOR)
+    async def cluster_halted_steps(self) -> list[NodeChange]:
+        """Return a row, as in a plan, for each deletion or restore of a resource that awaits a decision."""
+        return [halt.as_row() for halt in await read_halts(self._bus)]
 
     @verb(Role.OPERATOR)
     async def cluster_dump(self, *, version: int | None = None, owner: str | None = None) -> dict[str, Any]:
@@ -391,6 +402,8 @@ class ClusterFileHandlers:
         if combined.changes and await read_hold(self._bus) is not None:
             combined.warnings.append(f"changes of declared resources and failover services wait: {HELD}")
             combined.effects = []
+        if "resources" not in present and not file.is_single_command:  # Otherwise that section's planner adds them.
+            combined.node_changes += await self.cluster_halted_steps()
         await plan_endings(self._bus, self._history, file, combined)
         writes = len(combined.put) + len(combined.delete)
         if combined.owners.after != combined.owners.before:
@@ -482,10 +495,12 @@ def _file_paths(content: versions.Content) -> set[str]:
 
 
 def _audit_details(plan: Plan) -> dict[str, Any]:
-    """Describe a plan for the audit log. Cancellations come first, since the history has no record of them."""
+    """Describe a plan for the audit log. Cancellations and attempts come first, since the history omits them."""
     changes = [
         f"cancel the removal of {each.cls} {each.key} (resources/{each.name})" for each in plan.cancelled_removals
     ]
+    attempts = [row for row in plan.node_changes if row.is_another_attempt]
+    changes += [f"try again to {row.action} {row.cls} {row.key} on {row.nodes[0]}" for row in attempts]
     changes += [f"{change.action} {change.section}/{change.name}" for change in plan.all_changes]
     details: dict[str, Any] = {"count": len(changes), "changes": changes[:MAX_AUDITED_CHANGES]}
     if plan.owner:
@@ -503,6 +518,8 @@ def _require_role(request: Request, plan: Plan) -> None:
         steps.append(f"apply the changes of {', '.join(plan.privileged)}")
     if resources := [f"{each.cls} {each.key}" for each in plan.cancelled_removals]:
         steps.append(f"cancel the removal of {format_some(resources)}")
+    if attempts := [f"{row.cls} {row.key}" for row in plan.node_changes if row.is_another_attempt]:
+        steps.append(f"confirm another attempt for {format_some(attempts)}")
     if not steps:
         steps.append("finish the rollback")
     message = f"these changes require the role {plan.role.name.lower()}; nothing was changed"

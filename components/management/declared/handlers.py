@@ -184,7 +184,7 @@ class DeclaredHandlers:
 
     @verb(Role.OPERATOR)
     async def keep(self, request: Request, *, cls: str, key: str, of_node: int | None = None) -> KeptResource:
-        """Give up the pending removal of a resource that is no longer declared: `{class, key, nodes}`.
+        """Give up the pending removal or the halted restore of a resource: `{class, key, nodes}`.
 
         Without `of_node`, all nodes keep it. The caller needs the role that undefining it would need, in every version
         of the class.

@@ -20,9 +20,11 @@ from msgspec.structs import replace
 from .....bus.messages import Role
 from .....bus.rpc.client import Client
 from .....bus.rpc.typed.interface import Interface
+from .....config.capabilities import ResourcesCapability
 from .....config.utilities.suggestions import format_some
 from .....controllers.schema.content import is_content_reference
 from .....errors import BadAttribute, CoveyError, NoVerb, ResourceNotFound, Timeout
+from ....client.features import has_feature
 from ....interfaces.cluster_file import NODE_IS_OFFLINE, RESTORED_FROM_COPY, RETURNS_FROM_COPY, NodeChange
 from ....interfaces.declarations import controller_of
 from ....interfaces.resources import DeclaredChange
@@ -31,7 +33,7 @@ from ....resources.change_roles import requires_admin
 from ....resources.messages import SERVICE
 from ....sections.plan import ClusterFile
 from ..model.actors import Actors, actor_definitions
-from ..model.compatibility import may_have_diffs
+from ..model.compatibility import is_restorable, may_have_diffs
 from ..model.declaration import SECTION, Declaration
 from ..model.removal_table import Origin
 from ..store.content_store import ContentStore
@@ -47,6 +49,11 @@ ACTOR_WAIT_SECONDS = 5.0
 
 MAX_RENDERED_DIFFS = 20
 """The templates of each node for which a plan shows the difference."""
+
+OLDER_NODES_RETRY = (
+    "not all nodes are upgraded: those of 0.8.0 or older still retry a failed deletion or restore, "
+    "and may restore a copy over newer data"
+)
 
 
 _Declarations = dict[str, Declaration]
@@ -114,6 +121,7 @@ class NodePreview:
                 self._warn_about_lost_data(node, rows)
                 self._warn_about_overwritten(node, rows)
         self._add_shared_warnings(list(nodes))
+        await self._warn_about_older_nodes(rows_by_node)
         merged = _merge_rows(rows_by_node, self._decisions)
         if self._file.is_rollback:
             self._warn_about_unrestored(merged)
@@ -279,6 +287,16 @@ class NodePreview:
             self.warnings.append(f"on {listed}, {warning}")
         if len(warnings) > MAX_WARNINGS:
             self.warnings.append(f"the nodes have {len(warnings) - MAX_WARNINGS} more warnings")
+
+    async def _warn_about_older_nodes(self, rows_by_node: Mapping[str, Sequence[DeclaredChange]]) -> None:
+        """Warn if the plan removes or restores a resource with a saved copy, and some node would repeat that."""
+        classes = {cls for cls, _, _ in self._file.undefine}
+        classes |= {row.cls for rows in rows_by_node.values() for row in rows if row.note == RETURNS_FROM_COPY}
+        restorable = [cls for cls in classes if any(map(is_restorable, self._classes.get(cls, ())))]
+        if all(map(self._decisions.is_file, restorable)):
+            return
+        if not await has_feature(self._bus, ResourcesCapability.SINGLE_ATTEMPTS.name):
+            self.warnings.append(OLDER_NODES_RETRY)
 
     def _warn_about_failed_definitions(self, node: str, rows: Sequence[DeclaredChange]) -> None:
         """Warn about each resource that a failed change has defined, and that the apply leaves behind."""

@@ -52,8 +52,11 @@ async def plan_rollout(
     removals: RemovalUpdate,
     actors: Actors,
     left_alone: Collection[str],
+    attempted: set[str],
 ) -> None:
     """Replace the last rollout by one that leads to the declarations `after`, and carries out the removals.
+
+    `attempted` names the declarations and removals with a halted step that gets another attempt.
 
     This comes last in planning, because each step of a running rollout makes the apply start over. Raises TooLarge.
     """
@@ -78,6 +81,8 @@ async def plan_rollout(
         cluster.owners[name] = file.assign_owner(entry_path(SECTION, name), file.owner_of(SECTION, name))
     cluster.owners.update({item.tombstone_name: item.owner for item in removals.after.items})
     listed = _listed_names(file, wanted, changed, left_alone)
+    if listed is not None:
+        listed |= attempted
     rollout = await asyncio.to_thread(next_rollout, present, wanted, cluster, identify, listed)
     nodes = [member.node for member in cluster.members]
     if file.undefine and not all(node.is_upgraded for node in nodes):

@@ -7,8 +7,9 @@ Planning it takes these steps, each of which has a module of its own:
 3. Check the changed ones against the cluster. An error ends the plan here.
 4. Ask each node what it would do.
 5. Add the confirmed removals that the removal table allows, and the cancelled ones.
-6. Add the rollout.
-7. Name the dependants that the removals may take with them.
+6. Add the halted steps, and the further attempts that the user has confirmed.
+7. Add the rollout.
+8. Name the dependants that the removals may take with them.
 
 `../README.md` defines *actor*, `slips.py` defines *slip* and *claim*, `leftover_plan.py` defines *leftovers*, and
 `dependants.py` defines *dependant*.
@@ -47,6 +48,7 @@ from ..store.removals import read_removals
 from .cluster_check import ClusterCheck
 from .dependants import Dependants
 from .effects import declared_effects
+from .halted_plan import HaltedSteps, read_halts
 from .leftover_plan import plan_leftovers, resume_rollback
 from .node_preview import NodePreview, call_peer
 from .open_rollout import OpenRollout
@@ -183,7 +185,7 @@ class DeclarationSection(SectionPlanner):
         return plan
 
     async def _plan_work(self, file: ClusterFile, plan: Plan, review: Review, reviewed: _Reviewed) -> None:
-        """Add the nodes' changes, the removals and the rollout to a valid plan: steps 4 to 7 of the module's list."""
+        """Add the nodes' changes, the removals and the rollout to a valid plan: steps 4 to 8 of the module's list."""
         file, compared = await self._compare_declarations(file, plan, review, reviewed)
         previewed = await self._ask_nodes(file, plan, review, reviewed, compared)
         confirmed = set(file.undefine)
@@ -191,12 +193,19 @@ class DeclarationSection(SectionPlanner):
 
         plan.warnings += previewed.warnings
         _add_rows(plan, _mark_corrections(previewed.rows, file, compared), file.role)
-        plan.effects = declared_effects(compared.old, compared.new, plan.node_changes, file.undefine)
+        halts = await read_halts(self._bus)
+        await review.add_classes(self._variants, {halt.step.cls for halt in halts})
+        halted = HaltedSteps(file, plan, halts, compared.new, compared.left_alone, removals, review.classes)
+        halted_rows = await halted.plan_rows(self._bus)
+        attempts = [row for row in halted_rows if row.is_another_attempt]
+        confirmed |= {(row.cls, row.key, row.nodes[0]) for row in attempts if row.action == "undefine"}
+        plan.effects = declared_effects(compared.old, compared.new, [*plan.node_changes, *attempts], file.undefine)
         warn_of_slips(plan, compared.slips)
 
-        needs_rollout = plan.changes or plan.cancelled_removals or file.undefine
-        if needs_rollout:
+        changes_resources = plan.changes or plan.cancelled_removals or file.undefine
+        if changes_resources:
             await plan_leftovers(self._bus, file, plan, compared.old, compared.claims)
+        if changes_resources or attempts:
             plan_actors(plan, reviewed.stored_actors, reviewed.actors)
             await plan_rollout(
                 self._bus,
@@ -208,8 +217,9 @@ class DeclarationSection(SectionPlanner):
                 removals,
                 reviewed.actors,
                 compared.left_alone,
+                {row.name for row in attempts},
             )
-        plan.node_changes += pending_rows
+        plan.node_changes = [*halted.correct_rows([*plan.node_changes, *pending_rows]), *halted_rows]
 
         nodes = {*reviewed.nodes, *map(actor_name, reviewed.actors.values())}
         pending = removals.before.items

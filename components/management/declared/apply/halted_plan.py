@@ -1,0 +1,144 @@
+"""Shows the halted steps in a plan, and permits another attempt at those that the user has confirmed.
+
+A step is *halted* if its one attempt to delete or restore a resource has failed: see `model/halts.py`. Each has a
+`skip` row. If the apply may go on with the step, the row has a `next_action`. A client that has shown that row passes
+the step's id in `file.attempts`, and the row then has that action.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from .....bus.messages import Role
+from .....bus.rpc.client import Client
+from ....client.registry.listing import read_prefix
+from ....interfaces.cluster_file import NodeChange
+from ....interfaces.registry_keys import NODES_PREFIX
+from ....resources.change_roles import requires_admin
+from ....sections.plan import ClusterFile, Plan
+from ..model.actors import actor_definitions
+from ..model.declaration import SECTION, Declaration
+from ..model.halts import HaltedStep, Verdict
+from ..model.removals import Removal
+from ..store.actors import fetch_actors
+from ..store.halts import plan_verdicts, read_halted
+from .removal_plan import Classes, RemovalUpdate, declared_resources
+
+OVERWRITES = "irreversible: the saved copy replaces what is there now"
+REPLACES_COPY = "a new copy replaces the earlier one, although the failed attempt may have damaged the resource"
+LOSES_REMAINS = "what the failed restore has left is not saved; the earlier copy stays"
+
+
+@dataclass
+class Halt:
+    """A halted step, with the number and the name of its node or actor."""
+
+    step: HaltedStep
+    number: int
+    node: str
+
+    def as_row(self) -> NodeChange:
+        """Return the row of a plan that leaves the step halted."""
+        step = self.step
+        note = f"{step.describe()}; {step.hint}"
+        return NodeChange(SECTION, step.name, [self.node], step.cls, step.key, "skip", note, halted_step=step.id)
+
+    def correct_row(self, row: NodeChange) -> Iterator[NodeChange]:
+        """Yield what takes the place of a row that was made without knowing of the step."""
+        is_about_step = (row.cls, row.key) == self.step.resource and self.node in row.nodes
+        if not is_about_step or row.action not in ("skip", "undefine", "release"):
+            yield row
+            return
+        if other_nodes := [node for node in row.nodes if node != self.node]:
+            yield replace(row, nodes=other_nodes)
+        if row.removal == "delete":
+            yield replace(row, nodes=[self.node], removal_note=self.describe_loss(), is_irreversible=True)
+        elif row.action == "release":  # Any other row says less than that of the step.
+            yield replace(row, nodes=[self.node])
+
+    def describe_loss(self) -> str:
+        """Return what a further removal of the resource loses."""
+        return LOSES_REMAINS if self.step.is_restoring else REPLACES_COPY
+
+
+async def read_halts(bus: Client) -> list[Halt]:
+    """Return the halted steps of all defined nodes and actors, including the offline ones."""
+    halted = await read_halted(bus)
+    if not halted:
+        return []
+    definitions = [entry.value for entry in await read_prefix(bus, NODES_PREFIX)]
+    definitions += actor_definitions(await fetch_actors(bus))
+    names = {each["number"]: each["name"] for each in definitions}
+    return [Halt(step, number, names[number]) for number, step in halted if number in names]
+
+
+@dataclass
+class HaltedSteps:
+    """Plans the halted steps for one apply.
+
+    `after` has the declarations after the apply, and `left_alone` names those that the file is not responsible for.
+    """
+
+    file: ClusterFile
+    plan: Plan
+    halts: Sequence[Halt]
+    after: Mapping[str, Declaration]
+    left_alone: Collection[str]
+    removals: RemovalUpdate
+    classes: Classes
+
+    async def plan_rows(self, bus: Client) -> list[NodeChange]:
+        """Return a row for each step, and make the plan store the verdicts of the confirmed ones."""
+        verdicts: dict[str, Verdict] = {}
+        rows = []
+        for halt in self.halts:
+            row = self._offer(halt)
+            if row.next_action and halt.step.id in self.file.attempts:
+                verdicts[halt.step.id] = "restore" if row.next_action == "define" else "remove"
+                row = self._permit(halt, row)
+            rows.append(row)
+        await plan_verdicts(bus, self.plan, verdicts)
+        return rows
+
+    def correct_rows(self, rows: Sequence[NodeChange]) -> list[NodeChange]:
+        """Return the plan's other rows, corrected where they are about a resource with a halted step."""
+        for halt in self.halts:
+            rows = [corrected for row in rows for corrected in halt.correct_row(row)]
+        return list(rows)
+
+    def _offer(self, halt: Halt) -> NodeChange:
+        """Return the row of a step, with the action that another attempt would be, if this apply may permit one."""
+        row = halt.as_row()
+        if removal := self._find_removal(halt):
+            is_new = all(removal.token != each.token for each in self.removals.before.items)
+            if is_new:  # It has an attempt of its own, which its `release` row describes.
+                return replace(row, note=f"{halt.step.describe()}; the new removal takes its place")
+            is_own = removal.owner == self.file.owner or self.file.is_whole_rollback
+            return replace(row, name=removal.name, next_action="undefine" if is_own else UNSET)
+        if not halt.step.is_restoring:
+            return replace(row, note=f"{halt.step.describe()}; it is no longer to be removed")
+        classes = {row.cls: self.classes.get(row.cls, ())}
+        declared = declared_resources(self.after, classes, halt.node).get(halt.step.resource)
+        if declared is None or declared.name in self.left_alone:
+            return row
+        return replace(row, name=declared.name, next_action="define")
+
+    def _find_removal(self, halt: Halt) -> Removal | None:
+        """Return the latest removal of a step's resource that is pending after the apply."""
+        on_node = [each for each in self.removals.after.items if halt.number in each.nodes]
+        return next((each for each in reversed(on_node) if each.resource == halt.step.resource), None)
+
+    def _permit(self, halt: Halt, row: NodeChange) -> NodeChange:
+        """Make the apply retry a step with the role that its class requires, and return the row for that."""
+        descriptions = self.classes.get(row.cls, ())
+        if not descriptions or any(map(requires_admin, descriptions)):
+            self.plan.role = Role.ADMIN
+        self.plan.unfinished[SECTION] = sorted({*self.plan.unfinished.get(SECTION, ()), row.name})
+        note = f"another attempt after this failure: {halt.step.problem}"
+        if row.next_action == "define":
+            return replace(row, action="define", note=f"{OVERWRITES}; {note}", is_irreversible=True)
+        return replace(row, action="undefine", note=note, removal_note=halt.describe_loss(), is_irreversible=True)
