@@ -8,23 +8,35 @@ import msgspec
 from covey.bus.messages import Role
 from covey.components.client import features
 from covey.components.client.operations.removals import resources_to_undefine
-from covey.components.interfaces.hold import REMOVALS_KEY
+from covey.components.interfaces.hold import REMOVALS_KEY, VERDICTS_KEY
 from covey.components.interfaces.registry_keys import NODES_PREFIX
-from covey.components.management.declared.apply import node_preview, removal_plan, review, section, selector_plan
+from covey.components.interfaces.rollouts import FAILED_STATES
+from covey.components.management.declared.apply import (
+    halted_plan,
+    node_preview,
+    removal_plan,
+    review,
+    rollout_plan,
+    section,
+    selector_plan,
+)
 from covey.components.management.declared.apply.parsing import as_declarations
 from covey.components.management.declared.model.actors import actor_number, assign_to_actors
 from covey.components.management.declared.model.declaration import GUARD_KEY, SECTION
+from covey.components.management.declared.model.halts import read_verdicts
 from covey.components.management.declared.model.removals import Removals
 from covey.components.management.declared.model.selectors import list_unmatched
 from covey.components.management.declared.rollouts import succession, turns
 from covey.components.management.declared.rollouts.state import Progress, Rollout
 from covey.components.management.declared.rollouts.status import describe_rollout
 from covey.components.management.declared.rollouts.stored import CHANGES_KEY, PROGRESS_KEY, Member, encode_rollout
+from covey.components.management.declared.store import halts, removals
 from covey.components.management.declared.store.leftovers import LEFTOVERS_KEY
 from covey.components.resources.messages import APPLIED_PREFIX
 from covey.components.sections import service, versions
 from covey.components.sections.owners import entry_path
 from covey.components.sections.plan import ClusterFile, Plan, Stored
+from covey.errors import ResourceNotFound
 from msgspec.structs import replace
 
 from support.declared.removals.node import HORIZON_SECONDS, do_nothing
@@ -47,14 +59,19 @@ def connect_plans(monkeypatch):
     async def find_none(*_):
         return set()
 
-    for module in (service, removal_plan, selector_plan):
+    for module in (service, removal_plan, selector_plan, halted_plan, halts):
         monkeypatch.setattr(module, "read_prefix", Cluster.read_prefix)
     for module in (features, removal_plan, review):
         monkeypatch.setattr(module, "require_feature", do_nothing)
     monkeypatch.setattr(removal_plan, "find_in_flight", find_none)  # That only changes the wording of a warning.
     monkeypatch.setattr(node_preview, "call_peer", lambda cluster, node, **_: cluster.by_number[node])
     monkeypatch.setattr(section, "list_online", lambda cluster, *_: [host.number for host in cluster.online])
-    monkeypatch.setattr(section, "plan_rollout", do_nothing)  # `Cluster.commit` starts it.
+    monkeypatch.setattr(section, "plan_rollout", Cluster.plan_rollout)
+    monkeypatch.setattr(halted_plan, "fetch_actors", Cluster.fetch_actors)
+    monkeypatch.setattr(removals, "find_in_flight", find_none)
+    monkeypatch.setattr(removals, "note_skipped", do_nothing)
+    for module in (halts, removals):
+        monkeypatch.setattr(module, "call_registry", lambda cluster: cluster)
 
 
 class Cluster:
@@ -78,6 +95,7 @@ class Cluster:
         self._history = {}
         self._removals = Removals()
         self._rollout = Rollout({}, {}, Progress())
+        self._listed = None
         self._standstill = None
         """The last inputs with which the rollout did not move on. Remembering them saves time."""
         self._rollout_numbers = itertools.count(1)
@@ -106,13 +124,23 @@ class Cluster:
             nodes = [{"name": each.name, "number": each.number, "definition_id": each.node.id} for each in self._nodes]
             return [Item(prefix, node) for node in nodes]
         if prefix == APPLIED_PREFIX:
-            return [Item(prefix, {"node": host.number, "selected": host.selected}) for host in self.hosts]
+            return [Item(prefix, {"node": host.number, **host.applied}) for host in self.hosts]
         if prefix in self._history:
             summary = versions.summarize(versions.Head(), "", "", "", [])
             ((_, content, _),) = versions.append_version(versions.Head(), summary, self._history[prefix], [])
             return [Item(f"{prefix}0", content["value"])]
         values = encode_rollout(self._rollout) if prefix in (PROGRESS_KEY, CHANGES_KEY) else self._registry
         return [Item(prefix, values[prefix])] if prefix in values else []
+
+    async def txn(self, compare, then):
+        self._registry |= {operation.key: operation.value for operation in then}
+        self._removals = msgspec.convert(self._registry.get(REMOVALS_KEY, {}), Removals)
+        self._rollout = Rollout(self._wanted(), self._rollout.changes, self._rollout.progress)
+        self.distribute()
+        return SimpleNamespace(succeeded=True)
+
+    async def fetch_actors(self):
+        return self._actors
 
     async def fetch_variants(self, cls):
         return [SimpleNamespace(description=self._classes[cls])]
@@ -134,8 +162,8 @@ class Cluster:
         on_plan(plan)
         if plan.changes or plan.cancelled_removals or plan.must_commit:
             self.commit(file, plan, after)
-        elif plan.unfinished.get(SECTION) and (self.is_halted or self._rollout.parked):
-            self.start_rollout()
+        elif names := plan.unfinished.get(SECTION):
+            await self.retry(names)
         for host in self.online:
             await host.declared_start_over()
         return plan
@@ -149,7 +177,11 @@ class Cluster:
         after |= await reviewer.revise(self, listed, self.entries)
         plan = await self._plan(file, reviewer, listed, after)
         if undefine and (confirmed := resources_to_undefine(plan)):
-            plan = await self._plan(replace(file, undefine=sorted(confirmed)), reviewer, listed, after)
+            file = replace(file, undefine=sorted(confirmed))
+            plan = await self._plan(file, reviewer, listed, after)
+        actions = ("define", "undefine") if undefine else ("define",)
+        if attempts := [row.halted_step for row in plan.node_changes if row.next_action in actions]:
+            plan = await self._plan(replace(file, attempts=attempts), reviewer, listed, after)
         return file, plan, after
 
     async def _plan(self, file, reviewer, listed, after):
@@ -162,6 +194,12 @@ class Cluster:
         await self._section._plan_work(file, plan, reviewer, reviewed)
         return plan
 
+    async def plan_rollout(self, _variants, file, _plan, before, after, update, _actors, left_alone, attempted):
+        """Note which failed changes the rollout is to retry. `commit` starts it."""
+        changed = {name for name, each in after.items() if each != before.get(name)}
+        listed = rollout_plan._listed_names(file, after | update.after.tombstones(), changed, left_alone)
+        self._listed = listed if listed is None else listed | attempted
+
     def commit(self, file, plan, after):
         self.version += 1
         self._registry = {key: value for key, value in self._registry.items() if key not in plan.delete} | plan.put
@@ -170,15 +208,20 @@ class Cluster:
         self.owners = {path: file.assign_owner(path, self.owners.get(path)) for path in paths}
         self.entries = after
         self._history[f"{versions.CONTENTS_PREFIX}{self.version}/"] = {SECTION: after}
-        self.start_rollout()
+        self.start_rollout(self._listed)
 
-    def start_rollout(self):
-        """Roll out what has changed, and retry what has failed."""
+    async def retry(self, names=None):
+        """Run `covey cluster rollout retry`, for some declarations or for all."""
+        if self._rollout.parked or (await self.status()).state in FAILED_STATES:
+            self.start_rollout(names)
+
+    def start_rollout(self, listed=None):
+        """Roll out what has changed, and retry what has failed and is `listed`, or all that has."""
         nodes = [host.node for host in self.hosts]
         owners = {name: self.owners[entry_path(SECTION, name)] for name in self.entries}
         start = Progress(f"r{next(self._rollout_numbers)}")
         self._rollout = succession.successor(
-            self._rollout, self._wanted(), nodes, start, services=[], listed=None, owners=owners
+            self._rollout, self._wanted(), nodes, start, services=[], listed=listed, owners=owners
         )
         self.distribute()
 
@@ -190,6 +233,7 @@ class Cluster:
     def distribute(self):
         token = self.version if LEFTOVERS_KEY in self._registry else None
         unmatched = list_unmatched(self._rollout.wanted.values(), [host.labels for host in self._nodes])
+        common = {"settings_version": self.version, "verdicts": read_verdicts(self._registry.get(VERDICTS_KEY))}
         tombstones = self._removals.tombstones()
         for host in self.online:
             host.mirror.tombstones = {
@@ -198,7 +242,8 @@ class Cluster:
             host.mirror.removals = {item.tombstone_name: item for item in self._removals.items}
             host.mirror.rollout = self._rollout
             assignment = self._rollout.assignment(host.node)
-            host.assign(assignment._replace(finishing_token=token, unmatched=unmatched, settings_version=self.version))
+            host.mirror.declarations = self.entries
+            host.assign(assignment._replace(finishing_token=token, unmatched=unmatched, **common))
 
     async def run(self, rounds):
         """Let the hosts work for some rounds, skipping the time in between. Return whether nothing is left to do."""
@@ -220,7 +265,7 @@ class Cluster:
             host.restart()
             self.distribute()
         else:
-            self._drop_removals(host)
+            await self._drop_removals(host)
 
     def _advance(self):
         """Return whether the rollout has moved on."""
@@ -242,18 +287,14 @@ class Cluster:
             self.on_complete()
         return True
 
-    def _drop_removals(self, host):
+    async def _drop_removals(self, host):
         if names := host.convergence.finished_removals():
-            self._store_removals(lambda item, node: node == host.number and item.tombstone_name in names)
-
-    def _store_removals(self, is_over):
-        self._removals = self._removals.without(is_over)
-        self._registry[REMOVALS_KEY] = msgspec.to_builtins(self._removals)
-        self._rollout = Rollout(self._wanted(), self._rollout.changes, self._rollout.progress)
-        self.distribute()
+            await removals.drop_removals(self, lambda item, node: node == host.number and item.tombstone_name in names)
 
     async def keep(self, cls, key):
         """Run `covey resource keep`, and return the hosts on which it has found something to give up."""
-        numbers = {node for item in self._removals.items if item.resource == (cls, key) for node in item.nodes}
-        self._store_removals(lambda item, _: item.resource == (cls, key))
-        return [self.by_number[number] for number in sorted(numbers)]
+        try:
+            kept = await removals.give_up_removal(self, cls, key, None, lambda _: True)
+        except ResourceNotFound:
+            return []
+        return [host for host in self.hosts if max(host.number, 0) in kept.nodes]

@@ -14,6 +14,7 @@ An episode is a list of `(operation, choice, rounds to run afterwards)`. The low
 
 import random
 
+from covey.components.interfaces.rollouts import FAILED_STATES
 from covey.components.management.declared.model.actors import actor_name, actor_number
 from covey.errors import Refused
 from msgspec.structs import replace
@@ -107,8 +108,7 @@ class DatabaseWorld:
         self._apply(self._files[version], undefine=choice // 10 % 2 == 0, is_rollback=True, rollback_to=version)
 
     def retry(self, _):
-        if self.cluster.is_halted:
-            self.cluster.start_rollout()
+        self._call(self.cluster.retry())
 
     def keep(self, choice):
         key = KEYS[choice % 2]
@@ -214,7 +214,8 @@ class DatabaseWorld:
         account, database = self.ledger.accounts[host, key], host.databases.get(key)
         is_undeleted = account.failed_step == REMOVAL and database and not account.is_decided
         is_incomplete = account.failed_step == RETURN and database and database.is_incomplete
-        if not (is_undeleted or is_incomplete):
+        is_permitted = any(permit.is_marked for permit in account.permits.values())
+        if is_permitted or not (is_undeleted or is_incomplete):
             return
         subject = f"the failed {account.failed_step} of {key} on {host.name}"
         if not self._list_drift(host, key):
@@ -226,9 +227,9 @@ class DatabaseWorld:
 
     def _check_return(self, host, key):
         account, database = self.ledger.accounts[host, key], host.databases.get(key)
-        if database and not account.promised_rows <= database.rows and not self._list_drift(host, key):
-            if not self.cluster.withholds(host):
-                raise Broken("returned", f"{key} on {host.name} lacks rows that a plan has promised")
+        is_lacking = database and not account.promised_rows <= database.rows
+        if is_lacking and not self._list_drift(host, key) and not self.cluster.withholds(host):
+            raise Broken("returned", f"{key} on {host.name} lacks rows that a plan has promised")
 
     def finish(self):
         for host in self.hosts:
@@ -240,14 +241,13 @@ class DatabaseWorld:
         if file != self._file:
             self._apply(file)
             self._settle()
-        if self.cluster.is_halted:
-            self.retry(0)
-            self._settle()
+        self.retry(0)
+        self._settle()
         self._check_unused_permits()
-        for _ in range(MAX_DECISIONS):
+        for decision in range(MAX_DECISIONS):
             if not self._list_problems():
                 return
-            self._decide()
+            self._decide(is_first=decision == 0)
             self._settle()
         raise Broken("progress", "; ".join(self._list_problems()))
 
@@ -264,14 +264,15 @@ class DatabaseWorld:
             if permit and key in host.databases and self._list_drift(host, key):
                 raise Broken("unused", f"{host.name} has never tried to remove {key}")
 
-    def _decide(self):
-        if self._keeps:
-            for choice in range(len(KEYS)):
+    def _decide(self, is_first):
+        """No apply goes on with the restoration of a database that is no longer declared."""
+        for choice, key in enumerate(KEYS):
+            if self._keeps or not (is_first or key in self._file):
                 self.keep(choice)
         self._apply(self._file, undefine=not self._keeps)
 
     def _list_problems(self):
-        problems = ["the rollout is halted"] if self.cluster.is_halted else []
+        problems = [status.message] if (status := self._call(self.cluster.status())).state in FAILED_STATES else []
         for host in self.hosts:
             problems += [f"{host.name}: {item.message}" for item in self._call(host.list_drift())]
             for key, (_, content) in self._file.items():

@@ -5,7 +5,6 @@ from enum import Enum
 from types import SimpleNamespace
 from typing import NamedTuple
 
-from covey.components.management.declared.model.removal_table import FORGOTTEN_ATTEMPT
 from covey.components.management.declared.node.state.entries import Observation
 from covey.components.resources.local.absences import Absences
 from covey.errors import Failed, Retry, Timeout

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from covey.components.interfaces.cluster_file import PASSES_OVER_COPY
+from covey.components.management.declared.apply.halted_plan import LOSES_REMAINS
 
 from support.declared.world import Broken
 
@@ -27,6 +28,7 @@ class Permit(NamedTuple):
 
     is_marked: bool = False
     restores_original: bool = False
+    saves_nothing: bool = False
 
 
 @dataclass
@@ -44,6 +46,8 @@ class Account:
 
     permits: dict[str, Permit] = field(default_factory=dict)
     """By step, the permit that no attempt has used."""
+    restores_original: bool = False
+    """Whether the last confirmed removal does."""
     may_undo: bool = False
     has_fresh_copy: bool = False
     """Whether there is a copy that no attempt and no cancellation has followed."""
@@ -81,8 +85,12 @@ class Ledger:
         key = row.name[0]
         account = self.accounts[host, key]
         is_marked = bool(row.is_irreversible)
+        saves_nothing = row.removal_note == LOSES_REMAINS
         if row.action == "release" and undefine and row.removal in ("delete", "restore"):
-            account.permits[REMOVAL] = Permit(is_marked, row.removal == "restore")
+            account.restores_original = row.removal == "restore"
+            account.permits[REMOVAL] = Permit(is_marked, account.restores_original, saves_nothing)
+        elif row.action == "undefine" and row.halted_step:
+            account.permits[REMOVAL] = Permit(is_marked, account.restores_original, saves_nothing)
         elif row.action == "undefine" and is_marked and REMOVAL in account.permits:
             account.permits[REMOVAL] = account.permits[REMOVAL]._replace(is_marked=True)
         elif row.action in ("define", "set") and row.note == PASSES_OVER_COPY:
@@ -136,9 +144,9 @@ class Ledger:
         if step == RETURN and account.may_undo and not permit:
             permit = Permit()
         subject = f"the {step} of {key} on {host.name}"
-        if key in host.databases and point and (copy or step == RETURN):
-            if not (permit and permit.is_marked and (step == RETURN or permit.restores_original)):
-                raise Broken("overwritten", f"{subject} restores a copy over the database")
+        overwrites = key in host.databases and (copy or step == RETURN)
+        if overwrites and not (permit and permit.is_marked and (step == RETURN or permit.restores_original)):
+            raise Broken("overwritten", f"{subject} restores a copy over the database")
         if permit is None:
             raise Broken("attempt", f"no plan has permitted {subject}")
         if account.failed_step == step and not permit.is_marked:
@@ -151,7 +159,8 @@ class Ledger:
         return attempt
 
     def note_destruction(self, attempt, rows):
-        if attempt.permit.is_marked and (attempt.step == RETURN or attempt.permit.restores_original):
+        permit = attempt.permit
+        if permit.is_marked and (attempt.step == RETURN or permit.restores_original or permit.saves_nothing):
             return
         copy = attempt.host.copies.get((attempt.key, "removal"))
         lost = rows - (copy.rows if copy else set())

@@ -5,6 +5,8 @@ import math
 from contextlib import nullcontext
 from types import SimpleNamespace
 
+import msgspec
+from covey.components.management.declared.node.class_decisions.reports import list_halted
 from covey.components.management.declared.node.execution import change_sender, class_reconciler, journal
 from covey.components.management.declared.node.execution.journal import Journal, decode_records, encode_records
 from covey.components.management.declared.node.node_decisions.convergence import Convergence
@@ -18,6 +20,8 @@ HORIZON_SECONDS = 86400.0
 """A node that has nothing to do for this long is settled."""
 RETRY_SECONDS = 1.0
 PAUSE_SECONDS = 8.0
+IDLE_DELAYS_SECONDS = (0, 0, 2, 8, 600)
+"""A node takes a step each second of its turn, even if that is stuck. Here they become rarer until it plans again."""
 MAX_PLANS_AT_ONCE = 50
 
 
@@ -98,7 +102,8 @@ class ModelledNode:
         self.name = name
         self.labels = labels
         self.is_online = True
-        self.selected = []
+        self.applied = {"selected": [], "halted": []}
+        """What the node has stored in the registry."""
         self.report = None
         self.bus = self.runner = self
         self.mirror = SimpleNamespace(failover_items={}, removals={}, undecodable={}, held=False, catch_up=do_nothing)
@@ -148,6 +153,7 @@ class ModelledNode:
         self._reconcilers = {}
         self._assignment = None
         self._plan_at = {}
+        self._idle_steps = 0
         self.wake_at = math.inf
 
     def _new_class(self):
@@ -234,6 +240,7 @@ class ModelledNode:
         for pause in [each for each in self._pauses if each[0] <= self._clock.time]:
             self._pauses.remove(pause)
             pause[1].set_result(None)
+            self._idle_steps = 0
         classes = self.convergence.workload.classes
         await self._collect_tasks()
         for cls in list(classes):
@@ -269,6 +276,7 @@ class ModelledNode:
             calls = change_sender.ChangeSender(cls, self.convergence.workload.classes[cls], self, [])
             self._reconcilers[cls] = class_reconciler.ClassReconciler(cls, self.convergence, self, calls, do_nothing)
         reconciler = self._reconcilers[cls]
+        self._idle_steps = 0
         for _ in range(MAX_PLANS_AT_ONCE):
             self._plan_at[cls] = math.inf
             try:
@@ -293,5 +301,13 @@ class ModelledNode:
             self.report = Report(turn.id, outcome.failed, outcome.message, outcome.is_final, tuple(outcome.absent))
         for job in step.jobs:
             self.convergence.jobs.finish(self._clock(), job, self.perform(job))
-        self.selected = list_selected(self.convergence.workload, self.selected)
-        self.wake_at = -math.inf if step.jobs else step.next_at
+        workload = self.convergence.workload
+        selected = list_selected(workload, self.applied["selected"])
+        self.applied = {"selected": selected, "halted": msgspec.to_builtins(list_halted(workload.classes))}
+        self._idle_steps = 0 if step.report or step.jobs else self._idle_steps + 1
+        if step.jobs:
+            self.wake_at = -math.inf
+        elif self._idle_steps < len(IDLE_DELAYS_SECONDS):
+            self.wake_at = step.next_at + IDLE_DELAYS_SECONDS[self._idle_steps]
+        else:
+            self.wake_at = math.inf
