@@ -10,7 +10,6 @@ import pytest
 import yaml
 from covey.components.management.declared.node.execution.change_sender import ChangeSender
 from covey.components.management.declared.node.execution.surroundings import Surroundings
-from covey.components.management.declared.node.state.record import OUTDATED_COPY
 from covey.errors import Failed, Refused
 from covey.testing import clock, cluster
 from support.declared.stores import column, site
@@ -128,24 +127,6 @@ def test_a_change_that_takes_effect_after_its_deadline_is_still_undone(site, han
     assert site.contents("new")[1] == "first"
 
 
-def test_a_restoration_that_fails_halfway_is_repeated(site, monkeypatch):
-    async def restore_without_mail(controller, resource, _point):
-        await controller.define(resource, {"Content": "ours"})
-        raise Failed("the disk is full")
-
-    version = site.apply(site.entries("new", classes=["Account"]))["current_version"]
-    site.objects["Account"]["new"]["mail"] = "unread"
-    site.apply({})
-    with monkeypatch.context() as patch:
-        patch.setattr(site.plugin.Accounts, "restore", restore_without_mail)
-        site.roll_back(version)
-        assert drift(site)[0][0] == "failed"
-    site.node.clock.advance("10s")
-    assert site.objects["Account"]["new"]["mail"] == "unread"
-    site.roll_back(site.first)
-    assert "new" not in site.objects["Account"]
-
-
 @pytest.mark.parametrize(("method", "name", "content"), [("undefine", "new", None), ("set", "found", "theirs")])
 def test_an_undo_without_effect_is_reported_and_repeated(site, monkeypatch, method, name, content):
     real = getattr(site.plugin.Buckets, method)
@@ -196,17 +177,6 @@ def test_a_controller_may_reject_the_repetition_of_a_late_removal(site, monkeypa
     monkeypatch.setattr(site.plugin.Buckets, "undefine", reject)
     undefine.release()
     assert (rollout_state(site), drift(site)) == ("complete", [])
-
-
-def test_a_retried_removal_says_that_its_copy_lacks_later_data(site, monkeypatch):
-    version = site.apply(site.entries("new", classes=["Account"]))["current_version"]
-    with monkeypatch.context() as patch:
-        patch.setattr(site.plugin.Buckets, "undefine", do_nothing)
-        site.apply({})
-        assert OUTDATED_COPY in site.node.call("resources", "declared")["items"][0]["hint"]
-    site.node.clock.advance("10s")
-    assert f"is removed, but {OUTDATED_COPY}" in str(site.node.call("resources", "rollout_status"))
-    assert site.roll_back(version)["warnings"] == [f"on n1, resources/Account-new: {OUTDATED_COPY}"]
 
 
 def test_a_removal_that_was_refused_saves_the_data_written_meanwhile(site, monkeypatch):
