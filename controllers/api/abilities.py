@@ -16,15 +16,16 @@ SavePoint = Literal["original", "removal"]
 """The moment at which a resource is saved. A controller keeps one copy of a resource for each.
 
 `original` is before covey first changes or creates the resource. `covey cluster rollback --undefine` restores it.
-`removal` is before covey removes the resource or restores its original. It is restored if that turn fails,
-or if a deleted resource is declared again with values that it has had.
+`removal` is before covey removes the resource or restores its original. It is restored if that turn fails
+and the resource is gone, or if a deleted resource is declared again with values that it has had.
 """
 
 
 class Restorable(ABC):
-    """A controller that can save a resource and bring it back, so that covey can undo its creation and its removal.
+    """A controller that can save a resource and bring it back, so that covey can undo its removal.
 
     It must also implement `define` and `undefine`. The copies must outlast a restart, and either call may be repeated.
+    Each gets five minutes, or the class's `change_deadline` if that is longer.
     """
 
     has_shared_copies: ClassVar[bool] = False
@@ -32,7 +33,10 @@ class Restorable(ABC):
 
     @abstractmethod
     def save(self, resource: Resource, point: SavePoint) -> Awaitable[None] | None:
-        """Replace the copy for `point`. If the resource does not exist, remember that instead."""
+        """Replace the copy for `point`. If the resource does not exist, remember that instead.
+
+        A save that fails must leave the earlier copy intact.
+        """
 
     @abstractmethod
     def restore(
@@ -40,9 +44,9 @@ class Restorable(ABC):
     ) -> Awaitable[Mapping[str, Any] | None] | Mapping[str, Any] | None:
         """Make the resource what it was at `point`. Return its persistent attributes, or None if it no longer exists.
 
-        It must be safe to repeat, because covey calls it again after a failure or a crash. So keep the copy, and expect
-        a resource that is partly or fully restored already. Calls for other resources may run at the same time, so lock
-        what they share, such as one file that holds them all.
+        It must be safe to repeat, because a user may confirm another attempt after a failure or a crash. So keep the
+        copy, and expect a resource that is partly or fully restored already. Calls for other resources may run at the
+        same time, so lock what they share, such as one file that holds them all.
 
         Raise `ResourceStays` if the restoration can never succeed.
         """

@@ -75,8 +75,9 @@ class Cluster:
     ) -> Applied:
         """Apply a cluster file with its sources, and wait for the rollout of its declared resources.
 
-        Deleting entries, undefining resources and interrupting services need `yes`. `if_version` takes the
-        `current_version` of a plan. `if_reversible` refuses a plan that has an irreversible step, even with `yes`.
+        Deleting entries, undefining resources, repeating halted steps and interrupting services need `yes`.
+        `if_version` takes the `current_version` of a plan. `if_reversible` refuses a plan that has an irreversible
+        step, even with `yes`.
 
         After InvalidFile, Refused or ChangedMeanwhile, nothing was changed. Failed means that the settings were stored,
         but that the rollout has not succeeded. After another error, such as Timeout, they may have been stored: `plan`
