@@ -44,6 +44,7 @@ RENAMED = {
 CONVERTED = {
     "components.dcm.history.versions.Summary": {"changes dict", "changes str"},
     "components.resources.declared.record.Record": {"phase = held"},
+    "components.declared.node.record.Record": {"has_outdated_copy bool", "has_outdated_copy defaults to False"},
 }
 """Maps with fixed keys that have become structs, and values that are migrated. Other tests open stored ones."""
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Iterator, MutableSequence, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, MutableSequence, Sequence
 from contextlib import contextmanager, suppress
 from typing import get_args
 
@@ -151,8 +151,9 @@ class ChangeSender:
 
         `removal` names its tombstone, if it has one. The caller notes a success. Raises CoveyError.
         """
+        send: Callable[[ChangeRequest], Awaitable[Row]] = self._surroundings.runner.request
         if not self._declared.restores_deleted or request.what == "set":
-            return await self._surroundings.runner.request(request)
+            return await send(request)
         record = self._declared.records[request.id]
         earlier = record.data_step
         with self._copying([request.id]):
@@ -161,7 +162,7 @@ class ChangeSender:
                 record.data_step = earlier
                 raise Failed(problem)
             try:
-                return await self._surroundings.runner.request(request)
+                return await send(request)
             except CoveyError as error:
                 if was_unavailable(error) or isinstance(error, Retry | ResourceStays):  # Nothing was done.
                     record.data_step = earlier

@@ -15,8 +15,6 @@ TABLE = {
     (Reason.DROPPED, Origin.FOREIGN): "leave leave leave leave",
     (Reason.ROLLED_BACK, True): "delete delete! refuse leave",
     (Reason.ROLLED_BACK, False): "restore! leave leave leave",
-    (Reason.FAILED, True): "delete leave leave leave",
-    (Reason.FAILED, False): "leave leave leave leave",
     (Reason.SLIP, True): "leave leave leave leave",
     (Reason.SLIP, False): "leave leave leave leave",
 }
