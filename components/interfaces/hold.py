@@ -13,8 +13,11 @@ HOLD_KEY = "/hold"
 REMOVALS_KEY = "/declared-removals"
 """The pending removals of declared resources. A restore deletes it, since their keys may name newer resources now."""
 
-VERDICTS_KEY = "/declared-verdicts"
-"""The users' decisions about halted deletions and restorations. A restore deletes it, since they may be outdated."""
+VERDICTS_KEY = f"{REMOVALS_KEY}-verdicts"
+"""The users' decisions about halted deletions and restorations. A restore deletes it, since they may be outdated.
+
+One prefix covers this key and `REMOVALS_KEY`, because a node's watch has as many prefixes as a request may have.
+"""
 
 ROSTERS_KEY = "/failover-rosters"
 """Failover trusts only the rosters that name this key's revision. A restore deletes it, since they may be stale."""

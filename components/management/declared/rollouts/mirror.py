@@ -36,20 +36,11 @@ from ..store.leftovers import LEFTOVERS_KEY
 from .state import Node, Progress, Report, Rollout
 from .stored import CHANGES_KEY, PROGRESS_KEY, Applied, decode_changes, decode_progress, read_owners
 
-FENCING_PREFIXES = (
-    GUARD_KEY,
-    HOLD_KEY,
-    PROGRESS_KEY,
-    REMOVALS_KEY,
-    VERDICTS_KEY,
-    ACTORS_PREFIX,
-    failover.SERVICES,
-    failover.STATES,
-)
+FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, ACTORS_PREFIX, failover.SERVICES, failover.STATES)
 """The keys whose revisions show whether the copy is current, besides the node's definition with its labels.
 
 `GUARD_KEY` stands for all declarations, since each apply that changes one rewrites it. It is unrelated to guarded
-changes.
+changes. `REMOVALS_KEY` is also a prefix of `VERDICTS_KEY`.
 """
 
 MAX_MESSAGE_LENGTH = 1000
