@@ -1,5 +1,6 @@
 """A registry in memory, with the real plans and rollouts on it. A plan begins after the file's checks."""
 
+import asyncio
 import itertools
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -56,9 +57,13 @@ class Item(NamedTuple):
 def connect_plans(monkeypatch):
     """Send the calls that a plan makes over the bus to its `Cluster`, whose nodes have every feature."""
 
+    async def call_at_once(function, *arguments):
+        return function(*arguments)
+
     async def find_none(*_):
         return set()
 
+    monkeypatch.setattr(asyncio, "to_thread", call_at_once)
     for module in (service, removal_plan, selector_plan, halted_plan, halts):
         monkeypatch.setattr(module, "read_prefix", Cluster.read_prefix)
     for module in (features, removal_plan, review):

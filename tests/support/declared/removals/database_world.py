@@ -28,7 +28,7 @@ from support.declared.world import Broken
 CLASS = "Database"
 UNTIL_SETTLED = 1000
 MAX_DECISIONS = 4
-CHOICES = 1320
+CHOICES = 2880
 
 # Parts of a variant, which add up.
 FOUND = 1
@@ -152,8 +152,8 @@ class DatabaseWorld:
     def _break_calls(self, method, choice):
         """Have the next call go wrong, or the next two, or only the second."""
         fault = list(Fault)[choice // 2 % len(Fault)]
-        other = list(Fault)[choice // 110 % len(Fault)]
-        faults = ([fault], [fault], [fault, fault], [fault, other], [None, fault])[choice // 22 % 5]
+        other = list(Fault)[choice // 120 % len(Fault)]
+        faults = ([fault], [fault], [fault, fault], [fault, other], [None, fault])[choice // 24 % 5]
         self._host(choice).faults[method] = faults
 
     def break_save(self, choice):
@@ -196,8 +196,15 @@ class DatabaseWorld:
                 host.write_rows()
                 host.wake()
 
+    def delete_by_hand(self, choice):
+        key = KEYS[choice % 2]
+        if self.run(UNTIL_SETTLED):
+            self._host(choice).databases.pop(key, None)
+            self._host(choice).wake()
+            self.ledger.note_deletion_by_hand(self._host(choice), key)
+
     def _host(self, choice):
-        return self.hosts[choice // 660 % len(self.hosts)]
+        return self.hosts[choice // 1440 % len(self.hosts)]
 
     # --- promises ---
 
@@ -256,8 +263,8 @@ class DatabaseWorld:
         self.check_settled()
 
     def _check_unused_permits(self):
-        """A failure of the other database may hold a removal up."""
-        if self._may_have_crashed or any(account.failed_step for account in self.ledger.accounts.values()):
+        """A failure elsewhere may hold a removal up."""
+        if self._may_have_crashed or self.ledger.unsuccessful_attempts:
             return
         for (host, key), account in self.ledger.accounts.items():
             permit = account.permits.get(REMOVAL)
@@ -270,6 +277,8 @@ class DatabaseWorld:
             if self._keeps or not (is_first or key in self._file):
                 self.keep(choice)
         self._apply(self._file, undefine=not self._keeps)
+        if self._keeps or not is_first:
+            self.retry(0)  # Giving a step up does not resume a rollout that it has halted.
 
     def _list_problems(self):
         problems = [status.message] if (status := self._call(self.cluster.status())).state in FAILED_STATES else []
@@ -294,6 +303,7 @@ COMMANDS = {
     "retry": 1,
     "keep": 1,
     "create_by_hand": 1,
+    "delete_by_hand": 1,
 }
 REMOVALS = {"drop": 3, "edit_and_drop": 4, "drop_both": 1, "roll_back": 1}
 

@@ -13,7 +13,7 @@ from covey.components.management.declared.node.state.entries import Observation
 from covey.components.resources.local.absences import Absences
 from covey.components.resources.local.settling import RecentChanges
 from covey.controllers.schema.classes import CLUSTER_SCOPE, resource_id
-from covey.errors import Busy, Failed, Retry, ServiceDied, Timeout
+from covey.errors import Busy, Failed, ResourceStays, Retry, ServiceDied, Timeout
 
 from support.declared.removals.node import HORIZON_SECONDS, ModelledNode
 
@@ -45,6 +45,7 @@ class Fault(Enum):
     """The controller exits halfway."""
     NO_EFFECT = auto()
     RETRY = auto()
+    DECLINED = auto()
     UNAVAILABLE = auto()
     """The controller is not running, so the call never begins."""
     SLOW = auto()
@@ -213,7 +214,8 @@ class DatabaseHost(ModelledNode):
     # --- the controller ---
 
     def perform(self, _job):
-        return "it is unhealthy" if any(each.content == UNHEALTHY for each in self.databases.values()) else ""
+        declared = {entry["values"]["Path"] for entry in self.mirror.declarations.values()} & self.databases.keys()
+        return "it is unhealthy" if any(self.databases[key].content == UNHEALTHY for key in declared) else ""
 
     async def has_removal_copy(self, cls, items):
         return [self.copies.get((item.key["Path"], "removal")) is not None for item in items]
@@ -274,6 +276,9 @@ class DatabaseHost(ModelledNode):
             raise Retry("the server is starting", after=2.0)
         if fault is Fault.UNAVAILABLE:
             raise Busy("the controller is not running", unavailable=True)
+        if fault is Fault.DECLINED:
+            self._ledger.note_declined(self, key)
+            raise ResourceStays("it is not covey's to change")
         attempt = self._ledger.begin_attempt(self, key, request.action if request.what == "restore" else "", copy)
         self._hidden_until = -math.inf  # An empty listing would confirm a removal.
         await self._pass_point()

@@ -62,7 +62,8 @@ class Account:
 class Ledger:
     def __init__(self):
         self.accounts = defaultdict(Account)
-        self.attempts = 0
+        self.unsuccessful_attempts = 0
+        """Those that have not reported a success, and the undos."""
 
     # --- what the operator has seen and decided ---
 
@@ -143,6 +144,7 @@ class Ledger:
         permit = account.permits.pop(step, None)
         if step == RETURN and account.may_undo and not permit:
             permit = Permit()
+            self.unsuccessful_attempts += 1
         subject = f"the {step} of {key} on {host.name}"
         overwrites = key in host.databases and (copy or step == RETURN)
         if overwrites and not (permit and permit.is_marked and (step == RETURN or permit.restores_original)):
@@ -155,7 +157,7 @@ class Ledger:
         account.may_undo = step == REMOVAL
         account.has_fresh_copy = account.is_decided = False
         account.failed_step = step
-        self.attempts += 1
+        self.unsuccessful_attempts += 1
         return attempt
 
     def note_destruction(self, attempt, rows):
@@ -167,5 +169,15 @@ class Ledger:
         if lost and not (attempt.step == REMOVAL and attempt.has_own_copy):
             raise Broken("lost", f"the {attempt.step} of {attempt.key} on {attempt.host.name} loses {len(lost)} rows")
 
+    def note_declined(self, host, key):
+        """The controller has ended a step without an attempt, and covey has passed its reason on."""
+        account = self.accounts[host, key]
+        account.promised_rows = frozenset()
+        account.is_decided = True
+
+    def note_deletion_by_hand(self, host, key):
+        self.accounts[host, key].promised_rows = frozenset()
+
     def note_success(self, attempt):
         self.accounts[attempt.host, attempt.key].failed_step = ""
+        self.unsuccessful_attempts -= 1
