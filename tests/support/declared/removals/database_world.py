@@ -6,7 +6,7 @@
 |---|---|
 | visible | Until somebody decides, the drift and each plan show a step that has failed and has not reached its aim |
 | returned | A database without drift has the rows that a plan has said will return |
-| unused | A removal that was never attempted needs no new confirmation, unless its node has restarted |
+| unused | A removal that was never attempted needs no new confirmation, unless a restart has followed its save |
 | progress | Once the faults are over and the operator has decided, there is no drift, and the hosts match the file |
 
 An episode is a list of `(operation, choice, rounds to run afterwards)`. The lowest bit of the choice selects the key.
@@ -27,6 +27,7 @@ from support.declared.world import Broken
 
 CLASS = "Database"
 UNTIL_SETTLED = 1000
+SETTLE_SECONDS = 5.0
 MAX_DECISIONS = 4
 CHOICES = 2880
 
@@ -46,12 +47,13 @@ CONTENTS = ("first", "first", "second", REJECTED, UNHEALTHY)
 class DatabaseWorld:
     def __init__(self, runner, clock, variant):
         clock.time = 0.0
+        self._clock = clock
         self._call = runner.get_loop().run_until_complete
         self._policy = POLICIES[variant % SECOND_HOST // GUARDED]
         description = replace(
             hosts.CLASSES["Page"],
             name=CLASS,
-            settle=5.0 if variant & LATE_BACKEND else 0.0,
+            settle=SETTLE_SECONDS if variant & LATE_BACKEND else 0.0,
             cluster_scoped=variant >= CLUSTER_SCOPE,
         )
         places = [(1, "n1"), (2, "n2")][: 1 + variant // SECOND_HOST]
@@ -64,7 +66,6 @@ class DatabaseWorld:
         self._files = {0: {}}
         """By version, each key's name and content."""
         self._keeps = False
-        self._may_have_crashed = False
 
     @property
     def _file(self):
@@ -165,7 +166,6 @@ class DatabaseWorld:
     def crash_soon(self, choice):
         host = self._host(choice)
         host.interrupt(choice // 2 % 12, host.crash)
-        self._may_have_crashed = True
 
     def pause_soon(self, choice):
         host = self._host(choice)
@@ -176,13 +176,11 @@ class DatabaseWorld:
 
     def restart(self, choice):
         self._host(choice).restart()
-        self._may_have_crashed = True
         self.cluster.distribute()
 
     def power(self, _):
         """Switch the second host off or on."""
         if host := self.cluster.by_number.get(2):
-            self._may_have_crashed |= host.is_busy(CLASS)
             host.is_online = not host.is_online
             host.restart()
             self.cluster.distribute()
@@ -191,8 +189,11 @@ class DatabaseWorld:
         """Create a database with the name of one that is neither declared nor being changed."""
         key = KEYS[choice % 2]
         if key not in self._file and self.run(UNTIL_SETTLED):
+            self._clock.time += SETTLE_SECONDS
             for host in self.hosts:
-                host.databases.setdefault(key, Database("first"))
+                if key not in host.databases:
+                    host.databases[key] = Database("first")
+                    self.ledger.note_change_by_hand(host, key)
                 host.write_rows()
                 host.wake()
 
@@ -201,7 +202,7 @@ class DatabaseWorld:
         if self.run(UNTIL_SETTLED):
             self._host(choice).databases.pop(key, None)
             self._host(choice).wake()
-            self.ledger.note_deletion_by_hand(self._host(choice), key)
+            self.ledger.note_change_by_hand(self._host(choice), key)
 
     def _host(self, choice):
         return self.hosts[choice // 1440 % len(self.hosts)]
@@ -264,7 +265,7 @@ class DatabaseWorld:
 
     def _check_unused_permits(self):
         """A failure elsewhere may hold a removal up."""
-        if self._may_have_crashed or self.ledger.unsuccessful_attempts:
+        if self.ledger.has_restarted_after_save or self.ledger.unsuccessful_attempts:
             return
         for (host, key), account in self.ledger.accounts.items():
             permit = account.permits.get(REMOVAL)

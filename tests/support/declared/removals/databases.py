@@ -108,6 +108,7 @@ class DatabaseHost(ModelledNode):
 
     def restart(self, earlier_journal=None):
         """A call that has timed out ends with its controller."""
+        self._ledger.note_restart(self)
         self._late_calls = {}
         self._recent = RecentChanges()
         super().restart(earlier_journal)

@@ -64,6 +64,7 @@ class Ledger:
         self.accounts = defaultdict(Account)
         self.unsuccessful_attempts = 0
         """Those that have not reported a success, and the undos."""
+        self.has_restarted_after_save = False
 
     # --- what the operator has seen and decided ---
 
@@ -114,6 +115,12 @@ class Ledger:
             account.failed_step = ""
             account.promised_rows = frozenset()
 
+    def note_change_by_hand(self, host, key):
+        """Somebody has created or deleted a database, so it is no longer what an attempt has left."""
+        account = self.accounts[host, key]
+        account.promised_rows = frozenset()
+        account.is_decided = True
+
     def find_removal(self, host, key):
         return self.accounts[host, key].permits.get(REMOVAL)
 
@@ -129,6 +136,10 @@ class Ledger:
         if lost and not (permit and permit.is_marked):
             raise Broken("lost", f"{host.name} replaces the only copy of {len(lost)} rows of {key}")
         self.accounts[host, key].has_fresh_copy = True
+
+    def note_restart(self, host):
+        accounts = [account for (each, _), account in self.accounts.items() if each is host]
+        self.has_restarted_after_save |= any(account.has_fresh_copy for account in accounts)
 
     def note_configuration(self, host, key):
         account, database = self.accounts[host, key], host.databases.get(key)
@@ -174,9 +185,6 @@ class Ledger:
         account = self.accounts[host, key]
         account.promised_rows = frozenset()
         account.is_decided = True
-
-    def note_deletion_by_hand(self, host, key):
-        self.accounts[host, key].promised_rows = frozenset()
 
     def note_success(self, attempt):
         self.accounts[attempt.host, attempt.key].failed_step = ""
