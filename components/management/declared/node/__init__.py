@@ -10,7 +10,8 @@ A node applies a declaration in these steps, whether it is taking its turn, catc
 Each resource has a *record* of the step that it is in. The records are written to the *journal* before anything is
 done, so after a crash a step may be repeated but is never lost. A change with `rollout:` is *guarded*: its record also
 says how to undo it. The guarded records, in the order of their changes, are the *undo log*. If a step fails, the node
-works through that log backwards, and runs the actions again.
+works through that log backwards, and runs the actions again. Only a call that deletes or restores data is never
+repeated: see `DataStep`.
 
 Each folder imports only those before it. The first three have no I/O.
 

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from .....bus.rpc.client import Client
 from .....errors import ChangedMeanwhile
@@ -233,9 +234,12 @@ class DeclarationMirror:
             self._definitions.apply(batch)
             self._caught_up.apply(batch)
             self._prerequisites.apply(batch)
+            written = self.applied
             if self._applied.apply(batch):
                 self.applied = self._applied.values.get("", Applied())  # The key is the whole prefix, which leaves "".
-            if self._update_rollout(batch):
+            # A new assignment discards a running save, so a node's own note that it is copying must not cause one.
+            has_other_applied = replace(self.applied, is_copying=written.is_copying) != written
+            if self._update_rollout(batch) or has_other_applied:
                 await on_change(is_first)
             is_first = False
             self.settled = True
@@ -273,7 +277,8 @@ class DeclarationMirror:
         """Bring `rollout` up to date. Return False if the batch is only a step that concerns other nodes' turns."""
         self.rollout_changed.set()
         progress = decode_progress(self._fencing.values.get(PROGRESS_KEY))
-        keys = {change.key for change in batch.changes if not change.key.startswith(self._caught_up_key)}
+        own_keys = (self._applied_key, self._caught_up_key)
+        keys = {change.key for change in batch.changes if not change.key.startswith(own_keys)}
         has_new_declarations = any(key.startswith((PREFIX, ACTORS_PREFIX)) for key in keys)
         has_new_apply = GUARD_KEY in keys  # Each apply that changes a declaration rewrites this key.
         has_new_changes = CHANGES_KEY in keys or REMOVALS_KEY in keys

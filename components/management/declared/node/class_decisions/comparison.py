@@ -27,8 +27,8 @@ from ...model.declaration import Secrets, Target
 from ...model.removal_table import OTHER_OPTIONS
 from ..state.declared_class import DeclaredClass
 from ..state.entries import OUTSTANDING, Assessment, Entry, Observation
-from ..state.record import HALTED, UNKNOWN_OUTCOME
-from ..state.states import Changing
+from ..state.record import HALTED
+from ..state.states import UNKNOWN_OUTCOME, Changing
 
 MAX_WHOLE_TEXT_CHARACTERS = 75
 """Of a longer text, a message quotes only the part that differs."""

@@ -27,7 +27,7 @@ from ..state.entries import (
     Work,
 )
 from ..state.record import Record
-from ..state.states import Applying, Changing, Ineffective, Settled, Verifying
+from ..state.states import Applying, Changing, DataStep, Ineffective, Settled, Verifying
 from ..state.transitions import (
     ChangeBegun,
     DifferenceTolerated,
@@ -39,7 +39,7 @@ from ..state.transitions import (
     is_unverified,
 )
 from .comparison import AWAITS_TURN, DRIFT_IS_REPORTED, FAILING_OBSTACLES, MATCHES, assess, unsent_secrets
-from .undo import review_records
+from .undo import APPEARED, review_records
 
 CLASS_GRACE_SECONDS = 3.0
 """How long a new declaration waits for a missing or failing class, whose controller may be about to start."""
@@ -237,14 +237,21 @@ class _Planner:
             self._note_ineffective(entry, record, message)
 
     def _verify_restoration(self, entry: Entry, record: Record) -> None:
-        """Halt if a resource that has just returned from its copy is missing, since its attempt is used up."""
-        if not self._declared.restores_deleted or entry.declaration.tombstone or record.is_restoring:
+        """Halt if a resource is missing after its restoration, or exists although none has succeeded."""
+        declared, observation = self._declared, self._observation
+        if not declared.restores_deleted or entry.declaration.tombstone or record.is_restoring:
             return
-        has_returned = entry.declaration.digest in record.copy_digests and not record.has_unused_copy
-        if has_returned and self._observation.listed_at >= entry.declared_at and self._observation.is_gone(entry.id):
-            assert entry.target is not None
-            record.begin_data_step(self._now, entry.id, entry.target.key, "", is_restoring=True)
-            record.note_step_result("a discovery after the restoration shows that it does not exist")
+        if entry.declaration.digest not in record.copy_digests or observation.listed_at < entry.declared_at:
+            return
+        exists = not observation.problem and observation.attributes(entry.id) is not None
+        if not record.has_unused_copy and observation.is_gone(entry.id):
+            problem = "a discovery after the restoration shows that it does not exist"
+        elif record.has_unused_copy and exists and record.is_being_defined and declared.has_copy_for(entry):
+            problem = APPEARED
+        else:
+            return
+        assert entry.target is not None
+        record.begin_data_step(self._now, entry.id, DataStep(entry.target.key, problem, is_restoring=True))
 
     def _verify(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
         """Judge a change by the discovery that follows its actions. Return the assessment to act on meanwhile.

@@ -52,6 +52,7 @@ GIVEN_UP_HINT = "it is tried again when the declaration or the resource changes,
 KEEPS_CHANGING = "it was corrected three times in five minutes, so something else keeps changing it"
 
 MAX_NODE_DIFF_LINES = 50
+MAX_PROBLEM_LENGTH = 500
 
 MAY_BE_DAMAGED = "a failed attempt to remove it may have damaged it, and its saved copy is not restored"
 MAY_BE_OTHER_COPY = "the options of its controller have changed since its deletion, so its copy may be another's"
@@ -133,10 +134,10 @@ def list_halted(classes: Mapping[str, DeclaredClass]) -> list[HaltedStep]:
     for cls, declared in classes.items():
         for resource_id, record in declared.records.items():
             if (step := record.halted) and resource_id not in declared.copying:
-                name, key = source_name(record.name), key_text(step.key) or resource_id
-                halted.append(
-                    HaltedStep(step.id, name, cls, key, step.is_restoring, step.problem, step.key, step.removal)
-                )
+                name = source_name(record.name)
+                key = key_text(step.key) or resource_id
+                problem = step.problem[:MAX_PROBLEM_LENGTH]
+                halted.append(HaltedStep(step.id, name, cls, key, step.is_restoring, problem, step.key, step.removal))
     return halted
 
 

@@ -70,6 +70,8 @@ UNDO_DROPPED = f"it is not undone, because {OTHER_OPTIONS.explanation}"
 
 TURN_FAILED = "its turn has failed after the attempt"
 
+APPEARED = "it has appeared although no restoration has succeeded, so it may lack data"
+
 LEFT_AS_IT_IS = "it is left as it is, because an undo neither deletes nor overwrites data"
 
 MAX_FORMER_RESOURCES = 500
@@ -398,8 +400,17 @@ class _Review:
         elif not observation.is_settling(self._id):
             if observation.is_gone(self._id):
                 return True
+            if record.attempts.failures:  # The controller has asked for a retry, but perhaps only after it had begun.
+                self._halt_undo(APPEARED)
             _drop_undo(self._now, record, LEFT_AS_IT_IS)
         return False
+
+    def _halt_undo(self, problem: str) -> None:
+        """Note that an undo has not brought back the data of a resource."""
+        record = self._record
+        if self._declared.restores_deleted and isinstance(record.undo, Restore):
+            step = DataStep(record.undo.key, problem, record.name, is_restoring=True)
+            record.begin_data_step(self._now, self._id, step)
 
     def _verify_undo(self) -> None:
         """Judge an undo by a discovery that follows it, and have it repeated if it has had no effect."""
@@ -422,9 +433,7 @@ class _Review:
             return
         record.handle(self._now, UndoMissed(f"a discovery after the return shows that it {contradiction}"))
         assert isinstance(record.state, Reverting)
-        if self._declared.restores_deleted and isinstance(record.undo, Restore):
-            record.begin_data_step(self._now, self._id, record.undo.key, record.name, is_restoring=True)
-            record.note_step_result(record.error)
+        self._halt_undo(record.error)
         self._declared.back_off(self._now, record, record.state.misses)
 
     def _find_contradiction(self) -> str:

@@ -46,7 +46,7 @@ from ..class_decisions.reports import status_item
 from ..class_decisions.undo import note_undo, note_undo_error, undo_request
 from ..state.declared_class import DeclaredClass
 from ..state.entries import Observation
-from ..state.states import Restore, Reverting, SetBack
+from ..state.states import UNKNOWN_OUTCOME, DataStep, Restore, Reverting, SetBack
 from .surroundings import Surroundings, now
 
 log = logging.getLogger(__name__)
@@ -107,16 +107,19 @@ class ChangeSender:
             return True
         return False
 
+    def _is_planned_as_reversible(self, change: PlannedChange) -> bool:
+        """Return whether the plan of a removal has shown it as a deletion of data that replaces no earlier copy."""
+        removal = self._surroundings.mirror.removals.get(change.name)
+        is_without_copy = removal is not None and self._surroundings.number in removal.nodes_without_copy
+        return is_without_copy and self._declared.restores_deleted
+
     async def _look_for_forgotten_attempt(self, change: PlannedChange, observation: Observation) -> None:
         """Halt a removal that an earlier run may have tried, and raise Refused then. Raises CoveyError.
 
         If the plan has seen no copy, one that exists now is from such an attempt, and must not be replaced. The journal
         cannot show that the attempt has left the resource intact, since it may have been lost or reverted.
         """
-        removal = self._surroundings.mirror.removals.get(change.name)
-        if removal is None or self._surroundings.number not in removal.nodes_without_copy:
-            return
-        if not self._declared.restores_deleted or change.name in self._declared.watched_removals:
+        if not self._is_planned_as_reversible(change) or change.name in self._declared.watched_removals:
             return
         if self._declared.record_of(change.entry).data_step:
             return  # A verdict permits this attempt.
@@ -129,9 +132,8 @@ class ChangeSender:
             return
         if responses != [True]:
             raise Refused("its controller cannot tell whether an earlier attempt has saved a copy")
-        record = self._declared.keep_record(change.entry)
-        record.begin_data_step(now(), change.entry.id, change.key, change.name, is_restoring=False)
-        record.note_step_result(FORGOTTEN_ATTEMPT)
+        step = DataStep(change.key, FORGOTTEN_ATTEMPT, change.name)
+        self._declared.keep_record(change.entry).begin_data_step(now(), change.entry.id, step)
         raise Refused(FORGOTTEN_ATTEMPT)
 
     @contextmanager
@@ -157,7 +159,7 @@ class ChangeSender:
         record = self._declared.records[request.id]
         earlier = record.data_step
         with self._copying([request.id]):
-            record.begin_data_step(now(), request.id, request.values, removal, is_restoring=is_restoring)
+            record.begin_data_step(now(), request.id, DataStep(request.values, UNKNOWN_OUTCOME, removal, is_restoring))
             if problem := await self._surroundings.journal.save():
                 record.data_step = earlier
                 raise Failed(problem)
@@ -270,9 +272,8 @@ class ChangeSender:
         try:
             row = await self._attempt(request, "", is_restoring=True)
         except ResourceStays as error:
-            if record.is_restoring:
-                record.begin_data_step(now(), request.id, change.key, "", is_restoring=True)  # The verdict is used.
-                record.note_step_result(f"restore failed: {error.message}")
+            if record.is_restoring:  # This uses the verdict up.
+                record.begin_data_step(now(), request.id, DataStep(change.key, f"restore failed: {error.message}"))
                 raise
             change.entry.missing_data = f"is defined without its earlier data: {error.message}"
             log.warning("resources/%s %s", change.name, change.entry.missing_data)
@@ -300,6 +301,9 @@ class ChangeSender:
         """
         if request.what == "undefine" and await self._is_spared(change):
             change.note_staying(NOT_CREATED)
+            return
+        if not change.is_deletion and self._is_planned_as_reversible(change):
+            change.note_staying("its plan has not said that its original would be restored over it")
             return
         runner = self._surroundings.runner
         self._refuse_if_used_by_failover(change)

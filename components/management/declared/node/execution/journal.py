@@ -27,7 +27,7 @@ from ...model.actors import JOURNALS_PREFIX
 from ...model.compatibility import ReleasedJournal, upgrade_journal
 from ...model.declaration import FILE_CLASS, source_name
 from ..state.record import Record, Records
-from ..state.states import Applying, Restore, Reverting, Undefine
+from ..state.states import UNKNOWN_OUTCOME, Applying, DataStep, Restore, Reverting
 
 log = logging.getLogger(__name__)
 
@@ -51,13 +51,6 @@ ADDED_FIELDS = {
 
 Format 6 has added `data_step`. An actor writes that in any format, so that an upgraded successor knows of it.
 """
-
-FORMAT_FEATURES = {
-    4: ResourcesCapability.REMOVAL_TABLE,
-    5: ResourcesCapability.UNUSED_COPIES,
-    6: ResourcesCapability.SINGLE_ATTEMPTS,
-}
-"""What a node needs in order to read each format."""
 
 MAX_STORED_BYTES = 960 * 1024
 """The compressed size of an actor's journal, which must fit in one value."""
@@ -105,34 +98,27 @@ def _infer_unused_copies(records: Records) -> None:
 
 
 def _infer_data_steps(records: Records) -> None:
-    """Count each unfinished deletion or restoration as attempted, since earlier releases have retried them at will."""
+    """Count each unfinished removal as attempted, since earlier releases have not recorded their attempts.
+
+    An unfinished restoration of a declared resource needs no conversion: the next discovery shows what it has left.
+    """
     for cls in records.keys() - {FILE_CLASS}:
         for resource_id, record in records[cls].items():
-            if record.data_step or record.change is None:
-                continue
-            undo, state = record.undo, record.state
-            is_removal = source_name(record.name) != record.name
-            if is_removal:
-                # Only a deletion notes `copy_digests`, so without them a rollback may be restoring the original.
-                is_restoring = record.is_original_saved and not (record.copy_digests or record.is_created)
-                is_attempted = bool(record.copy_digests or record.is_original_saved) and not record.note
-            else:
-                is_restoring = record.is_new and record.has_unused_copy and bool(record.copy_digests)
-                is_attempted = is_restoring
-            if is_attempted:
-                key = undo.key if isinstance(undo, Undefine | Restore) else {}
-                is_restoring |= isinstance(state, Reverting) and isinstance(undo, Restore)
-                removal = record.name if is_removal else ""
-                record.begin_data_step(0.0, resource_id, key, removal, is_restoring=is_restoring)
-                _infer_result(record)
+            is_removal = record.change is not None and source_name(record.name) != record.name
+            is_restorable = bool(record.copy_digests) or record.is_original_saved
+            if is_removal and is_restorable and not record.note and record.data_step is None:
+                record.begin_data_step(0.0, resource_id, _infer_removal(record))
 
 
-def _infer_result(record: Record) -> None:
-    """Note how the attempt of an earlier release has ended, as far as its record shows."""
-    if record.is_removing and record.has_removal_error:
-        record.note_step_result("an attempt has failed")
-    elif isinstance(record.state, Applying) and record.removed == record.state.change.version:
-        record.note_step_result("")
+def _infer_removal(record: Record) -> DataStep:
+    """Return the attempt that an earlier release has made at an unfinished removal, as far as its record shows."""
+    problem = "an attempt has failed" if record.has_removal_error else UNKNOWN_OUTCOME
+    if isinstance(record.state, Applying) and record.removed == record.state.change.version:
+        problem = ""
+    # Only a deletion notes `copy_digests`, so without them a rollback may be restoring the original.
+    is_restoring = not (record.copy_digests or record.is_created) or isinstance(record.state, Reverting)
+    key = record.undo.key if isinstance(record.undo, Restore) else {}
+    return DataStep(key, problem, record.name, is_restoring)
 
 
 def _as_format(data: bytes, number: int) -> bytes:
@@ -243,7 +229,12 @@ class RegistryJournal(Journal):
 
     async def _write(self, data: bytes) -> str:
         """Store the content compressed and as text. Only its size can make this fail, since the rest is retried."""
-        for number, feature in FORMAT_FEATURES.items():
+        needed = (
+            ResourcesCapability.REMOVAL_TABLE,
+            ResourcesCapability.UNUSED_COPIES,
+            ResourcesCapability.SINGLE_ATTEMPTS,
+        )
+        for number, feature in enumerate(needed, start=4):
             if number == self._format + 1 and await self._retry(partial(has_feature, self._bus, feature.name)):
                 self._format = number
         content = data if self._format >= FORMAT else _as_format(data, self._format)

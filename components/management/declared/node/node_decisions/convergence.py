@@ -147,7 +147,7 @@ class Convergence:
     def _delay_undos(self, now: float, cls: str, work: Work) -> None:
         """Postpone the undos of `cls` that must wait for an undo in another class.
 
-        They are taken out of `work`, and the class is planned again later. The undo `Undefine` deletes a resource that
+        They are taken out of `work`, and the class is planned again later. The undo `Undefine` deletes a file that
         the failed change has created. The undo `Restore` brings back a resource that the change has removed.
         """
         dependencies_of = self.workload.depends
@@ -156,10 +156,8 @@ class Convergence:
         for other, other_undo in self._list_pending_undos():
             if other == cls:
                 continue
-            # Deletions come last, since other undos may need the resource: stopping a systemd unit needs its file.
-            # Between two deletions, the dependent class goes first. Dependencies have no cycles, so one can proceed.
-            if not isinstance(other_undo, Undefine) or cls in dependencies_of.get(other, ()):
-                delays_deletions = True
+            # Deletions come last, since other undos may need the file: stopping a systemd unit needs its own.
+            delays_deletions = True
             # A dependency is restored first. For example, a group must exist before an account can return to it.
             if isinstance(other_undo, Restore) and other in dependencies_of.get(cls, ()):
                 delays_all = True

@@ -37,12 +37,7 @@ from .transitions import (
 MAX_MATCHED_DIGESTS = 20
 """The versions of a declaration to which a rollback can go, and still get a deleted resource back from its copy."""
 
-UNKNOWN_OUTCOME = "the outcome of its attempt is unknown"
-"""The `problem` of a data step from before its call until the controller responds."""
-
 HALTED = "covey makes no further attempt until a new plan permits one"
-
-MAX_PROBLEM_LENGTH = 300
 
 
 @dataclass(eq=False)
@@ -234,18 +229,16 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         if declared not in self.copy_digests:  # A user has permitted that after a failed restoration.
             self.copy_digests = (declared, *self.copy_digests)
 
-    def begin_data_step(
-        self, now: float, resource_id: str, key: dict[str, Any], removal: str, *, is_restoring: bool
-    ) -> None:
-        """Use up an attempt, whose outcome is unknown as yet. What an earlier restoration has left stays suspect."""
+    def begin_data_step(self, now: float, resource_id: str, step: DataStep) -> None:
+        """Use up an attempt, and give it an id. What an earlier restoration has left stays suspect."""
         step_id = digest([now, resource_id, self.data_step])
-        self.data_step = DataStep(step_id, key, removal, is_restoring or self.is_restoring, UNKNOWN_OUTCOME)
+        self.data_step = replace(step, id=step_id, is_restoring=step.is_restoring or self.is_restoring)
         self.has_unused_copy |= bool(self.copy_digests)
 
     def note_step_result(self, problem: str) -> None:
         """Halt the data step because of a `problem`, or with "" note its success. Other classes have no such step."""
         if self.data_step is not None:
-            self.data_step = replace(self.data_step, problem=problem[:MAX_PROBLEM_LENGTH])
+            self.data_step = replace(self.data_step, problem=problem)
 
     def note_match(self, digest: str) -> None:
         """Record whether covey has created or adopted the resource, now that it matches its declaration.

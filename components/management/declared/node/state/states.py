@@ -96,6 +96,10 @@ class Failure(_Stored, frozen=True):
     turn: str = ""
 
 
+UNKNOWN_OUTCOME = "the outcome of its attempt is unknown"
+"""The `problem` of a data step from before its call until the controller responds."""
+
+
 class DataStep(_Stored, frozen=True):
     """The last attempt to delete or restore the resource with this `key`, if its class holds data.
 
@@ -103,11 +107,11 @@ class DataStep(_Stored, frozen=True):
     *halted* once its call has ended. `model/halts.py` explains the rest.
     """
 
-    id: str
-    key: dict[str, Any] = {}
+    key: dict[str, Any]
+    problem: str
     removal: str = ""
     is_restoring: bool = False
-    problem: str = ""
+    id: str = ""
 
 
 class Settled(_Stored, frozen=True, tag="settled"):
