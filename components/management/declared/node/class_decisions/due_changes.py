@@ -241,7 +241,7 @@ class _Planner:
         declared, observation = self._declared, self._observation
         if not declared.restores_deleted or entry.declaration.tombstone or record.is_restoring:
             return
-        if entry.declaration.digest not in record.copy_digests or observation.listed_at < entry.declared_at:
+        if not record.copy_digests or observation.listed_at < entry.declared_at:
             return
         exists = not observation.problem and observation.attributes(entry.id) is not None
         if not record.has_unused_copy and observation.is_gone(entry.id):

@@ -31,10 +31,11 @@ from ..state.entries import (
     digest,
     is_comparable,
 )
-from ..state.record import Record
+from ..state.record import TURN_FAILED, Record
 from ..state.states import (
     Applying,
     Changing,
+    DataStep,
     Failed,
     Failure,
     GivenUp,
@@ -67,8 +68,6 @@ from ..state.transitions import (
 REPLACED = "the declaration was replaced before the change had succeeded"
 
 UNDO_DROPPED = f"it is not undone, because {OTHER_OPTIONS.explanation}"
-
-TURN_FAILED = "its turn has failed after the attempt"
 
 APPEARED = "it has appeared although no restoration has succeeded, so it may lack data"
 
@@ -115,19 +114,15 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
 
 
 def _review_data_step(declared: DeclaredClass, resource_id: str) -> None:
-    """Halt a removal whose turn has failed, and end a halted step about which somebody has decided."""
+    """End a halted step about which somebody has decided."""
     record = declared.records[resource_id]
-    if (step := record.data_step) is None:
+    if (step := record.halted) is None:
         return
     entry = declared.entry_of(resource_id)
     if not step.key and entry and entry.target:  # 0.8.0 has recorded none.
         record.data_step = replace(step, key=entry.target.key)
-    if not step.problem:
-        if record.has_failed and isinstance(record.undo, Restore):
-            record.note_step_result(TURN_FAILED)
-    elif not step.is_restoring:
-        if not declared.is_pending(step.removal):  # The removal is cancelled, or replaced by a new one.
-            record.data_step = None
+    if not step.is_restoring and not declared.is_pending(step.removal):  # It is cancelled, or replaced by a new one.
+        record.data_step = None
     elif declared.verdicts.get(step.id) == "keep":
         record.data_step = None
         if _is_declared(declared, resource_id):
@@ -391,12 +386,15 @@ class _Review:
         It also ends once a restoration has failed, since that has only one attempt.
         """
         record, observation = self._record, self._observation
+        since = max(record.attempts.since, record.attempts.retry_at)  # A retry needs a discovery after its back-off.
         if record.is_restoring:
             _drop_undo(self._now, record, record.error or LEFT_AS_IT_IS)
         elif observation.problem or observation.is_outstanding(self._id):
             record.handle(self._now, ErrorNoted(observation.problem or OUTSTANDING))  # The turn reports this, and ends.
-        elif observation.listed_at < record.attempts.since:
-            self._work.discover(record.attempts.since)
+        elif since > self._now:
+            self._work.plan_at(since)
+        elif observation.listed_at < since:
+            self._work.discover(since)
         elif not observation.is_settling(self._id):
             if observation.is_gone(self._id):
                 return True

@@ -123,6 +123,8 @@ class ChangeSender:
             return
         if self._declared.record_of(change.entry).data_step:
             return  # A verdict permits this attempt.
+        if self._surroundings.number < 0:
+            return  # An actor's journal goes back only with the registry, and that drops the pending removals.
         assert observation.description is not None
         service = f"controller.{observation.description.controller}"
         controller = call_controller(self._surroundings.bus, service=service, timeout=CALL_TIMEOUT_SECONDS)

@@ -157,7 +157,7 @@ class Convergence:
             if other == cls:
                 continue
             # Deletions come last, since other undos may need the file: stopping a systemd unit needs its own.
-            delays_deletions = True
+            delays_deletions |= not isinstance(other_undo, Undefine)
             # A dependency is restored first. For example, a group must exist before an account can return to it.
             if isinstance(other_undo, Restore) and other in dependencies_of.get(cls, ()):
                 delays_all = True

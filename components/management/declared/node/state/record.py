@@ -26,6 +26,7 @@ from .transitions import (
     Event,
     Opened,
     Released,
+    RemovalSeen,
     RemovedByHand,
     ResourceChanged,
     UndoEnded,
@@ -36,6 +37,8 @@ from .transitions import (
 
 MAX_MATCHED_DIGESTS = 20
 """The versions of a declaration to which a rollback can go, and still get a deleted resource back from its copy."""
+
+TURN_FAILED = "its turn has failed after the attempt"
 
 HALTED = "covey makes no further attempt until a new plan permits one"
 
@@ -153,8 +156,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         if isinstance(event, Closed | Released):
             self.replaced_secrets = ""
             self.has_removal_error = False
-        if isinstance(event, RemovedByHand) or (isinstance(event, Closed) and not self.halted):
-            self.data_step = None
+        if self.data_step:
+            self.data_step = _follow_removal(self.data_step, event)
         match event:
             case Opened() | ResourceChanged() | ChangeAbandoned() | UndoMade() | UndoMissed():
                 self.attempts = Attempts(now)
@@ -440,6 +443,20 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         elif self.error:
             parts.append(self.error)
         return "; ".join(parts)
+
+
+def _follow_removal(step: DataStep, event: Event) -> DataStep | None:
+    """Return a data step after an event. That of a successful removal lasts until nothing can make the removal fail."""
+    match event:
+        case RemovedByHand():
+            return None
+        case Closed() if not step.problem:
+            return None
+        case RemovalSeen() if not step.problem:
+            return replace(step, is_restoring=False)
+        case ChangeFailed() if not step.problem:
+            return replace(step, problem=TURN_FAILED)
+    return step
 
 
 Records = dict[str, dict[str, Record]]
