@@ -10,7 +10,6 @@ from functools import partial
 import pytest
 from support.declared.removals.cluster import connect_plans
 from support.declared.removals.database_world import (
-    CHECKED,
     CLUSTER_SCOPE,
     GUARDED,
     UNTIL_SETTLED,

@@ -224,7 +224,7 @@ def test_a_deletion_that_a_reverted_host_repeats_keeps_its_copy(world, monkeypat
     played.finish()
     journal = host.saved_journal
     with monkeypatch.context() as patch:
-        patch.setattr(played.cluster, "_drop_removals", returning(None))  # The removal stays pending.
+        patch.setattr(played.cluster, "_drop_removals", store_nothing)  # The removal stays pending.
         played.roll_back_all(undefine=True)
     host.restart(journal)
     played.cluster.distribute()
@@ -242,14 +242,6 @@ def test_a_restoration_that_deletes_is_marked_although_a_reverted_host_takes_the
     names = ["declare", "revert", "drop", "declare", "revert", "drop", "declare", "roll_back"]
     choices = [10, 64, 31, 55, 7, 4, 10, 46]
     assert play(83, [(*step, UNTIL_SETTLED) for step in zip(names, choices, strict=True)], world) is None
-
-
-@pytest.mark.parametrize("restarts", [False, True])
-def test_a_deletion_that_was_undone_is_retried_unless_its_host_has_restarted(restarts, world):
-    episode = [*steps("declare break_call", PAGE), ("drop", PAGE, 2), *steps("restart" if restarts else "", PAGE)]
-    played = world(FULL_HOST + GUARDED)
-    assert play(None, episode, lambda _: played) is None
-    assert bool(played.hosts[0].resources["Page"]) == restarts
 
 
 def test_a_rollback_removes_a_resource_whose_creation_is_in_flight(world):
@@ -413,16 +405,6 @@ FAULTS = {
         (FULL_HOST, steps("declare use roll_back", PAGE + NEW_CONTENT)),
         "marked",
     ),
-    "a copy is denied": (
-        (previews.NodePreview, "_mark_replaced_copies", deny_copies),
-        (EMPTY_HOST, steps("declare drop", PAGE) + steps("declare roll_back", PAGE + NEW_CONTENT)),
-        "reported",  # The node finds the copy, and leaves the resource.
-    ),
-    "a journal knows every copy": (
-        (previews.NodePreview, "_ask_for_copies", ask_nothing),
-        (EMPTY_HOST, steps("declare drop revert declare drop", PAGE)),
-        "reported",  # The node finds the copy, and leaves the resource.
-    ),
     "a journal knows every attempt": (
         (change_sender.ChangeSender, "_look_for_forgotten_attempt", store_nothing),
         (EMPTY_HOST, steps("declare revert_in_deletion", PAGE + NEW_CONTENT)),
@@ -483,11 +465,6 @@ FAULTS = {
         (FULL_HOST, [*steps("declare break_call", PAGE + LATE), ("drop", PAGE, 3), *steps("roll_back", PAGE)]),
         "as it was",
     ),
-    "a resource that exists is restored": (
-        (DeclaredClass, "is_partly_restored", returning(False)),
-        (FULL_HOST, steps("declare drop break_call roll_back", PAGE + HALFWAY)),
-        "reported",
-    ),
     "an original is not restored": (
         (PlannedChange, "original_request", returning(None)),
         (FULL_HOST, steps("declare roll_back", FILE + NEW_CONTENT)),
@@ -517,3 +494,25 @@ def test_a_planted_fault_breaks_its_promise(fault, world, monkeypatch):
     assert play(variant, episode, world) is None
     monkeypatch.setattr(*patch)
     assert play(variant, episode, world).args[0] == promise
+
+
+DELETED = steps("declare drop", PAGE)
+
+
+@pytest.mark.parametrize(
+    ("patch", "episode"),
+    [
+        (("_mark_replaced_copies", deny_copies), [*DELETED, *steps("declare roll_back", PAGE + NEW_CONTENT)]),
+        (("_ask_for_copies", ask_nothing), steps("declare drop revert declare drop", PAGE)),
+    ],
+    ids=["the plan denies it", "the plan trusts the journal"],
+)
+def test_a_deletion_halts_at_a_copy_that_its_plan_has_not_seen(patch, episode, world, monkeypatch):
+    def count_halts():
+        played = world(EMPTY_HOST)
+        assert play(None, episode, lambda _: played) is None
+        return played.decided_steps
+
+    assert count_halts() == 0
+    monkeypatch.setattr(previews.NodePreview, *patch)
+    assert count_halts() == 1

@@ -158,12 +158,12 @@ class Cluster:
 
     # --- applies ---
 
-    async def apply(self, listed, undefine, on_plan=lambda _: None, **options):
+    async def apply(self, listed, undefine, on_plan=lambda _: None, asks=True, **options):
         """Plan, confirm and commit as the command does, with `--prune`. Return the plan that the user has seen.
 
         `on_plan` gets that plan before any node learns of it.
         """
-        file, plan, after = await self.plan(listed, undefine, **options)
+        file, plan, after = await self.plan(listed, undefine, asks, **options)
         on_plan(plan)
         if plan.changes or plan.cancelled_removals or plan.must_commit:
             self.commit(file, plan, after)
@@ -173,8 +173,8 @@ class Cluster:
             await host.declared_start_over()
         return plan
 
-    async def plan(self, listed, undefine, **options):
-        """Return the file, its plan, and the entries that it leads to."""
+    async def plan(self, listed, undefine, asks, **options):
+        """Return the file, its plan, and the entries that it leads to. Unless it `asks`, it permits no attempt."""
         file = ClusterFile("", prune=True, role=Role.ADMIN, version=self.version, owners=self.owners, **options)
         no_units = Stored("", [Item(cls, {}) for cls in self._classes])
         reviewer = review.Review(file, {cls: [each] for cls, each in self._classes.items()}, no_units)
@@ -185,7 +185,7 @@ class Cluster:
             file = replace(file, undefine=sorted(confirmed))
             plan = await self._plan(file, reviewer, listed, after)
         actions = ("define", "undefine") if undefine else ("define",)
-        if attempts := [row.halted_step for row in plan.node_changes if row.next_action in actions]:
+        if asks and (attempts := [row.halted_step for row in plan.node_changes if row.next_action in actions]):
             plan = await self._plan(replace(file, attempts=attempts), reviewer, listed, after)
         return file, plan, after
 

@@ -66,6 +66,7 @@ class DatabaseWorld:
         self._files = {0: {}}
         """By version, each key's name and content."""
         self._keeps = False
+        self._asks = True
 
     @property
     def _file(self):
@@ -120,6 +121,10 @@ class DatabaseWorld:
         """Decide by `resource keep` at the end, instead of confirming another attempt."""
         self._keeps = True
 
+    def switch_client(self, _):
+        """Change between a client of 0.8.0, which knows nothing of halted steps, and a present one."""
+        self._asks = not self._asks
+
     def _edit(self, file, choice):
         key = KEYS[choice % 2]
         name, _ = file.get(key, (key, ""))
@@ -137,7 +142,7 @@ class DatabaseWorld:
             self.ledger.note_plan(self.hosts, plan, self._file.keys(), file.keys(), undefine)
 
         try:
-            self._call(self.cluster.apply(self._list_entries(file), undefine, confirm, **options))
+            self._call(self.cluster.apply(self._list_entries(file), undefine, confirm, self._asks, **options))
         except Refused:
             return
         self._files[self.cluster.version] = file
@@ -228,7 +233,7 @@ class DatabaseWorld:
         subject = f"the failed {account.failed_step} of {key} on {host.name}"
         if not self._list_drift(host, key):
             raise Broken("visible", f"the drift lacks {subject}")
-        _, plan, _ = self._call(self.cluster.plan(self._list_entries(self._file), undefine=False))
+        _, plan, _ = self._call(self.cluster.plan(self._list_entries(self._file), undefine=False, asks=False))
         has_row = any(row.name[0] == key and host.name in row.nodes for row in plan.node_changes)
         if not has_row and not any(f"{CLASS} {key}" in each.replace("'", "") for each in plan.warnings):
             raise Broken("visible", f"a plan lacks {subject}")
@@ -240,6 +245,7 @@ class DatabaseWorld:
             raise Broken("returned", f"{key} on {host.name} lacks rows that a plan has promised")
 
     def finish(self):
+        self._asks = True
         for host in self.hosts:
             host.repair()
         if self.cluster.online != self.hosts:
@@ -292,7 +298,7 @@ class DatabaseWorld:
 
 
 CALL_FAULTS = {"break_deletion": 6, "break_restoration": 6, "break_save": 1, "break_journal": 1}
-INTERRUPTIONS = {"crash_soon": 5, "pause_soon": 2, "hide": 1, "restart": 1, "power": 2}
+INTERRUPTIONS = {"crash_soon": 5, "pause_soon": 2, "hide": 1, "restart": 1, "power": 2, "switch_client": 3}
 COMMANDS = {
     "declare": 5,
     "drop": 3,

@@ -62,6 +62,8 @@ class Host(ModelledNode):
         super().__init__(number, name, labels, clock)
         self.resources = resources
         self.has_had_fault = False
+        self.switched = set()
+        """The classes whose controllers have had other options."""
         self.uncertain_origins = set()
         """The classes whose resources count as adopted, because of a failed `define` or of other options."""
         self.damages_next_deletion = False
@@ -71,11 +73,6 @@ class Host(ModelledNode):
         self._deleted = {}
         """By class, the deleted resource whose data only the copy has."""
         self.on_lost_copy = lambda *_: None
-        self.on_skipped_deletion = lambda *_: None
-        self._saved_removals = set()
-        """The tombstones that were pending when the page's last copy was saved."""
-        self._interrupted_removals = set()
-        """What `_saved_removals` was at the last restart."""
         self._faults = {}
         self._late_calls = {}
         self._options = dict.fromkeys(CLASSES, "first")
@@ -84,17 +81,6 @@ class Host(ModelledNode):
         self._listed_at = dict.fromkeys(CLASSES, clock())
         self._hidden_until = dict.fromkeys(CLASSES, -math.inf)
         self._absences = Absences()
-
-    def restart(self, earlier_journal=None):
-        """The controllers keep their copies."""
-        self._interrupted_removals = self._saved_removals
-        super().restart(earlier_journal)
-
-    async def note_declined(self, name):
-        """Pass on that a deletion is skipped because of a restart. The real function makes `--wait` fail."""
-        notes = [record.note for record in self.convergence.workload.records.get("Page", {}).values()]
-        if name in self._interrupted_removals and f"stays: {FORGOTTEN_ATTEMPT.explanation}" in notes:
-            self.on_skipped_deletion(self, "Page")
 
     def advance_backend(self):
         self._finish_late_calls()
@@ -129,6 +115,7 @@ class Host(ModelledNode):
             return False  # A reload waits for a running call.
         self._late_calls.pop(cls, None)
         self.has_had_fault = True
+        self.switched.add(cls)
         self.uncertain_origins.add(cls)
         self._options[cls] = f"from {self._clock():.4f}"
         self._absences.forget(cls)
@@ -158,13 +145,14 @@ class Host(ModelledNode):
         listed = self._listed[cls]
         return listed and {"Path": KEY, "Content": listed.content, "Mode": listed.mode}
 
-    def is_partly_restored(self, cls):
-        declared = self.convergence.workload.classes.get(cls)
-        return declared is not None and any(map(declared.is_partly_restored, declared.entries.values()))
-
     def is_original(self, cls, stored):
         """Return whether the controller has saved `stored`, which may be None, as the original."""
         return self._copies.get((cls, "original"), "none saved") == stored
+
+    def accept_damage(self, cls):
+        """If a resource has only partial data, let those count as its data."""
+        if (stored := self.resources[cls]) and stored.data == PARTIAL:
+            self.resources[cls] = stored._replace(data=f"remains at {self._clock():.4f}")
 
     def accept_damaged_copies(self, cls):
         """Where a copy has only partial data, let those count as the resource's data."""
@@ -196,8 +184,6 @@ class Host(ModelledNode):
         if point == "removal" and (lost := self._deleted.pop(cls, None)):
             self.on_lost_copy(self, cls, lost)
         self._copies[cls, point] = self.resources[cls]
-        if (cls, point) == ("Page", "removal"):
-            self._saved_removals = set(self.mirror.removals)
         self.journal_during_save = self.saved_journal
         return [""]
 

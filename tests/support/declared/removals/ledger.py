@@ -76,7 +76,7 @@ class Ledger:
             for key in after - before:
                 self.accounts[host, key].permits[RETURN] = Permit()
             for key in before - after:
-                self.accounts[host, key].promised_rows = frozenset()
+                self._cancel_return(host, key)
             for removal in plan.cancelled_removals:
                 self._cancel_removal(host, removal.key)
             for row in plan.node_changes:
@@ -108,12 +108,19 @@ class Ledger:
         account.has_fresh_copy = False
         account.is_decided |= account.failed_step == REMOVAL
 
+    def _cancel_return(self, host, key):
+        """A node that lags behind may still restore a database that is gone, but overwrites none."""
+        account = self.accounts[host, key]
+        account.promised_rows = frozenset()
+        if RETURN in account.permits:
+            account.permits[RETURN] = Permit()
+
     def note_keep(self, host, key):
         self._cancel_removal(host, key)
         account = self.accounts[host, key]
         if account.failed_step == RETURN:
             account.failed_step = ""
-            account.promised_rows = frozenset()
+            self._cancel_return(host, key)
 
     def note_change_by_hand(self, host, key):
         """Somebody has created or deleted a database, so it is no longer what an attempt has left."""

@@ -11,7 +11,7 @@
 
 The last promise gives way where keeping it would break `slip` or `adopted`. `_list_allowed` has both cases.
 It is not checked for a host's `uncertain_origins`.
-`done` and `reported` give way if a host restarts between two attempts at a deletion, and reports it as skipped.
+The operator confirms another attempt at each step that halts. `database_world.py` judges those steps.
 
 An episode is a list of `(operation, choice, rounds to run afterwards)`. The choice also selects the class.
 """
@@ -24,6 +24,7 @@ from covey.components.management.declared.apply.review import as_written
 from covey.components.management.declared.model.actors import actor_name, actor_number
 from covey.components.management.declared.model.declaration import SECTION
 from covey.components.management.declared.model.selectors import encode_selector
+from covey.components.management.declared.store.halts import read_halted, store_verdicts
 from covey.components.sections.owners import entry_path
 from covey.errors import Refused
 
@@ -32,6 +33,7 @@ from support.declared.removals.host import CLASSES, FOUND, KEY, PARTIAL, Fault, 
 from support.declared.world import Broken
 
 UNTIL_SETTLED = 100
+MAX_DECISIONS = 8
 VARIANTS = 128
 CHOICES = 72
 PAGE_WITH_UNDEFINE = 1
@@ -71,9 +73,9 @@ class RemovalWorld:
         self.hosts = list(self._create_hosts(clock, variant))
         for host in self.hosts:
             host.on_lost_copy = self._check_lost_copy
-            host.on_skipped_deletion = lambda *place: self._doomed.discard(place)
         self.cluster = Cluster(self.hosts, clock, {cls: CLASSES[cls] for cls in self._classes})
         self.cluster.on_complete = self._check_completion
+        self.decided_steps = 0
         self._has_lost_host = False
         self._has_switched = False
         self._also_listed = {}
@@ -109,22 +111,44 @@ class RemovalWorld:
 
     def run(self, rounds):
         is_settled = self._call(self.cluster.run(rounds))
-        if not is_settled and rounds == UNTIL_SETTLED and self._remove_refused_restorations():
-            is_settled = self._call(self.cluster.run(rounds))
-        while is_settled and self._has_given_up() and (faulty := [host for host in self.hosts if host.has_had_fault]):
-            faulty[0].has_had_fault = False
-            self.cluster.start_rollout()  # The operator retries what a fault has halted.
+        for _ in range(MAX_DECISIONS):
+            if not (is_settled and (self._decide_halted_steps() or self._retry_after_fault())):
+                break
             is_settled = self._call(self.cluster.run(rounds))
         if rounds == UNTIL_SETTLED and not is_settled:
             raise Broken("done", "the hosts never settle")
         return is_settled
 
-    def _remove_refused_restorations(self):
-        """A node with other options refuses to repeat a restoration, until the operator removes what is there."""
-        refused = [host for host in self.hosts if self._has_switched and host.is_partly_restored("Page")]
-        for host in refused:
-            host.write("Page", None)
-        return bool(refused)
+    def _decide_halted_steps(self):
+        """Permit another attempt at each halted step, which a plan marks. Return whether there is any."""
+        halted = self._call(read_halted(self.cluster))
+        verdicts = {}
+        for number, step in halted:
+            host = self.cluster.by_number[number]
+            if not host.is_online:
+                continue
+            self._irreversible.add((host, step.cls))
+            if any(each.cls == step.cls for each in host.mirror.tombstones.values()):
+                verdicts[step.id] = "remove"
+            elif is_declared(self.cluster.entries, host, step.cls) and step.cls not in host.switched:
+                verdicts[step.id] = "restore"
+            else:
+                verdicts[step.id] = "keep"
+                host.accept_damage(step.cls)
+        self.decided_steps += len(verdicts)
+        if verdicts:
+            self._call(store_verdicts(self.cluster, verdicts))
+            self.cluster.start_rollout()
+        return bool(verdicts)
+
+    def _retry_after_fault(self):
+        """Retry what a fault has halted, once for each host. Return whether there is such a thing."""
+        faulty = [host for host in self.hosts if host.has_had_fault]
+        if not (faulty and self._has_given_up()):
+            return False
+        faulty[0].has_had_fault = False
+        self.cluster.start_rollout()
+        return True
 
     def _has_given_up(self):
         return self.cluster.is_halted or any(host.node.given_up for host in self.hosts)
@@ -391,7 +415,7 @@ class RemovalWorld:
             return
         settled = self._settled[host][cls]
         is_new = settled is None or settled.data != before.data
-        if is_new and self._is_guarded and cls in RESTORABLE:
+        if is_new and self._is_guarded and cls == "File":
             return  # A guarded creation is undone if its declaration is replaced before it has succeeded.
         row = self._marks.get((host, cls))
         if row is None:
