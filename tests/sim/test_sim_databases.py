@@ -8,6 +8,14 @@ import os
 from functools import partial
 
 import pytest
+from covey.components.management.declared.apply import halted_plan, section
+from covey.components.management.declared.node.class_decisions import reports
+from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
+from covey.components.management.declared.node.execution import change_sender
+from covey.components.management.declared.node.execution.journal import Journal
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.record import Record
+from msgspec.structs import replace
 from support.declared.removals.cluster import connect_plans
 from support.declared.removals.database_world import (
     CLUSTER_SCOPE,
@@ -26,9 +34,7 @@ EPISODES = int(os.environ.get("COVEY_EPISODES", 4 * VARIANTS))
 BLOCKS = 1 + EPISODES // 1000
 
 # Parts of a choice, which add up.
-A, B = range(2)
 NEW_CONTENT = 4
-UNHEALTHY = 8
 WITHOUT_UNDEFINE = 10
 
 
@@ -51,7 +57,7 @@ def test_each_promise_holds(block, world):
             pytest.fail(f"seed {seed}: play({variant}, {episode}, world) breaks {play(variant, episode, world)}")
 
 
-def step(name, choice=A):
+def step(name, choice=0):
     return (name, choice, UNTIL_SETTLED)
 
 
@@ -79,3 +85,54 @@ INCIDENTS = {
 def test_no_row_is_lost_unmarked(incident, scope, world):
     variant, episode = INCIDENTS[incident]
     assert play(variant + scope, episode, world) is None
+
+
+def returning(value):
+    return lambda *_: value
+
+
+def responding(value):
+    async def respond(*_):
+        return value
+
+    return respond
+
+
+def permit_without_mark(*arguments, permit=halted_plan.HaltedSteps._permit):
+    return replace(permit(*arguments), is_irreversible=False)
+
+
+DELETED = [BOTH, step("drop")]
+REFUSED = [BOTH, REFUSED_DELETION, step("drop")]
+HALF_RESTORED = [*DELETED, HALF_RESTORATION, step("declare")]
+LEFT_UNDECLARED = [*HALF_RESTORED, step("roll_back", WITHOUT_UNDEFINE)]
+
+FAULTS = {
+    "a deletion is retried": ((DeclaredClass, "find_halted_step", returning(None)), REFUSED, "attempt"),
+    "a restoration is retried": ((DeclaredClass, "find_halted_step", returning(None)), HALF_RESTORED, "overwritten"),
+    "an attempt is not stored": (
+        (Journal, "save", responding("")),
+        [*DELETED, step("declare"), REFUSED_DELETION, step("drop"), step("restart")],
+        "attempt",
+    ),
+    "a further attempt is not marked": ((halted_plan.HaltedSteps, "_permit", permit_without_mark), REFUSED, "attempt"),
+    "no copy is saved": ((PlannedChange, "_needs_removal_copy", returning(False)), DELETED, "lost"),
+    "incomplete data count as restored": ((Record, "is_restoring", False), HALF_RESTORED, "adopted"),
+    "the drift omits a halted step": ((reports, "list_halted", returning([])), LEFT_UNDECLARED, "visible"),
+    "a plan omits a halted step": ((section, "read_halts", responding([])), LEFT_UNDECLARED, "visible"),
+    "a call that never ran is an attempt": (
+        (change_sender, "was_unavailable", returning(False)),
+        [BOTH, fault("break_deletion", Fault.UNAVAILABLE), step("drop")],
+        "unused",
+    ),
+    "a copy is ignored": ((PlannedChange, "copy_request", returning(None)), [*DELETED, step("declare")], "returned"),
+    "a decision is ignored": ((DeclaredClass, "note_verdicts", returning(None)), REFUSED, "progress"),
+}
+
+
+@pytest.mark.parametrize("name", FAULTS)
+def test_a_planted_fault_breaks_its_promise(name, world, monkeypatch):
+    patch, episode, promise = FAULTS[name]
+    assert play(0, episode, world) is None
+    monkeypatch.setattr(*patch)
+    assert play(0, episode, world).args[0] == promise

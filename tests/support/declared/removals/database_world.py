@@ -215,6 +215,7 @@ class DatabaseWorld:
     # --- promises ---
 
     def check_settled(self):
+        self.ledger.note_settled()
         for host in self.cluster.online:
             for key in KEYS:
                 self._check_visibility(host, key)
@@ -271,7 +272,7 @@ class DatabaseWorld:
 
     def _check_unused_permits(self):
         """A failure elsewhere may hold a removal up."""
-        if self.ledger.has_restarted_after_save or self.ledger.unsuccessful_attempts:
+        if self.ledger.has_restarted_in_step or self.ledger.unsuccessful_attempts:
             return
         for (host, key), account in self.ledger.accounts.items():
             permit = account.permits.get(REMOVAL)

@@ -64,7 +64,9 @@ class Ledger:
         self.accounts = defaultdict(Account)
         self.unsuccessful_attempts = 0
         """Those that have not reported a success, and the undos."""
-        self.has_restarted_after_save = False
+        self.has_restarted_in_step = False
+        """Whether a node has restarted between a save and the record of the attempt's result."""
+        self._hosts_in_step = set()
 
     # --- what the operator has seen and decided ---
 
@@ -100,7 +102,9 @@ class Ledger:
         elif row.action in ("define", "set") and is_marked:
             account.permits[RETURN] = Permit(is_marked=True)
         elif row.action == "define" and (copy := host.copies.get((key, "removal"))):
-            account.promised_rows = frozenset(copy.rows)
+            # An original that is being restored replaces the database, as an earlier plan has said.
+            is_being_replaced = account.failed_step == REMOVAL and account.restores_original
+            account.promised_rows = frozenset(() if is_being_replaced else copy.rows)
 
     def _cancel_removal(self, host, key):
         account = self.accounts[host, key]
@@ -143,10 +147,13 @@ class Ledger:
         if lost and not (permit and permit.is_marked):
             raise Broken("lost", f"{host.name} replaces the only copy of {len(lost)} rows of {key}")
         self.accounts[host, key].has_fresh_copy = True
+        self._hosts_in_step.add(host)
 
     def note_restart(self, host):
-        accounts = [account for (each, _), account in self.accounts.items() if each is host]
-        self.has_restarted_after_save |= any(account.has_fresh_copy for account in accounts)
+        self.has_restarted_in_step |= host in self._hosts_in_step
+
+    def note_settled(self):
+        self._hosts_in_step = {host for (host, _), account in self.accounts.items() if account.has_fresh_copy}
 
     def note_configuration(self, host, key):
         account, database = self.accounts[host, key], host.databases.get(key)
@@ -172,6 +179,8 @@ class Ledger:
         if account.failed_step == step and not permit.is_marked:
             raise Broken("attempt", f"{subject} has failed, and no plan has marked its repetition")
         attempt = Attempt(host, key, step, permit, account.has_fresh_copy)
+        self._hosts_in_step.add(host)
+        account.permits.pop(RETURN, None)
         account.may_undo = step == REMOVAL
         account.has_fresh_copy = account.is_decided = False
         account.failed_step = step
