@@ -113,7 +113,7 @@ FAULTS = {
     "an attempt is not stored": (
         (Journal, "save", responding("")),
         [*DELETED, step("declare"), REFUSED_DELETION, step("drop"), step("restart")],
-        "attempt",
+        "visible",
     ),
     "a further attempt is not marked": ((halted_plan.HaltedSteps, "_permit", permit_without_mark), REFUSED, "attempt"),
     "no copy is saved": ((PlannedChange, "_needs_removal_copy", returning(False)), DELETED, "lost"),

@@ -120,6 +120,9 @@ class Cluster:
         """The classes that the completed rollout has changed."""
         return {each.cls for name, each in self._rollout.wanted.items() if name in self._rollout.progress.completed}
 
+    def is_removing(self, cls, key):
+        return any(item.resource == (cls, key) for item in self._removals.items)
+
     def withholds(self, host):
         """Return whether the rollout has yet to bring some change to a host."""
         return bool(self._rollout.withheld(host.node))

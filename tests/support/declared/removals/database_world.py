@@ -259,10 +259,10 @@ class DatabaseWorld:
         self.retry(0)
         self._settle()
         self._check_unused_permits()
-        for decision in range(MAX_DECISIONS):
+        for _ in range(MAX_DECISIONS):
             if not self._list_problems():
                 return
-            self._decide(is_first=decision == 0)
+            self._decide()
             self._settle()
         raise Broken("progress", "; ".join(self._list_problems()))
 
@@ -279,13 +279,13 @@ class DatabaseWorld:
             if permit and key in host.databases and self._list_drift(host, key):
                 raise Broken("unused", f"{host.name} has never tried to remove {key}")
 
-    def _decide(self, is_first):
+    def _decide(self):
         """No apply goes on with the restoration of a database that is no longer declared."""
         for choice, key in enumerate(KEYS):
-            if self._keeps or not (is_first or key in self._file):
+            if self._keeps or not (key in self._file or self.cluster.is_removing(CLASS, key)):
                 self.keep(choice)
         self._apply(self._file, undefine=not self._keeps)
-        if self._keeps or not is_first:
+        if self._keeps:
             self.retry(0)  # Giving a step up does not resume a rollout that it has halted.
 
     def _list_problems(self):
