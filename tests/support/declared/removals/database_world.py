@@ -66,6 +66,7 @@ class DatabaseWorld:
         self._files = {0: {}}
         """By version, each key's name and content."""
         self._keeps = False
+        self._asks = True
 
     @property
     def _file(self):
@@ -120,6 +121,10 @@ class DatabaseWorld:
         """Decide by `resource keep` at the end, instead of confirming another attempt."""
         self._keeps = True
 
+    def switch_client(self, _):
+        """Change between a client of 0.8.0, which knows nothing of halted steps, and a present one."""
+        self._asks = not self._asks
+
     def _edit(self, file, choice):
         key = KEYS[choice % 2]
         name, _ = file.get(key, (key, ""))
@@ -137,7 +142,7 @@ class DatabaseWorld:
             self.ledger.note_plan(self.hosts, plan, self._file.keys(), file.keys(), undefine)
 
         try:
-            self._call(self.cluster.apply(self._list_entries(file), undefine, confirm, **options))
+            self._call(self.cluster.apply(self._list_entries(file), undefine, confirm, self._asks, **options))
         except Refused:
             return
         self._files[self.cluster.version] = file
@@ -210,6 +215,7 @@ class DatabaseWorld:
     # --- promises ---
 
     def check_settled(self):
+        self.ledger.note_settled()
         for host in self.cluster.online:
             for key in KEYS:
                 self._check_visibility(host, key)
@@ -228,7 +234,7 @@ class DatabaseWorld:
         subject = f"the failed {account.failed_step} of {key} on {host.name}"
         if not self._list_drift(host, key):
             raise Broken("visible", f"the drift lacks {subject}")
-        _, plan, _ = self._call(self.cluster.plan(self._list_entries(self._file), undefine=False))
+        _, plan, _ = self._call(self.cluster.plan(self._list_entries(self._file), undefine=False, asks=False))
         has_row = any(row.name[0] == key and host.name in row.nodes for row in plan.node_changes)
         if not has_row and not any(f"{CLASS} {key}" in each.replace("'", "") for each in plan.warnings):
             raise Broken("visible", f"a plan lacks {subject}")
@@ -240,6 +246,7 @@ class DatabaseWorld:
             raise Broken("returned", f"{key} on {host.name} lacks rows that a plan has promised")
 
     def finish(self):
+        self._asks = True
         for host in self.hosts:
             host.repair()
         if self.cluster.online != self.hosts:
@@ -252,10 +259,10 @@ class DatabaseWorld:
         self.retry(0)
         self._settle()
         self._check_unused_permits()
-        for decision in range(MAX_DECISIONS):
+        for _ in range(MAX_DECISIONS):
             if not self._list_problems():
                 return
-            self._decide(is_first=decision == 0)
+            self._decide()
             self._settle()
         raise Broken("progress", "; ".join(self._list_problems()))
 
@@ -265,20 +272,20 @@ class DatabaseWorld:
 
     def _check_unused_permits(self):
         """A failure elsewhere may hold a removal up."""
-        if self.ledger.has_restarted_after_save or self.ledger.unsuccessful_attempts:
+        if self.ledger.has_restarted_in_step or self.ledger.unsuccessful_attempts:
             return
         for (host, key), account in self.ledger.accounts.items():
             permit = account.permits.get(REMOVAL)
             if permit and key in host.databases and self._list_drift(host, key):
                 raise Broken("unused", f"{host.name} has never tried to remove {key}")
 
-    def _decide(self, is_first):
+    def _decide(self):
         """No apply goes on with the restoration of a database that is no longer declared."""
         for choice, key in enumerate(KEYS):
-            if self._keeps or not (is_first or key in self._file):
+            if self._keeps or not (key in self._file or self.cluster.is_removing(CLASS, key)):
                 self.keep(choice)
         self._apply(self._file, undefine=not self._keeps)
-        if self._keeps or not is_first:
+        if self._keeps:
             self.retry(0)  # Giving a step up does not resume a rollout that it has halted.
 
     def _list_problems(self):
@@ -292,7 +299,7 @@ class DatabaseWorld:
 
 
 CALL_FAULTS = {"break_deletion": 6, "break_restoration": 6, "break_save": 1, "break_journal": 1}
-INTERRUPTIONS = {"crash_soon": 5, "pause_soon": 2, "hide": 1, "restart": 1, "power": 2}
+INTERRUPTIONS = {"crash_soon": 5, "pause_soon": 2, "hide": 1, "restart": 1, "power": 2, "switch_client": 3}
 COMMANDS = {
     "declare": 5,
     "drop": 3,
