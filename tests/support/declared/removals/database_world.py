@@ -29,7 +29,7 @@ CLASS = "Database"
 UNTIL_SETTLED = 1000
 SETTLE_SECONDS = 5.0
 MAX_DECISIONS = 4
-CHOICES = 2880
+CHOICES = 3380
 
 # Parts of a variant, which add up.
 FOUND = 1
@@ -158,8 +158,8 @@ class DatabaseWorld:
     def _break_calls(self, method, choice):
         """Have the next call go wrong, or the next two, or only the second."""
         fault = list(Fault)[choice // 2 % len(Fault)]
-        other = list(Fault)[choice // 120 % len(Fault)]
-        faults = ([fault], [fault], [fault, fault], [fault, other], [None, fault])[choice // 24 % 5]
+        other = list(Fault)[choice // 130 % len(Fault)]
+        faults = ([fault], [fault], [fault, fault], [fault, other], [None, fault])[choice // 26 % 5]
         self._host(choice).faults[method] = faults
 
     def break_save(self, choice):
@@ -210,7 +210,7 @@ class DatabaseWorld:
             self.ledger.note_change_by_hand(self._host(choice), key)
 
     def _host(self, choice):
-        return self.hosts[choice // 1440 % len(self.hosts)]
+        return self.hosts[choice // 1690 % len(self.hosts)]
 
     # --- promises ---
 

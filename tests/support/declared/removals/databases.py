@@ -45,6 +45,8 @@ class Fault(Enum):
     """The controller exits halfway."""
     NO_EFFECT = auto()
     RETRY = auto()
+    RETRY_HALFWAY = auto()
+    """A restoration creates the database, and then asks for a retry. Any other call does nothing before that."""
     DECLINED = auto()
     UNAVAILABLE = auto()
     """The controller is not running, so the call never begins."""
@@ -58,9 +60,10 @@ _ERRORS = {
     Fault.LATE: lambda: Timeout("it has timed out"),
     Fault.LATE_HALFWAY: lambda: Timeout("it has timed out"),
     Fault.TIMED_OUT: lambda: Timeout("it has timed out"),
+    Fault.RETRY_HALFWAY: lambda: Retry("the connection is lost"),
     Fault.DIED: lambda: ServiceDied("the controller has exited"),
 }
-_ENDS_HALFWAY = (Fault.HALFWAY, Fault.LATE_HALFWAY, Fault.TIMED_OUT, Fault.DIED)
+_ENDS_HALFWAY = (Fault.HALFWAY, Fault.LATE_HALFWAY, Fault.TIMED_OUT, Fault.DIED, Fault.RETRY_HALFWAY)
 
 
 @dataclass
@@ -273,7 +276,7 @@ class DatabaseHost(ModelledNode):
         copy = self.copies[key, request.action] if request.what == "restore" else None
         faults = self.faults["restore" if copy else "undefine"]
         fault = faults.pop(0) if faults else None
-        if fault is Fault.RETRY:
+        if fault is Fault.RETRY or (fault is Fault.RETRY_HALFWAY and (not copy or key in self.databases)):
             raise Retry("the server is starting", after=2.0)
         if fault is Fault.UNAVAILABLE:
             raise Busy("the controller is not running", unavailable=True)

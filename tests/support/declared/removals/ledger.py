@@ -63,7 +63,7 @@ class Ledger:
     def __init__(self):
         self.accounts = defaultdict(Account)
         self.unsuccessful_attempts = 0
-        """Those that have not reported a success, and the undos."""
+        """Those that have not reported a success, the declined calls and the undos."""
         self.has_restarted_in_step = False
         """Whether a node has restarted between a save and the record of the attempt's result."""
         self._hosts_in_step = set()
@@ -93,6 +93,8 @@ class Ledger:
         if row.action == "release" and undefine and row.removal in ("delete", "restore"):
             account.restores_original = row.removal == "restore"
             account.permits[REMOVAL] = Permit(is_marked, account.restores_original, saves_nothing)
+            if is_marked and account.failed_step == RETURN and key not in host.databases:
+                account.failed_step = ""  # The restoration is given up, and has left nothing to remove.
         elif row.action == "undefine" and row.halted_step:
             account.permits[REMOVAL] = Permit(is_marked, account.restores_original, saves_nothing)
         elif row.action == "undefine" and is_marked and REMOVAL in account.permits:
@@ -201,6 +203,7 @@ class Ledger:
         account = self.accounts[host, key]
         account.promised_rows = frozenset()
         account.is_decided = True
+        self.unsuccessful_attempts += 1
 
     def note_success(self, attempt):
         self.accounts[attempt.host, attempt.key].failed_step = ""
