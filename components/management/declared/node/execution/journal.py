@@ -98,21 +98,22 @@ def _infer_unused_copies(records: Records) -> None:
 
 
 def _infer_data_steps(records: Records) -> None:
-    """Count each unfinished removal as attempted, since earlier releases have not recorded their attempts.
+    """Count each unfinished removal as attempted, since the formats up to 5 do not record attempts.
 
     An unfinished restoration of a declared resource needs no conversion: the next discovery shows what it has left.
     """
     for cls in records.keys() - {FILE_CLASS}:
         for resource_id, record in records[cls].items():
-            is_removal = record.change is not None and source_name(record.name) != record.name
+            was_undone = bool(record.copy_digests) and not record.removed  # It may be settled, and still be pending.
+            is_removal = source_name(record.name) != record.name and (record.change is not None or was_undone)
             is_restorable = bool(record.copy_digests) or record.is_original_saved
             if is_removal and is_restorable and not record.note and record.data_step is None:
                 record.begin_data_step(0.0, resource_id, _infer_removal(record))
 
 
 def _infer_removal(record: Record) -> DataStep:
-    """Return the attempt that an earlier release has made at an unfinished removal, as far as its record shows."""
-    problem = "an attempt has failed" if record.has_removal_error else UNKNOWN_OUTCOME
+    """Return the attempt that 0.8.0 or older has made at an unfinished removal, as far as its record shows."""
+    problem = "an attempt has failed" if record.has_removal_error or record.change is None else UNKNOWN_OUTCOME
     if isinstance(record.state, Applying) and record.removed == record.state.change.version:
         problem = ""
     # Only a deletion notes `copy_digests`, so without them a rollback may be restoring the original.

@@ -357,8 +357,8 @@ class DeclaredClass:
         if not self.restores_deleted and not self.keeps_edits(entry):
             return False
         # A finished removal clears `matched_digests`, and they fill again when the resource matches a declaration.
-        # `removed` is set as soon as the removal has been carried out, which is before they are cleared.
-        has_existed_again = not record.removed and bool(record.matched_digests)
+        # `removed` is set as soon as the removal has been carried out. One that has failed may have deleted it too.
+        has_existed_again = not (record.removed or record.is_removing) and bool(record.matched_digests)
         return not has_existed_again
 
     def has_unused_copy(self, resource_id: str) -> bool:
