@@ -91,12 +91,8 @@ class PlannedChange:
         """
         record = self._declared.record_of(self.entry)
         points: list[SavePoint] = []
-        if (
-            not self._declared.is_restorable
-            or self.assessment.is_resend
-            or self._leaves_resource
-            or record.is_restoring
-        ):
+        is_untrusted = self._leaves_resource or record.is_restoring
+        if not self._declared.is_restorable or self.assessment.is_resend or is_untrusted:
             return points
         # A resource that covey has created before its class became restorable has no original.
         needs_original = not record.is_original_saved and not record.is_created
@@ -337,15 +333,18 @@ class PlannedChange:
         """
         declaration = self.entry.declaration
         assert declaration.tombstone is not None
-        if self._declared.record_of(self.entry).is_foreign and self._removal_decision.outcome == "restore":
+        record = self._declared.record_of(self.entry)
+        if record.is_foreign and self._removal_decision.outcome == "restore":
             return None  # It is as it was found. The controller's original may be that of an earlier declaration.
-        if self._declared.find_halted_step(self.entry):
-            return None  # The attempt is used, and a discovery has shown that it has deleted the resource.
+        is_permitted_again = record.halted is not None and not self._declared.find_halted_step(self.entry)
+        is_deleted = self._declared.restores_deleted and self.assessment.state == "missing" and self.is_deletion
+        if is_deleted and not is_permitted_again:
+            return None  # No copy was saved for this call, which would lose the data if the listing is wrong.
         if self._restores_original and (request := self.original_request()):
             return request
         decision = self._removal_decision
         may_exist_elsewhere = decision is OTHER_OPTIONS
-        may_have_remains = decision.outcome == "delete" and self._has_unfinished_call
+        may_have_remains = decision.outcome == "delete" and (self._has_unfinished_call or is_permitted_again)
         if self.assessment.state == "missing" and not (may_exist_elsewhere or may_have_remains):
             return None
         if decision.outcome != "delete":
