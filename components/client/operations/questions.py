@@ -24,7 +24,7 @@ def attempt_question(planned: Applied) -> str:
     rows = [row for row in planned.node_changes or () if row.is_another_attempt]
     sentences = []
     if restored := [f"{row.cls} {row.key} on {row.nodes[0]}" for row in rows if row.action == "define"]:
-        sentences.append(f"Restore the saved copy of {format_some(restored)}? This destroys what is there now.")
+        sentences.append(f"Restore the saved copy of {format_some(restored)}? This destroys whatever is there.")
     if removed := [f"{row.cls} {row.key} on {row.nodes[0]}" for row in rows if row.action == "undefine"]:
         sentences.append(f"Try again to remove {format_some(removed)}? This may destroy data for good.")
     return " ".join(sentences)

@@ -197,7 +197,7 @@ def prepare_apply(text: str, file: str, name: str, *, prune: bool, take_over: bo
         arguments = await sources.send(operation)
         with newer_options(take_over=take_over or None, if_reversible=conditions.get("if_reversible")) as options:
             result = await operation.dcm().cluster_apply(
-                text=text, file=name, plan=plan, prune=prune, **arguments, **(conditions | options)
+                text=text, file=name, plan=plan, prune=prune, **arguments, **{**conditions, **options}
             )
         if undefine and result.kept.get("resources"):
             operation.warnings.append("the declarations that the file omits are kept; add --prune to undefine them")
@@ -215,7 +215,7 @@ def prepare_rollback(version: int | None, owner: str | None) -> Send:
     async def send(operation: Operation, plan: bool, conditions: Conditions) -> RolledBack:
         nonlocal version
         with newer_options(owner=owner, if_reversible=conditions.get("if_reversible")) as options:
-            result = await operation.dcm().cluster_rollback(version=version, plan=plan, **(conditions | options))
+            result = await operation.dcm().cluster_rollback(version=version, plan=plan, **{**conditions, **options})
         version = result.version  # The call that follows a plan must apply the same version.
         return take_warnings(operation, result)
 

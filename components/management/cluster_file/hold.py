@@ -26,7 +26,7 @@ from ...interfaces.hold import HOLD_KEY, Hold, Resumed, ServiceStep
 from ...interfaces.resources import call_resources
 from ...interfaces.rollouts import FAILED_STATES
 from ...sections.versions import HEAD_KEY
-from ..declared.model.declaration import FILE_CLASS
+from ..declared.apply.pending_plan import may_lose_data
 from ..declared.store.removals import read_removals
 from .apply import ClusterFileHandlers
 from .history.recorder import SettingsHistory
@@ -121,9 +121,7 @@ class HoldHandlers:
             names += [removals.definitions[str(number)] for number in item.nodes if number < 0]  # These are actors.
             note = f"this destroys its data; `covey resource keep {item.cls} {item.key}` prevents that"
             row = NodeChange("resources", item.name, names, item.cls, item.key, "undefine", note)
-            may_restore_over_data = item.restores and item.cls != FILE_CLASS
-            is_irreversible = may_restore_over_data or not item.is_reversible
-            rows.append(msgspec.structs.replace(row, is_irreversible=is_irreversible or msgspec.UNSET))
+            rows.append(msgspec.structs.replace(row, is_irreversible=may_lose_data(item) or msgspec.UNSET))
         return rows
 
     async def _plan_rollout(self, changes: list[NodeChange]) -> list[dict[str, Any]]:

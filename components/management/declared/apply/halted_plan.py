@@ -28,7 +28,7 @@ from ..store.actors import fetch_actors
 from ..store.halts import plan_verdicts, read_halted
 from .removal_plan import Classes, RemovalUpdate, declared_resources
 
-OVERWRITES = "irreversible: the saved copy replaces what is there now"
+OVERWRITES = "irreversible: the saved copy replaces whatever is there"
 REPLACES_COPY = "a new copy replaces the earlier one, although the failed attempt may have damaged the resource"
 LOSES_REMAINS = "what the failed restore has left is not saved; the earlier copy stays"
 

@@ -166,9 +166,7 @@ class PendingRemovals:
         if may_resume or self._rolls_back_past(item):
             note = f"pending from an earlier apply; `covey resource keep {item.cls} {item.key}` prevents it"
             row = NodeChange(SECTION, item.name, self._node_names(item), item.cls, item.key, "undefine", note)
-            may_restore_over_data = item.restores and item.cls != FILE_CLASS
-            is_irreversible = may_restore_over_data or not _is_reversible(item)
-            yield replace(row, is_irreversible=is_irreversible or UNSET)
+            yield replace(row, is_irreversible=may_lose_data(item) or UNSET)
 
     def _node_names(self, item: Removal) -> list[str]:
         names = {number: name for name, number in self.nodes.items()}
@@ -178,10 +176,10 @@ class PendingRemovals:
 
 def _decide(item: Removal, reason: Reason, nodes_use_table: bool) -> Decision:
     """Look a removal up in the table. Its nodes are not asked, so the origin is not known."""
-    can_restore = _is_reversible(item) if nodes_use_table else item.cls == FILE_CLASS
+    is_file = item.cls == FILE_CLASS
+    can_restore = is_file or (nodes_use_table and item.is_reversible)
     decision = decide(reason, Origin.UNKNOWN, ability_of(item.cls, can_restore=can_restore))
-    # The plan that has first confirmed the removal has shown whether it replaces a copy.
-    decision = mark_lost_copies(decision, is_file=item.cls == FILE_CLASS, has_copy=False)
+    decision = mark_lost_copies(decision, is_file=is_file, has_copy=None if _may_replace_copy(item) else False)
     if reason is Reason.SLIP:
         return decision._replace(explanation="the selector of its replacement matches no node")
     if reason is Reason.DROPPED:
@@ -189,9 +187,11 @@ def _decide(item: Removal, reason: Reason, nodes_use_table: bool) -> Decision:
     return decision
 
 
-def _is_reversible(item: Removal) -> bool:
-    """Return whether a removal can be undone.
+def may_lose_data(item: Removal) -> bool:
+    """Return whether a pending removal is irreversible on any of its nodes. That of a file never is."""
+    return item.cls != FILE_CLASS and (item.restores or not item.is_reversible or _may_replace_copy(item))
 
-    The removal of a file always can, but it is stored without the flag while some node is older than 0.6.0.
-    """
-    return item.is_reversible or item.cls == FILE_CLASS
+
+def _may_replace_copy(item: Removal) -> bool:
+    """Return whether the plan that has confirmed a removal could not rule out an earlier copy on one of its nodes."""
+    return not set(item.nodes) <= set(item.nodes_without_copy)

@@ -118,7 +118,7 @@ def losses(rows: list[dict[str, Any]]) -> dict[str, str]:
     """Return what may go with each resource whose removal is irreversible."""
     marked = [row for row in rows if row.get("is_irreversible")]
     suffix = " may go with it, without a saved copy"
-    return {row["key"]: row.get("removal_note", "").removesuffix(suffix) for row in marked}
+    return {row["key"]: row.get("removal_note", "").split("; ")[-1].removesuffix(suffix) for row in marked}
 
 
 def test_a_removal_names_the_dependants_of_other_owners_and_is_irreversible(node: HostedNode) -> None:
@@ -164,11 +164,15 @@ def test_a_dependant_cannot_move_before_a_parent_that_is_removed_first(node: Hos
     assert losses(rows) == {"old": "Hook sync (resources/sync of ci)"}
 
 
-def test_a_pending_removal_names_a_dependant_that_was_declared_since(backend: Any, node: HostedNode) -> None:
+def test_another_attempt_at_a_removal_names_a_dependant_that_was_declared_since(backend: Any, node: HostedNode) -> None:
     backend.locked.add("shop")
     apply(node, "git", DOCS)
     apply(node, "ci", entry("Hook", "deploy", "shop"))
-    assert losses(plan(node, "git", DOCS)) == {"shop": "Hook deploy (resources/deploy of ci)"}
+    attempts = [row["halted_step"] for row in plan(node, "git", DOCS)]
+    assert losses(plan(node, "git", DOCS, attempts=attempts)) == {"shop": "Hook deploy (resources/deploy of ci)"}
+    apply(node, "ci", entry("Hook", "deploy", "shop", protect=True))
+    with pytest.raises(Refused, match="resources/deploy protects Hook deploy"):
+        plan(node, "git", DOCS, attempts=attempts)
 
 
 def test_a_dependant_stays_protected_while_no_node_has_its_class(backend: Any, node: HostedNode) -> None:

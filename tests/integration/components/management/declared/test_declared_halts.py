@@ -1,12 +1,11 @@
 """A confirmed plan permits one attempt to delete or restore data. After a failure, covey waits for a decision."""
 
-import asyncio
-
 import covey
 import pytest
 import yaml
 from covey.components.management.declared.apply import halted_plan, node_preview
 from covey.components.management.declared.apply.halted_plan import LOSES_REMAINS, OVERWRITES, REPLACES_COPY
+from covey.controllers.runtime.operations import Operations
 from covey.errors import Denied, Failed, Refused
 from covey.testing import clock, cluster
 from support.bus.other_users import AS_OPERATOR, other_users
@@ -222,20 +221,19 @@ def test_another_attempt_needs_the_role_of_its_class(site, monkeypatch):
     assert denied.value.hint == "an admin must confirm another attempt for Account new"
 
 
-@pytest.mark.parametrize("method", ["save", "restore"])
-def test_a_copy_may_take_minutes(site, monkeypatch, method):
-    real = getattr(site.plugin.Accounts, method)
+def test_save_and_restore_get_five_minutes(site, monkeypatch):
+    real = Operations.call
+    deadlines = {}
 
-    async def slowly(*arguments):
-        await asyncio.sleep(14)
-        return await real(*arguments)
+    def note_deadline(*arguments, name, deadline, **keywords):
+        deadlines[name] = deadline
+        return real(*arguments, name=name, deadline=deadline, **keywords)
 
     version = site.apply(account(site))["current_version"]
-    site.objects["Account"]["new"]["mail"] = "unread"
-    monkeypatch.setattr(site.plugin.Accounts, method, slowly)
-    apply(site, {}, undefine=True, yes=True)
-    roll_back(site, version)
-    assert mail(site) == "unread"
+    monkeypatch.setattr(Operations, "call", note_deadline)
+    site.apply({})
+    site.roll_back(version)
+    assert deadlines == pytest.approx({"save": 300, "undefine": 10, "restore": 300}, abs=1)
 
 
 def test_a_plan_warns_that_older_nodes_repeat_a_deletion_or_a_restore(site, monkeypatch):

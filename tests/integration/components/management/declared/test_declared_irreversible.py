@@ -2,7 +2,7 @@
 
 import pytest
 import yaml
-from covey.errors import ChangedMeanwhile, Refused
+from covey.errors import ChangedMeanwhile, Failed, Refused
 from covey.testing import clock, cluster
 from support.declared.stores import site
 
@@ -45,3 +45,15 @@ def test_a_step_that_has_become_irreversible_since_the_plan_is_not_taken(site, c
         site.node.call("dcm", "cluster_apply", **arguments)
     site.node.clock.advance("6s")
     assert (site.contents("new")[1], site.plugin.copies["new", "removal"]) == ("ours", {"Content": "older"})
+
+
+def test_a_pending_removal_that_replaces_a_copy_stays_marked_when_an_apply_resumes_it(site, monkeypatch):
+    async def fail(*_):
+        raise Failed("the disk is full")
+
+    site.apply(site.entries("new", classes=["Account"]))
+    site.plugin.copies["new", "removal"] = {"Content": "older"}
+    monkeypatch.setattr(site.plugin.Accounts, "save", fail)
+    site.apply({})
+    with pytest.raises(Refused, match="irreversible steps for Account new on n1"):
+        apply(site, {}, if_reversible=True)

@@ -1,8 +1,9 @@
 """Other options may select another backend, so what a node knows about a resource may not apply to its namesake."""
 
+import json
+
 import pytest
 from covey.components.management.declared.model.removal_table import OTHER_OPTIONS
-from covey.components.management.declared.node.class_decisions import undo
 from covey.errors import Failed
 from covey.testing import clock, cluster
 from support.declared.stores import CLASSES, column, site
@@ -28,6 +29,13 @@ async def fail(*_):
     raise Failed("the backend is down")
 
 
+def confirm_halted_steps(site, resources):
+    attempts = [row["halted_step"] for row in site.node.call("dcm", "cluster_halted_steps")]
+    assert attempts
+    site.node.call("dcm", "cluster_apply", text=json.dumps({"covey": 1, "resources": resources}), attempts=attempts)
+    site.node.clock.advance("20s")
+
+
 def test_a_rollback_leaves_a_namesake_and_an_apply_can_delete_it(site, second):
     site.apply(site.entries("new", classes=PLUGIN_CLASSES))
     site.set_options(backend="second")
@@ -45,22 +53,12 @@ def test_a_pending_removal_leaves_a_namesake(site, second, monkeypatch):
         patch.setattr(site.plugin.Buckets, "undefine", fail)
         site.apply({})
         site.set_options(backend="second")
-    site.node.clock.advance("20s")
+    confirm_halted_steps(site, {})
     assert second == {cls: {"new": NAMESAKE} for cls in PLUGIN_CLASSES}
     status = site.node.call("resources", "rollout_status")
     assert status["state"] == "complete"
     assert f"stays: {OTHER_OPTIONS.explanation}" in str(status)
     assert site.node.call("dcm", "cluster_history")[-1]["rollout"] == "skipped"
-
-
-def test_the_undo_of_a_creation_leaves_a_namesake(site, second, monkeypatch):
-    monkeypatch.setattr(undo, "PATIENT_ATTEMPTS", 100)  # The undo must still be due when the options change.
-    with monkeypatch.context() as patch:
-        patch.setattr(site.plugin.Buckets, "undefine", fail)
-        site.apply(site.entries("new", classes=["Account"], rollout={"check": ["false"], "timeout": "1s"}))
-        site.set_options(backend="second")
-    site.node.clock.advance("20s")
-    assert second["Account"] == {"new": NAMESAKE}
 
 
 def test_a_failed_restoration_is_not_repeated_over_a_namesake(site, second, monkeypatch):
@@ -70,7 +68,7 @@ def test_a_failed_restoration_is_not_repeated_over_a_namesake(site, second, monk
         patch.setattr(site.plugin.Accounts, "restore", fail)
         site.roll_back(version)
         site.set_options(backend="second")
-    site.node.clock.advance("20s")
+    confirm_halted_steps(site, site.entries("new", classes=["Account"]))
     assert second["Account"] == {"new": NAMESAKE}
     assert OTHER_OPTIONS.explanation in site.node.call("resources", "declared")["items"][0]["hint"]
 

@@ -216,8 +216,10 @@ def test_a_plan_marks_a_copy_that_the_node_has_forgotten(site, loss, monkeypatch
     assert column(created, "new", "note")[1] == PASSES_OVER_COPY
 
 
-@pytest.mark.parametrize("loss", ["deleted", "reverted"])
-def test_a_node_keeps_the_copy_from_an_attempt_that_it_has_forgotten(site, loss, monkeypatch):
+@pytest.mark.parametrize(
+    ("loss", "reason"), [("deleted", "never completed its adoption"), ("reverted", "an attempt before its restart")]
+)
+def test_a_node_keeps_the_copy_from_an_attempt_that_it_has_forgotten(site, loss, reason, monkeypatch):
     async def damage(*_):
         site.objects["Account"]["new"].pop("mail", None)
         raise Failed("failed halfway")
@@ -239,7 +241,7 @@ def test_a_node_keeps_the_copy_from_an_attempt_that_it_has_forgotten(site, loss,
     site.node.clock.advance("30s")
     assert site.plugin.copies["new", "removal"]["mail"] == "unread"
     assert "mail" not in site.objects["Account"]["new"]
-    assert "an attempt before its restart" in str(site.node.call("resources", "rollout_status"))
+    assert reason in str(site.node.call("resources", "rollout_status"))
 
 
 async def fail(*_):
@@ -348,16 +350,21 @@ def test_the_journal_of_an_actor_keeps_its_format_until_all_nodes_are_upgraded(s
     with monkeypatch.context() as patch:
         hide_feature(patch, journal, "ResourcesCapability.UNUSED_COPIES")
         assert store("second") == (4, True)
-    assert store("third") == (5, True)
+    with monkeypatch.context() as patch:
+        hide_feature(patch, journal, "ResourcesCapability.SINGLE_ATTEMPTS")
+        assert store("third") == (5, True)
+    assert store("fourth") == (6, True)
 
 
-@pytest.mark.parametrize(("classes", "left"), [(CLASSES[:2], None), (CLASSES[2:], "ours")])
-def test_a_failed_turn_deletes_only_the_restorable_resources_that_it_has_created(site, classes, left):
+@pytest.mark.parametrize(
+    ("classes", "left"), [(CLASSES[:2], [None, "ours", None]), (CLASSES[2:], [None, None, "ours"])]
+)
+def test_a_failed_turn_deletes_only_the_files_that_it_has_created(site, classes, left):
     keys = {"classes": classes, "rollout": {"check": ["false"], "timeout": "2s"}}
     site.apply(site.entries("found", **keys) | site.entries("new", **keys))
     site.node.clock.advance("10s")
     assert site.contents("found") == ["theirs"] * 3
-    assert site.contents("new") == [None, None, left]
+    assert site.contents("new") == left
 
 
 def test_reverting_a_failed_adoption_deletes_only_what_covey_has_created(site):

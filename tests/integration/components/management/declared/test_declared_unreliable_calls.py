@@ -31,22 +31,27 @@ def drift(site):
     return [(item["state"], item["message"]) for item in site.node.call("resources", "declared")["items"]]
 
 
-@pytest.mark.parametrize("cls", ["Account", "Bucket"])
-def test_a_removal_without_effect_is_reported_and_repeated(site, monkeypatch, cls):
-    site.apply(site.entries("new", classes=[cls]))
+def test_a_removal_without_effect_is_reported_and_repeated_only_if_it_has_no_copy(site, monkeypatch):
+    site.apply(site.entries("new", classes=["Account"]))
+    site.apply(site.entries("new", classes=["Account", "Bucket"]))
+    problem = "a discovery after the removal shows that it still exists"
+    with monkeypatch.context() as patch:
+        patch.setattr(site.plugin.Buckets, "undefine", do_nothing)
+        site.apply(site.entries("new", classes=["Account"]))
+        site.node.clock.advance("6s")
+        assert rollout_state(site) == "stuck"
+        assert drift(site) == [("not_removed", f"Bucket 'new' is not removed yet: {problem}")]
+    site.node.clock.advance("10s")
+    assert (rollout_state(site), drift(site), site.contents("new")) == ("complete", [], [None, "ours", None])
     with monkeypatch.context() as patch:
         patch.setattr(site.plugin.Buckets, "undefine", do_nothing)
         site.apply({})
-        site.node.clock.advance("6s")
-        assert rollout_state(site) == "stuck"
-        message = f"{cls} 'new' is not removed yet: a discovery after the removal shows that it still exists"
-        assert drift(site) == [("not_removed", message)]
     site.node.clock.advance("10s")
-    assert "new" not in site.objects[cls]
-    assert (rollout_state(site), drift(site)) == ("complete", [])
+    assert drift(site) == [("not_removed", f"the removal of Account 'new' is halted: {problem}")]
+    assert "new" in site.objects["Account"]
 
 
-def test_a_restoration_without_effect_is_repeated(site, monkeypatch):
+def test_a_restoration_without_effect_is_repeated_once_that_is_confirmed(site, monkeypatch):
     async def pretend(*_):
         return {"Content": "theirs"}
 
@@ -56,8 +61,9 @@ def test_a_restoration_without_effect_is_repeated(site, monkeypatch):
         site.roll_back(site.first)
         assert "it still has the same Content" in drift(site)[0][1]
     site.node.clock.advance("10s")
+    assert site.contents("found")[1] == "ours"
+    site.node.run(site.node.bus.cluster.rollback(site.first, undefine=True, yes=True))
     assert site.contents("found")[1] == "theirs"
-    assert rollout_state(site) == "complete"
 
 
 class Hang:
@@ -127,26 +133,26 @@ def test_a_change_that_takes_effect_after_its_deadline_is_still_undone(site, han
     assert site.contents("new")[1] == "first"
 
 
-@pytest.mark.parametrize(("method", "name", "content"), [("undefine", "new", None), ("set", "found", "theirs")])
-def test_an_undo_without_effect_is_reported_and_repeated(site, monkeypatch, method, name, content):
-    real = getattr(site.plugin.Buckets, method)
+def test_an_undo_without_effect_is_reported_and_repeated(site, monkeypatch):
+    real = site.plugin.Buckets.set
     ignored = []
 
-    async def ignore_first_undo(controller, resource, values=None):
+    async def ignore_first_undo(controller, resource, values):
         if values == {"Content": "ours"} or ignored:
-            await real(controller, resource, *filter(None, [values]))
+            await real(controller, resource, values)
         else:
             ignored.append(resource)
 
-    monkeypatch.setattr(site.plugin.Buckets, method, ignore_first_undo)
-    site.apply(site.entries(name, classes=["Account"], rollout={"check": ["false"], "timeout": "1s"}))
+    monkeypatch.setattr(site.plugin.Buckets, "set", ignore_first_undo)
+    site.apply(site.entries("found", classes=["Account"], rollout={"check": ["false"], "timeout": "1s"}))
     assert (
         "a discovery after the return shows that it still" in site.node.call("resources", "rollout_status")["message"]
     )
-    assert site.contents(name)[1] == content
+    assert site.contents("found")[1] == "theirs"
 
 
-def test_a_failed_removal_is_repeated_although_the_resource_is_no_longer_listed(site, monkeypatch):
+@pytest.mark.parametrize("cls", ["Account", "Bucket"])
+def test_a_failed_removal_is_unfinished_although_the_resource_is_no_longer_listed(site, monkeypatch, cls):
     calls = []
 
     async def remove_only_the_index(controller, resource):
@@ -156,17 +162,20 @@ def test_a_failed_removal_is_repeated_although_the_resource_is_no_longer_listed(
     async def remove_the_rest(_, resource):
         calls.append(resource.key)
 
-    site.apply(site.entries("new", classes=["Account"]))
+    site.apply(site.entries("new", classes=[cls]))
     monkeypatch.setattr(site.plugin.Buckets, "undefine", remove_only_the_index)
     site.apply({})
     site.node.clock.advance("6s")
-    assert drift(site) == [("not_removed", "Account 'new' is not removed yet: the mail is locked")]
+    ((state, message),) = drift(site)
+    assert state == "not_removed" and message.endswith("the mail is locked")
     monkeypatch.setattr(site.plugin.Buckets, "undefine", remove_the_rest)
+    attempts = [row["halted_step"] for row in site.node.call("dcm", "cluster_halted_steps")]
+    site.node.call("dcm", "cluster_apply", text="{covey: 1, resources: {}}", attempts=attempts)
     site.node.clock.advance("20s")
     assert (rollout_state(site), calls) == ("complete", [{"Name": "new"}])
 
 
-def test_a_controller_may_reject_the_repetition_of_a_late_removal(site, monkeypatch, hang):
+def test_a_late_removal_counts_as_done_once_the_resource_is_gone(site, monkeypatch, hang):
     async def reject(*_):
         raise Failed("there is no such account")
 
