@@ -91,6 +91,7 @@ class DatabaseHost(ModelledNode):
         self._row_numbers = itertools.count()
         self._interruption = None
         self._points_left = 0
+        self._has_ignored_call = False
         self._late_calls = {}
         """By key, when the call that has timed out ends, and what is left to do."""
         self._keys = {resource_id(node, {"Path": key}): key for key in KEYS for node in (CLUSTER_SCOPE, 1)}
@@ -156,6 +157,8 @@ class DatabaseHost(ModelledNode):
 
     def hide(self, seconds):
         """Have the listings come back empty for less than the class's `settle` time, beginning with one now."""
+        if self._has_ignored_call:
+            return  # An empty listing would confirm a deletion that has had no effect.
         if self.description.settle and not any(map(self._absences.is_in_doubt, KEYS)):
             self._hidden_until = self._clock() + seconds
             self._discover()
@@ -289,6 +292,7 @@ class DatabaseHost(ModelledNode):
         if fault is Fault.SLOW:
             await self.pause()
         if fault is Fault.NO_EFFECT and (copy is None or key not in self.databases):  # Nothing could notice another.
+            self._has_ignored_call = True
             return False
         if fault in (Fault.LATE, Fault.LATE_HALFWAY):
             self._late_calls[key] = (self._clock() + LATE_SECONDS, lambda: self._act(attempt, key, copy, fault))

@@ -55,6 +55,8 @@ class Account:
     """The step of the last attempt, unless that has reported its success."""
     is_decided: bool = False
     """Whether somebody has given that step up."""
+    is_declined: bool = False
+    """Whether the controller has declined the last call for good."""
     promised_rows: frozenset[int] = frozenset()
     """The rows that a plan has said will return."""
 
@@ -106,7 +108,7 @@ class Ledger:
         elif row.action == "define" and (copy := host.copies.get((key, "removal"))):
             # An original that is being restored replaces the database, as an earlier plan has said.
             is_being_replaced = account.failed_step == REMOVAL and account.restores_original
-            account.promised_rows = frozenset(() if is_being_replaced else copy.rows)
+            account.promised_rows = frozenset(() if is_being_replaced or account.is_declined else copy.rows)
 
     def _cancel_removal(self, host, key):
         account = self.accounts[host, key]
@@ -184,7 +186,7 @@ class Ledger:
         self._hosts_in_step.add(host)
         account.permits.pop(RETURN, None)
         account.may_undo = step == REMOVAL
-        account.has_fresh_copy = account.is_decided = False
+        account.has_fresh_copy = account.is_decided = account.is_declined = False
         account.failed_step = step
         self.unsuccessful_attempts += 1
         return attempt
@@ -202,7 +204,7 @@ class Ledger:
         """The controller has ended a step without an attempt, and covey has passed its reason on."""
         account = self.accounts[host, key]
         account.promised_rows = frozenset()
-        account.is_decided = True
+        account.is_decided = account.is_declined = True
         self.unsuccessful_attempts += 1
 
     def note_success(self, attempt):
