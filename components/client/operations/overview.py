@@ -217,3 +217,11 @@ async def _failed_plugins(
     if silent := [name for name, failed in zip(nodes, results, strict=True) if failed is None]:
         unchecked["failed_plugins"] = f"no response from {', '.join(silent)}"
     return [plugin for failed in results for plugin in failed or ()]
+
+
+async def has_halted_steps(operation: Operation) -> bool:
+    """Return whether a deletion or a restore is known to await a decision."""
+    try:
+        return bool(await operation.dcm().cluster_halted_steps())
+    except CoveyError:  # For example, the daemon lacks `DcmCapability.HALTED_STEPS`.
+        return False

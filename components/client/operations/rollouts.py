@@ -19,7 +19,7 @@ from ...interfaces.rollouts import RolloutNode, RolloutStatus
 from .corrections import wait_for_corrections
 from .operation import TIMEOUT_HINT, Operation
 from .outcome import list_changed_since, list_removed, require_carried_out
-from .overview import fetch_hold
+from .overview import fetch_hold, has_halted_steps
 from .service_starts import wait_for_starts
 from .waiting import poll_until
 
@@ -127,6 +127,8 @@ async def wait_for_rollout(
     is_foreign = names is not None and bool(rollout.unfinished) and set(rollout.unfinished or ()).isdisjoint(names)
     if not (is_foreign or _has_reached_online_nodes(rollout)):
         message, hint = explain_failure(rollout, names, owner)
+        if await has_halted_steps(operation):
+            hint = f"for a halted deletion or restore, see `covey cluster drift`; otherwise {hint}"
         raise Failed(context + message, hint, rollout=msgspec.to_builtins(rollout))
     if failure := await _wait_for_late_nodes(operation, rollout, rollout.declarations if names is None else names):
         raise Failed(context + failure, "see `covey cluster drift`", rollout=msgspec.to_builtins(rollout))

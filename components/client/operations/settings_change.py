@@ -10,10 +10,11 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from ....errors import BadArguments, ChangedMeanwhile, CoveyError, Refused
+from ....errors import BadArguments, ChangedMeanwhile, Refused
 from ...interfaces.cluster_file import Applied, Conditions, Question, RolledBack, VersionDiff
 from .hazards import check_safety, describe_effects
 from .operation import Operation
+from .overview import has_halted_steps
 from .questions import attempt_question
 from .sources import Sources
 
@@ -86,7 +87,7 @@ class SettingsChange:
 
         Raises Unconfirmed if the caller must first `review` and `confirm` the plan.
         """
-        if self._confirmed is None and await _has_halted_steps(operation):
+        if self._confirmed is None and await has_halted_steps(operation):
             planned = await self.plan(operation)
             if attempt_question(planned) and not self.yes:
                 raise Unconfirmed(planned, operation.warnings)
@@ -169,13 +170,6 @@ class SettingsChange:
             return await self.send(operation, plan, {**conditions, "if_version": self.if_version})
         except BadArguments:  # The daemon lacks `DcmCapability.CONDITIONAL_APPLY`.
             raise Refused("this node runs an older release without --if-version", UPGRADE_HINT) from None
-
-
-async def _has_halted_steps(operation: Operation) -> bool:
-    try:
-        return bool(await operation.dcm().cluster_halted_steps())
-    except CoveyError:  # The apply reports any cause except that the daemon lacks `DcmCapability.HALTED_STEPS`.
-        return False
 
 
 def _warn_of_interruptions(result: Applied) -> list[str]:

@@ -118,6 +118,8 @@ class HaltedSteps:
             if is_new:  # It has an attempt of its own, which its `release` row describes.
                 return replace(row, note=f"{halt.step.describe()}; the new removal takes its place")
             is_own = removal.owner == self.file.owner or self.file.is_whole_rollback
+            if halt.step.is_restoring:
+                row = replace(row, note=f"{row.note}; --undefine goes on with its removal")
             return replace(row, name=removal.name, next_action="undefine" if is_own else UNSET)
         if not halt.step.is_restoring:
             return replace(row, note=f"{halt.step.describe()}; it is no longer to be removed")

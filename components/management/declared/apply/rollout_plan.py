@@ -18,6 +18,7 @@ from .....controllers.schema.classes import ClassDescription, resource_id
 from .....errors import BadAttribute, CoveyError, Refused, TooLarge
 from ....client.features import require_feature
 from ....client.registry.listing import read_prefix
+from ....interfaces.cluster_file import NodeChange
 from ....interfaces.rollouts import FAILED_STATES
 from ....resources.rpc.class_variants import ClassVariants
 from ....sections.owners import entry_path
@@ -52,11 +53,11 @@ async def plan_rollout(
     removals: RemovalUpdate,
     actors: Actors,
     left_alone: Collection[str],
-    attempted: set[str],
+    halted: Sequence[NodeChange],
 ) -> None:
     """Replace the last rollout by one that leads to the declarations `after`, and carries out the removals.
 
-    `attempted` names the declarations and removals with a halted step that gets another attempt.
+    `halted` has the plan's rows about halted steps, which say whether each gets another attempt.
 
     This comes last in planning, because each step of a running rollout makes the apply start over. Raises TooLarge.
     """
@@ -82,7 +83,7 @@ async def plan_rollout(
     cluster.owners.update({item.tombstone_name: item.owner for item in removals.after.items})
     listed = _listed_names(file, wanted, changed, left_alone)
     if listed is not None:
-        listed |= attempted
+        listed |= {row.name for row in halted if row.is_another_attempt}
     rollout = await asyncio.to_thread(next_rollout, present, wanted, cluster, identify, listed)
     nodes = [member.node for member in cluster.members]
     if file.undefine and not all(node.is_upgraded for node in nodes):
@@ -100,7 +101,9 @@ async def plan_rollout(
     if state in FAILED_STATES:
         carried_over = (rollout.changes.keys() & present.wanted.keys()) - changed.keys()
         own = {name for name in carried_over if file.may_change(rollout.changes[name].owner)}
-        _warn_about_retries(plan, own - rollout.parked.keys(), state)
+        # `source_name` gives a removal the name of its former declaration.
+        retried = set(map(source_name, own - rollout.parked.keys())) - {row.name for row in halted}
+        _warn_about_retries(plan, sorted(retried), state)
     if why_unsupported:
         plan.warnings.append(f"a node of an older release applies these declarations at once: {why_unsupported}")
 
@@ -146,10 +149,8 @@ def _add_repeated_actions(file: ClusterFile, plan: Plan, rollout: Rollout, nodes
                 plan.effects += [each for each in effects if each not in plan.effects]
 
 
-def _warn_about_retries(plan: Plan, names: Collection[str], state: str) -> None:
+def _warn_about_retries(plan: Plan, retried: Sequence[str], state: str) -> None:
     """Warn that the apply retries unchanged declarations of a rollout that is halted or stuck."""
-    # `source_name` gives a removal the name of its former declaration.
-    retried = sorted(set(map(source_name, names)))
     if retried:
         others = f" and {len(retried) - 1} more" if len(retried) > 1 else ""
         plan.warnings.append(f"this also retries resources/{retried[0]}{others} of the {state} rollout")

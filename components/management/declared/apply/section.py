@@ -48,7 +48,7 @@ from ..store.removals import read_removals
 from .cluster_check import ClusterCheck
 from .dependants import Dependants
 from .effects import declared_effects
-from .halted_plan import HaltedSteps, read_halts
+from .halted_plan import Halt, HaltedSteps, read_halts
 from .leftover_plan import plan_leftovers, resume_rollback
 from .node_preview import NodePreview, call_peer
 from .open_rollout import OpenRollout
@@ -131,6 +131,7 @@ class _Previewed(NamedTuple):
     decisions: RemovalDecisions
     rollout: OpenRollout
     online: Collection[int]
+    halts: list[Halt]
 
 
 class DeclarationSection(SectionPlanner):
@@ -193,9 +194,7 @@ class DeclarationSection(SectionPlanner):
 
         plan.warnings += previewed.warnings
         _add_rows(plan, _mark_corrections(previewed.rows, file, compared), file.role)
-        halts = await read_halts(self._bus)
-        await review.add_classes(self._variants, {halt.step.cls for halt in halts})
-        halted = HaltedSteps(file, plan, halts, compared.new, compared.left_alone, removals, review.classes)
+        halted = HaltedSteps(file, plan, previewed.halts, compared.new, compared.left_alone, removals, review.classes)
         halted_rows = await halted.plan_rows(self._bus)
         attempts = [row for row in halted_rows if row.is_another_attempt]
         confirmed |= {(row.cls, row.key, row.nodes[0]) for row in attempts if row.action == "undefine"}
@@ -217,7 +216,7 @@ class DeclarationSection(SectionPlanner):
                 removals,
                 reviewed.actors,
                 compared.left_alone,
-                {row.name for row in attempts},
+                halted_rows,
             )
         plan.node_changes = [*halted.correct_rows([*plan.node_changes, *pending_rows]), *halted_rows]
 
@@ -282,7 +281,9 @@ class DeclarationSection(SectionPlanner):
         all_rows = await preview.run(reviewed.nodes, reviewed.actors, online)
         # Hide the unfinished declarations that the file leaves alone, if they have failed or have another owner.
         rows = [row for row in all_rows if row.name not in compared.unfinished.unrelated]
-        return _Previewed(rows, preview.warnings, decisions, rollout, online)
+        halts = await read_halts(self._bus)
+        await review.add_classes(self._variants, {halt.step.cls for halt in halts})
+        return _Previewed(rows, preview.warnings, decisions, rollout, online, halts)
 
     async def _plan_removals(
         self,
@@ -305,6 +306,9 @@ class DeclarationSection(SectionPlanner):
         confirmed = pending.list_newly_confirmed(previewed.rows)
         file = replace(file, undefine=previewed.decisions.list_allowed(confirmed, previewed.rows))
         refuse_protected_removals(compared.old, compared.new, file.undefine, review.classes, reviewed.nodes)
+        # A user repeats a rollback to confirm another attempt at its halted removal, so that must not cancel it.
+        halted = {halt.step.removal for halt in previewed.halts}
+        repeatable = {item.name for item in stored.items if item.restores and item.tombstone_name in halted}
         removals = await plan_removals(
             self._bus,
             self._variants,
@@ -314,7 +318,7 @@ class DeclarationSection(SectionPlanner):
             compared.new,
             review.classes,
             previewed.online,
-            compared.unfinished.names,
+            compared.unfinished.names - repeatable,
             reviewed.actors,
             previewed.rows,
             previewed.decisions.last_undeclared,

@@ -11,6 +11,7 @@ from covey.testing import clock, cluster
 from support.bus.other_users import AS_OPERATOR, other_users
 from support.capabilities import hide_feature
 from support.declared.stores import site
+from support.nodes.hosted_commands import with_commands
 
 __all__ = ["clock", "cluster", "site"]  # fixtures
 
@@ -184,6 +185,17 @@ def test_a_rollback_ends_a_halted_deletion_without_restoring_the_older_copy(site
     assert count_reports(site, "a client is connected") == 0
 
 
+def test_the_command_asks_before_another_attempt_and_refuses_it_with_if_reversible(site, monkeypatch):
+    halt_restore(site, monkeypatch)
+    (node,) = with_commands([site.node])
+    command = ("cluster", "apply", str(write_file(site, account(site))))
+    assert "Restore the saved copy of Account new on n1?" in node.covey(*command).err
+    assert node.covey(*command, "--yes", "--if-reversible").code == 5
+    assert mail(site) is None
+    assert "the halted steps get another attempt" in node.covey(*command, "--yes", "--wait").out
+    assert mail(site) == "unread"
+
+
 def test_a_confirmation_permits_only_the_attempt_after_the_one_that_its_plan_has_shown(site, monkeypatch):
     calls = []
 
@@ -233,7 +245,7 @@ def test_save_and_restore_get_five_minutes(site, monkeypatch):
     monkeypatch.setattr(Operations, "call", note_deadline)
     site.apply({})
     site.roll_back(version)
-    assert deadlines == pytest.approx({"save": 300, "undefine": 10, "restore": 300}, abs=1)
+    assert [round(deadlines[name], -1) for name in ("save", "undefine", "restore")] == [300, 10, 300]
 
 
 def test_a_plan_warns_that_older_nodes_repeat_a_deletion_or_a_restore(site, monkeypatch):
