@@ -81,9 +81,8 @@ async def plan_rollout(
     for name in after.keys() - plan.kept.get(SECTION, ()):
         cluster.owners[name] = file.assign_owner(entry_path(SECTION, name), file.owner_of(SECTION, name))
     cluster.owners.update({item.tombstone_name: item.owner for item in removals.after.items})
-    listed = _listed_names(file, wanted, changed, left_alone)
-    if listed is not None:
-        listed |= {row.name for row in halted if row.is_another_attempt}
+    attempted = {row.name for row in halted if row.is_another_attempt}
+    listed = _listed_names(file, wanted, changed, left_alone, attempted)
     rollout = await asyncio.to_thread(next_rollout, present, wanted, cluster, identify, listed)
     nodes = [member.node for member in cluster.members]
     if file.undefine and not all(node.is_upgraded for node in nodes):
@@ -109,18 +108,24 @@ async def plan_rollout(
 
 
 def _listed_names(
-    file: ClusterFile, wanted: Mapping[str, Declaration], changed: Collection[str], left_alone: Collection[str]
+    file: ClusterFile,
+    wanted: Mapping[str, Declaration],
+    changed: Collection[str],
+    left_alone: Collection[str],
+    attempted: set[str],
 ) -> set[str] | None:
     """Return the declarations that the user means with this apply, or None for all. Only these are retried.
 
     With `--prune`, the file also stands for the pending removals.
     """
-    if file.is_rollback:  # A version has all declarations of its time, but a rollback means only those that it changes.
+    # A version has all declarations of its time, but a rollback means only those that it changes. One that repeats a
+    # halted step also means those that have failed with that step.
+    if file.is_rollback and not attempted:
         return set(changed)
     if file.prune and not left_alone:
         return None
     names = {source_name(name) for name, each in wanted.items() if file.prune or not each.tombstone}
-    return names.difference(left_alone)
+    return names.difference(left_alone) | attempted
 
 
 def _write_rollout(plan: Plan, rollout: Rollout) -> None:
