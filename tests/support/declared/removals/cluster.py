@@ -205,8 +205,8 @@ class Cluster:
     async def plan_rollout(self, _variants, file, _plan, before, after, update, _actors, left_alone, attempted):
         """Note which failed changes the rollout is to retry. `commit` starts it."""
         changed = {name for name, each in after.items() if each != before.get(name)}
-        listed = rollout_plan._listed_names(file, after | update.after.tombstones(), changed, left_alone)
-        self._listed = listed if listed is None else listed | attempted
+        wanted = after | update.after.tombstones()
+        self._listed = rollout_plan._listed_names(file, wanted, changed, left_alone, attempted)
 
     def commit(self, file, plan, after):
         self.version += 1
