@@ -76,6 +76,7 @@ class RemovalWorld:
         self.cluster = Cluster(self.hosts, clock, {cls: CLASSES[cls] for cls in self._classes})
         self.cluster.on_complete = self._check_completion
         self.decided_steps = 0
+        self._unfinished_releases = set()
         self._has_lost_host = False
         self._has_switched = False
         self._also_listed = {}
@@ -353,6 +354,7 @@ class RemovalWorld:
         stored = {name: encode_selector(entry) for name, entry in listed.items()}
         entries = self.cluster.entries
         plan = self._call(self.cluster.apply(stored, undefine, **options))
+        self._note_unfinished_releases(plan)
         self._is_settled = False
         self._doomed = set()  # A later command may cancel a removal.
         if self.cluster.entries != entries:
@@ -364,6 +366,15 @@ class RemovalWorld:
                 self._mark(row, slips, "is_rollback" in options)
 
     # --- promises ---
+
+    def _note_unfinished_releases(self, plan):
+        """No undo deletes a page. If its guarded creation is released unfinished, a rollback may say that it stays."""
+        for row in (row for row in plan.node_changes if (row.cls, row.action) == ("Page", "release")):
+            for host in (host for host in self.hosts if host.name in row.nodes):
+                if row.removal == "leave" and host in self._unfinished_releases:
+                    host.uncertain_origins.add("Page")
+                if self._is_guarded and not self._is_settled:
+                    self._unfinished_releases.add(host)
 
     def _remember(self, replaced):
         """Note what the entries of a replaced version have declared, and what they have left to the hosts."""
