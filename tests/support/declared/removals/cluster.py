@@ -202,9 +202,10 @@ class Cluster:
         await self._section._plan_work(file, plan, reviewer, reviewed)
         return plan
 
-    async def plan_rollout(self, _variants, file, _plan, before, after, update, _actors, left_alone, attempted):
+    async def plan_rollout(self, _variants, file, _plan, before, after, update, _actors, left_alone, halted):
         """Note which failed changes the rollout is to retry. `commit` starts it."""
         changed = {name for name, each in after.items() if each != before.get(name)}
+        attempted = {row.name for row in halted if row.is_another_attempt}
         wanted = after | update.after.tombstones()
         self._listed = rollout_plan._listed_names(file, wanted, changed, left_alone, attempted)
 
