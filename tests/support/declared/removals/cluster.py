@@ -54,6 +54,10 @@ class Item(NamedTuple):
         return SimpleNamespace(**self.value)
 
 
+def _identify(declaration):
+    return declaration.cls, declaration.values["Path"]
+
+
 def connect_plans(monkeypatch):
     """Send the calls that a plan makes over the bus to its `Cluster`, whose nodes have every feature."""
 
@@ -230,7 +234,7 @@ class Cluster:
         owners = {name: self.owners[entry_path(SECTION, name)] for name in self.entries}
         start = Progress(f"r{next(self._rollout_numbers)}")
         self._rollout = succession.successor(
-            self._rollout, self._wanted(), nodes, start, services=[], listed=listed, owners=owners
+            self._rollout, self._wanted(), nodes, start, _identify, services=[], listed=listed, owners=owners
         )
         self.distribute()
 
