@@ -30,6 +30,10 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"covey.cli.{module}.sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
 
 
+def applies(bus: Any) -> list[dict[str, Any]]:
+    return [arguments for _, verb, arguments in bus.calls if verb == "cluster_apply"]
+
+
 def stopping(ask: Any = (), **_: Any) -> dict[str, Any]:
     return result("interruption" in ask, DELETION | {"action": "update"}, effects=[STOP], digest="d1")
 
@@ -42,21 +46,21 @@ def test_a_terminal_is_asked_before_an_interruption(
     bus.responses["dcm", "cluster_apply"] = stopping
     outcome = covey("cluster", "apply", file, input=answer)
     assert "will stop" in outcome.stderr and "Interrupt web?" in outcome.stderr
-    assert [arguments.get("confirmed") for *_, arguments in bus.calls] == confirmed
+    assert [arguments.get("confirmed") for arguments in applies(bus)] == confirmed
 
 
 @pytest.mark.usefixtures("terminal")
-def test_an_apply_that_interrupts_nothing_is_one_call(covey: Any, bus: Any, file: str) -> None:
+def test_an_apply_that_interrupts_nothing_is_planned_once(covey: Any, bus: Any, file: str) -> None:
     bus.responses["dcm", "cluster_apply"] = result(False, DELETION | {"action": "create"}, current_version=4)
     assert "now at version 4" in covey("cluster", "apply", file, "--prune").stdout
-    assert len(bus.calls) == 1
+    assert len(applies(bus)) == 1
 
 
 def test_a_script_is_warned_of_an_interruption_and_sends_no_conditions(covey: Any, bus: Any, file: str) -> None:
     bus.responses["dcm", "cluster_apply"] = stopping
     outcome = covey("cluster", "apply", file)
     assert (outcome.exit_code, outcome.stderr) == (0, "warning: web on n1 will stop\n")
-    assert [sorted(arguments) for *_, arguments in bus.calls] == [["file", "plan", "prune", "text"]]
+    assert [sorted(arguments) for arguments in applies(bus)] == [["file", "plan", "prune", "text"]]
 
 
 @pytest.mark.usefixtures("terminal")

@@ -21,7 +21,7 @@ from covey.components.interfaces.cluster_file import Applied, Change, NodeChange
 from covey.components.management.declared.model.removal_table import Origin, Reason, ability_of, decide
 from covey.config.utilities.text_diff import differing_excerpts
 from covey.controllers.schema.key_notation import UNIT_CLASS
-from covey.errors import BadArguments, Refused
+from covey.errors import BadArguments, NoVerb, Refused
 
 
 def rendered(before: Any, after: Any) -> list[Any]:
@@ -56,7 +56,11 @@ async def test_if_reversible_is_refused_on_a_node_that_would_not_check_it(send: 
         assert arguments["if_reversible"]
         raise BadArguments("unknown argument")
 
-    operation: Any = SimpleNamespace(dcm=lambda: SimpleNamespace(cluster_apply=reject, cluster_rollback=reject))
+    async def lack_method() -> None:
+        raise NoVerb("unknown method")
+
+    dcm = SimpleNamespace(cluster_apply=reject, cluster_rollback=reject, cluster_halted_steps=lack_method)
+    operation: Any = SimpleNamespace(dcm=lambda: dcm)
     change = SettingsChange(send, ["change"], lambda _: "", yes=True, if_reversible=True)
     with pytest.raises(Refused, match=r"older release without .* or --if-reversible"):
         await change.commit(operation)
