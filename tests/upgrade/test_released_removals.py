@@ -35,11 +35,15 @@ OUTCOMES = {
     "undo_of_refusal_unanswered": "halted",
     "undo_damaged": "halted",
     "restore_damaged": "halted",
-    "restore_damaged_and_released": "halted",
+    "restore_damaged_and_released": "kept",
     "undo_of_restore_refused": "kept",
     "original_damaged": "halted",
 }
 """What becomes of the box without a new plan. The other images differ less, and belong to the extended tests."""
+
+FORGOTTEN_RESTORES = ("undo_damaged", "restore_damaged_and_released")
+"""The stories in which the release drops its record of a failed restore. The box then looks like one that somebody has
+created by hand, so a declaration adopts it, and the copy stays."""
 
 DATA_STEPS = ("undefine", "restore_removal", "restore_original")
 
@@ -96,15 +100,19 @@ def check_without_plan(before: Store, after: Store) -> None:
 
 
 def check_declared_again(before: Store, after: Store, *, is_marked: bool) -> None:
-    """The box is back with its data. Only a failed deletion may leave it damaged, since it has the newest rows."""
+    """The box is back with its data, and only a marked step has overwritten it."""
     box, copy = after.boxes["shop"], before.copies.get("shop removal")
     assert after.copies.get("shop removal") == copy
     if "shop" not in before.boxes:
         assert box.rows == copy.rows
     elif not is_marked:
         assert box.rows == before.boxes["shop"].rows
-    steps = [call.method for call in before.calls if call.name == "shop" and call.method in DATA_STEPS]
-    assert not box.is_damaged or steps[-1] == "undefine" or copy.is_damaged
+
+
+def has_remains_of_restore(store: Store) -> bool:
+    """A box that a deletion has damaged does not count: it stays, since it may have rows that its copy lacks."""
+    steps = [call.method for call in store.calls if call.name == "shop" and call.method in DATA_STEPS]
+    return store.boxes["shop"].is_damaged and steps[-1] != "undefine" and not store.copies["shop removal"].is_damaged
 
 
 @pytest.mark.parametrize(
@@ -129,3 +137,4 @@ def test_no_data_is_lost_and_a_declaration_brings_it_back(
     marked = {row.cls for row in applied.node_changes or () if row.is_irreversible}
     for cls in CLASSES:
         check_declared_again(before[cls], stores[cls], is_marked=cls in marked)
+        assert not has_remains_of_restore(stores[cls]) or image.partition(".")[0] in FORGOTTEN_RESTORES
