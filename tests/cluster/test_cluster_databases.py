@@ -10,6 +10,7 @@ import pytest
 from covey.testing import Answer, Node, running_cluster
 from support.database_site import Server, Writer, running_server
 from support.postgresql import needs_postgresql
+from support.waiting import block_until
 
 pytestmark = [pytest.mark.cluster, needs_postgresql, pytest.mark.xdist_group("databases")]
 
@@ -71,9 +72,10 @@ def fill_and_delete(node: Node, server: Server, database: str) -> list[int]:
 
 
 def check_halted(node: Node, database: str) -> None:
-    for command in (("cluster", "drift"), ("doctor",)):
-        result = node.covey(*command, "-o", "json")
-        assert database in result.out, result
+    """A node reports the step to the registry by itself, so a command may return before that."""
+    text = f"Database '{database}' is halted"
+    node.wait("the drift", lambda drift: text in str(drift["differences"]), ask=("dcm", "cluster_drift"))
+    block_until(lambda: text in node.covey("doctor").out, "the finding")
 
 
 def check_no_drift(node: Node) -> None:

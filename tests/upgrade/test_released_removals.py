@@ -85,25 +85,27 @@ def find_outcome(node: HostedNode, cls: str, store: Store) -> str:
 
 
 def check_without_plan(before: Store, after: Store) -> None:
-    """No story confirms a step twice, so only one that the release has not begun may follow."""
+    """No story confirms a step twice, so the node may only begin one, or restore a box that is missing."""
     attempted = {call.method for call in before.calls if call.name == "shop" and call.method in DATA_STEPS}
     calls = calls_since(before, after)
     steps = [call.method for call in calls if call.method in DATA_STEPS]
-    assert len(set(steps)) == len(steps) and not attempted & set(steps), calls
+    assert len(set(steps)) == len(steps), calls
+    assert not attempted & set(steps) & {"undefine", "restore_original"}, calls
     assert not [call for call in calls if call.method == "restore_removal" and call.before], calls
     assert not [call for call in calls if call.method == "define"]
+    assert after.copies["shop original"] == before.copies["shop original"]
+    if "restore_original" in steps:  # The release's plan has marked that as irreversible.
+        return
+    assert rows_of(after) >= rows_of(before)
     if attempted:
         assert after.copies["shop removal"] == before.copies["shop removal"]
-    assert after.copies["shop original"] == before.copies["shop original"]
-    if "restore_original" not in steps:  # The release's plan has marked that as irreversible.
-        assert rows_of(after) >= rows_of(before)
 
 
 def check_declared_again(before: Store, after: Store, *, is_marked: bool) -> None:
     """The box is back with its data, and only a marked step has overwritten it."""
     box, copy = after.boxes["shop"], before.copies.get("shop removal")
     assert after.copies.get("shop removal") == copy
-    if "shop" not in before.boxes:
+    if "shop" not in before.boxes or before.boxes["shop"].is_hidden:
         assert box.rows == copy.rows
     elif not is_marked:
         assert box.rows == before.boxes["shop"].rows
