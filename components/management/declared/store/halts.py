@@ -8,13 +8,14 @@ import msgspec
 
 from .....bus.rpc.client import Client
 from ....client.registry.listing import read_prefix
-from ....interfaces.hold import VERDICTS_KEY
+from ....interfaces.hold import REMOVALS_KEY, VERDICTS_KEY
 from ....interfaces.registry import Comparison, Operation, call_registry
 from ....resources.messages import APPLIED_PREFIX
 from ....sections.plan import Plan
 from ....sections.service import read_stored
 from ..model.declaration import MAX_DECLARATIONS
 from ..model.halts import HaltedStep, Verdict, read_verdicts
+from ..model.removals import Removals
 
 
 async def read_halted(bus: Client) -> list[tuple[int, HaltedStep]]:
@@ -23,8 +24,16 @@ async def read_halted(bus: Client) -> list[tuple[int, HaltedStep]]:
     steps = [(each["node"], msgspec.convert(step, HaltedStep)) for each in reports for step in each.get("halted", ())]
     if not steps:
         return []
-    verdicts = read_verdicts((await read_stored(bus, VERDICTS_KEY)).values.get(""))  # The key is the whole prefix.
-    return [(node, step) for node, step in steps if verdicts.get(step.id) != "keep"]
+    stored = (await read_stored(bus, REMOVALS_KEY)).values  # This prefix has both keys.
+    verdicts = read_verdicts(stored.get(VERDICTS_KEY.removeprefix(REMOVALS_KEY)))
+    removals = msgspec.convert(stored.get("", {}), Removals).items
+    pending = {(node, item.tombstone_name) for item in removals for node in item.nodes}
+
+    def is_undecided(node: int, step: HaltedStep) -> bool:
+        """Tell by the registry, since an offline node or an actor of 0.8.0 does not update its report."""
+        return verdicts.get(step.id) != "keep" if step.is_restoring else (node, step.removal) in pending
+
+    return [(node, step) for node, step in steps if is_undecided(node, step)]
 
 
 async def plan_verdicts(bus: Client, plan: Plan, verdicts: Mapping[str, Verdict]) -> None:

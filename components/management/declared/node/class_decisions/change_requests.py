@@ -98,7 +98,9 @@ class PlannedChange:
         needs_original = not record.is_original_saved and not record.is_created
         # The copy before a repair would say that the resource does not exist, and a rollback would then delete it.
         is_repair = self.assessment.action == "define" and self._is_known_to_have_existed
-        if needs_original and not is_repair and not self._takes_removal_back:
+        # Restoring data that were saved a moment ago could only lose what was written since.
+        is_restored_at_once = self._declared.restores_deleted and self._restores_original
+        if needs_original and not (is_repair or is_restored_at_once or self._takes_removal_back):
             points.append("original")
         if self._removes_something and self._needs_removal_copy(record):
             points.append("removal")
@@ -168,6 +170,11 @@ class PlannedChange:
     def is_deletion(self) -> bool:
         """Whether this is a removal that deletes the resource, perhaps by restoring an original that did not exist."""
         return self.entry.declaration.tombstone is not None and self._removal_decision.outcome == "delete"
+
+    @property
+    def gives_back_original(self) -> bool:
+        """Whether this is a removal that is to return an existing resource to what covey has found."""
+        return self.assessment.state != "missing" and self._removal_decision.outcome == "restore"
 
     @property
     def _removal_decision(self) -> Decision:
@@ -347,6 +354,8 @@ class PlannedChange:
         may_have_remains = decision.outcome == "delete" and (self._has_unfinished_call or is_permitted_again)
         if self.assessment.state == "missing" and not (may_exist_elsewhere or may_have_remains):
             return None
+        if decision.outcome == "restore" and self._declared.restores_deleted and not record.is_restoring:
+            return None  # It has no original, because covey has never changed it.
         if decision.outcome != "delete":
             self.note_staying(decision.explanation)
             return None

@@ -90,13 +90,14 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
     upcoming = declared.find_upcoming() if declared.records.keys() - declared.names_by_id.keys() else {}
     for resource_id, record in reversed(list(declared.records.items())):  # The last change is undone first.
         _review_options(now, declared, resource_id, observation)
+        _review_postponed_restoration(now, record, resource_id, observation)
         if declared.restores_deleted and isinstance(record.undo, Undefine):  # 0.8.0 has recorded that.
             _drop_undo(now, record, LEFT_AS_IT_IS)
         if isinstance(record.state, Settled):
             if record.is_released and resource_id in upcoming and not upcoming[resource_id].tombstone:
                 declared.release(resource_id)  # It is declared again, even if this node's turn never comes.
                 continue
-            if record.halted or resource_id in upcoming or _is_declared(declared, resource_id):
+            if record.data_step or resource_id in upcoming or _is_declared(declared, resource_id):
                 continue
             is_needed = _note_release(declared, resource_id, observation)
             if is_needed and record.is_released:
@@ -127,6 +128,17 @@ def _review_data_step(declared: DeclaredClass, resource_id: str) -> None:
         record.data_step = None
         if _is_declared(declared, resource_id):
             record.copy_digests = ()  # The declaration must not restore the copy again.
+
+
+def _review_postponed_restoration(now: float, record: Record, resource_id: str, observation: Observation) -> None:
+    """Halt a restoration that has left something behind, although its controller has asked for a retry."""
+    step = record.data_step
+    if step is None or step.problem or step.removal or observation.problem:
+        return
+    if observation.attributes(resource_id) is not None:
+        record.begin_data_step(now, resource_id, replace(step, problem=APPEARED))
+    elif isinstance(record.state, Settled) and observation.listed_at > record.attempts.since:
+        record.data_step = None
 
 
 def _drop_undo(now: float, record: Record, reason: str) -> None:

@@ -170,6 +170,8 @@ class ChangeSender:
             except CoveyError as error:
                 if was_unavailable(error) or isinstance(error, Retry | ResourceStays):  # Nothing was done.
                     record.data_step = earlier
+                    if isinstance(error, Retry) and not removal and not record.is_restoring:
+                        record.data_step = DataStep(request.values, "", is_restoring=True)  # A discovery must agree.
                 elif not isinstance(error, Timeout | ServiceDied):
                     record.note_step_result(f"{request.what} failed: {error.message}")
                 raise
@@ -245,7 +247,9 @@ class ChangeSender:
         request = change.request(observation.secrets)
         if change.entry.declaration.tombstone:
             await self._require_same_settings(change, observation)
-            if request is not None:  # A resource that is already gone, or must stay, needs no request.
+            if self._is_planned_as_reversible(change) and change.gives_back_original:
+                change.note_staying(NOT_CREATED)  # The record has changed since the plan, which has shown a deletion.
+            elif request is not None:  # A resource that is already gone, or must stay, needs no request.
                 await self._remove(change, request)
             if self._declared.record_of(change.entry).note:
                 async with self._declined_lock:
@@ -303,9 +307,6 @@ class ChangeSender:
         """
         if request.what == "undefine" and await self._is_spared(change):
             change.note_staying(NOT_CREATED)
-            return
-        if not change.is_deletion and self._is_planned_as_reversible(change):
-            change.note_staying("its plan has not said that its original would be restored over it")
             return
         runner = self._surroundings.runner
         self._refuse_if_used_by_failover(change)

@@ -157,7 +157,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
             self.replaced_secrets = ""
             self.has_removal_error = False
         if self.data_step:
-            self.data_step = _follow_removal(self.data_step, event)
+            self.data_step = _follow_step(self.data_step, event)
         match event:
             case Opened() | ResourceChanged() | ChangeAbandoned() | UndoMade() | UndoMissed():
                 self.attempts = Attempts(now)
@@ -445,18 +445,19 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         return "; ".join(parts)
 
 
-def _follow_removal(step: DataStep, event: Event) -> DataStep | None:
+def _follow_step(step: DataStep, event: Event) -> DataStep | None:
     """Return a data step after an event. That of a successful removal lasts until nothing can make the removal fail."""
-    match event:
-        case RemovedByHand():
-            return None
-        case Closed() if not step.problem:
-            return None
-        case RemovalSeen() if not step.problem:
-            return replace(step, is_restoring=False)
-        case ChangeFailed() if not step.problem:
-            return replace(step, problem=TURN_FAILED)
-    return step
+    if isinstance(event, RemovedByHand):
+        return None
+    if step.problem:
+        return step
+    if not step.removal:  # A further change follows a discovery that has shown no remains of a postponed restoration.
+        return None if isinstance(event, ChangeBegun) else step
+    if isinstance(event, RemovalSeen):
+        return replace(step, is_restoring=False)
+    if isinstance(event, ChangeFailed):
+        return replace(step, problem=TURN_FAILED)
+    return None if isinstance(event, Closed) else step
 
 
 Records = dict[str, dict[str, Record]]

@@ -103,8 +103,9 @@ UNKNOWN_OUTCOME = "the outcome of its attempt is unknown"
 class DataStep(_Stored, frozen=True):
     """The last attempt to delete or restore the resource with this `key`, if its class holds data.
 
-    `removal` names the tombstone whose attempt it has used. `problem` is empty after a success, and any other step is
-    *halted* once its call has ended. `model/halts.py` explains the rest.
+    `removal` names the tombstone whose attempt it has used. A step with a `problem` is *halted* once its call has
+    ended, as `model/halts.py` explains. One without is a removal that has succeeded, or else a restoration that its
+    controller has postponed, and which must therefore have left nothing behind.
     """
 
     key: dict[str, Any]
