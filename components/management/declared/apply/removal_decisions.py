@@ -74,6 +74,8 @@ class RemovalDecisions:
             return decision._replace(explanation=MAY_NOT_EXIST) if row.is_unlisted else decision
         if row.note:  # It says why the key may not name the resource that is meant.
             return Decision("refuse", row.note)
+        if decision.outcome == "restore" and row.has_original is False and not self.is_file(row.cls):
+            return Decision("leave", "covey has saved no original to go back to")
         if decision.outcome == "delete" and row.stays:
             decision = decide_declined(row.stays, origin, is_file=self.is_file(row.cls))
         if decision.outcome == "delete" and not self.nodes_use_table:

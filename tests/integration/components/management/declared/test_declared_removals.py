@@ -307,7 +307,7 @@ def test_a_repair_does_not_let_a_rollback_delete_what_covey_has_found(site):
     for by_name in site.objects.values():
         by_name.clear()
     site.apply(site.entries("found", "theirs"))
-    assert column(site.roll_back(site.first), "found") == ["restore", "restore", "leave"]
+    assert column(site.roll_back(site.first), "found") == ["restore", "leave", "leave"]
     assert site.contents("found") == ["theirs"] * 3
 
 
