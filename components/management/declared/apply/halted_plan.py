@@ -100,6 +100,8 @@ class HaltedSteps:
             if row.next_action and halt.step.id in self.file.attempts:
                 verdicts[halt.step.id] = "restore" if row.next_action == "define" else "remove"
                 row = self._permit(halt, row)
+            elif halt.step.is_restoring and self._is_new(self._find_removal(halt)):
+                verdicts[halt.step.id] = "remove"  # The `release` row has said that the remains are not saved.
             rows.append(row)
         await plan_verdicts(bus, self.plan, verdicts)
         return rows
@@ -114,8 +116,7 @@ class HaltedSteps:
         """Return the row of a step, with the action that another attempt would be, if this apply may permit one."""
         row = halt.as_row()
         if removal := self._find_removal(halt):
-            is_new = all(removal.token != each.token for each in self.removals.before.items)
-            if is_new:  # It has an attempt of its own, which its `release` row describes.
+            if self._is_new(removal):  # It has an attempt of its own, which its `release` row describes.
                 return replace(row, note=f"{halt.step.describe()}; the new removal takes its place")
             is_own = removal.owner == self.file.owner or self.file.is_whole_rollback
             if halt.step.is_restoring:
@@ -133,6 +134,9 @@ class HaltedSteps:
         """Return the latest removal of a step's resource that is pending after the apply."""
         on_node = [each for each in self.removals.after.items if halt.number in each.nodes]
         return next((each for each in reversed(on_node) if each.resource == halt.step.resource), None)
+
+    def _is_new(self, removal: Removal | None) -> bool:
+        return removal is not None and all(removal.token != each.token for each in self.removals.before.items)
 
     def _permit(self, halt: Halt, row: NodeChange) -> NodeChange:
         """Make the apply retry a step with the role that its class requires, and return the row for that."""

@@ -152,7 +152,7 @@ class NodeStatus:
         """Yield the removals that this node has not finished."""
         in_flight = set(self._list_in_flight())
         verdicts = self._workload.assignment.verdicts
-        halted = {step.removal: step for step in reports.list_halted(self._workload.classes)}
+        halted = {step.resource: step for step in reports.list_halted(self._workload.classes)}
         for name, tombstone in self._mirror.tombstones.items():
             entry = self._workload.entries.get(name)
             if entry is None:  # The rollout has not assigned it to this node yet.
@@ -162,7 +162,8 @@ class NodeStatus:
                 item = reports.removal_item(name, tombstone, obstacle, entry, self._workload.record_of(name))
             else:
                 continue
-            if (step := halted.get(name)) and verdicts.get(step.id) != "remove":
+            step = halted.get((item.cls, item.key))
+            if step and (step.is_restoring or step.removal == name) and verdicts.get(step.id) != "remove":
                 item = msgspec.structs.replace(item, state=NOT_REMOVED, message=step.describe(), hint=step.hint)
             yield msgspec.structs.replace(item, is_in_flight=True) if name in in_flight else item
 

@@ -368,17 +368,15 @@ class DeclaredClass:
     def find_halted_step(self, entry: Entry) -> DataStep | None:
         """Return the halted step that needs a verdict before a declaration or a tombstone may be carried out.
 
-        A later tombstone comes from a new plan. A declaration cancels a removal, but must not adopt incomplete data.
+        A halted deletion does not concern a later tombstone or a declaration. A halted restoration does, since their
+        plans may not have known of it.
         """
         step = self.record_of(entry).halted
         if step is None or entry.id in self.copying:
             return None
-        if entry.declaration.tombstone:
-            is_later = self.names_by_id.get(entry.id, step.removal) != step.removal
-            is_halted = not is_later and self.verdicts.get(step.id) != "remove"
-        else:
-            is_halted = step.is_restoring and self.verdicts.get(step.id) != "restore"
-        return step if is_halted else None
+        is_later = self.names_by_id.get(entry.id, step.removal) != step.removal
+        needed = "remove" if entry.declaration.tombstone else "restore"
+        return step if (step.is_restoring or not is_later) and self.verdicts.get(step.id) != needed else None
 
     def is_pending(self, name: str) -> bool:
         """Return whether this node has a declaration or a tombstone, or gets it with a later turn."""
