@@ -559,7 +559,8 @@ def _digest(plan: Plan, file: ClusterFile) -> str:
     interruptions = [effect for effect in plan.effects if effect.interrupts]
     # A call may begin or end while the user is asked, which must not make a confirmed cancellation fail.
     cancelled = [msgspec.structs.replace(each, is_in_flight=msgspec.UNSET) for each in plan.cancelled_removals]
-    confirmed = [changes, interruptions, cancelled, _list_irreversible(plan, file)]
+    halted = sorted(row.halted_step for row in plan.node_changes if row.halted_step)  # They alter what a removal loses.
+    confirmed = [changes, interruptions, cancelled, halted, _list_irreversible(plan, file)]
     return hashlib.sha256(msgspec.json.encode(confirmed, order="sorted")).hexdigest()
 
 
