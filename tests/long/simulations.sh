@@ -20,7 +20,7 @@ sim_declared() {
     COVEY_EPISODES=${EPISODES:-10000} pytest -n auto tests/sim/test_sim_declared.py tests/sim/test_sim_removals.py
 }
 
-## Databases that are deleted and restored while a client writes, about 80 episodes a second on each core (EPISODES=100000, FIRST=)
+## Databases that are deleted and restored while a client writes, about 65 episodes a second on each core (EPISODES=100000, FIRST=)
 sim_databases() {
     COVEY_FIRST=$FIRST COVEY_EPISODES=${EPISODES:-100000} pytest -q -n auto tests/sim/test_sim_databases.py "${options[@]}"
 }

@@ -66,6 +66,7 @@ def fault(name, kind):
 
 
 BOTH = step("declare_both")
+DELETED = [BOTH, step("drop")]
 REFUSED_DELETION = fault("break_deletion", Fault.REFUSED)
 HALF_RESTORATION = fault("break_restoration", Fault.HALFWAY)
 
@@ -87,6 +88,29 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
     assert play(variant + scope, episode, world) is None
 
 
+@pytest.mark.parametrize(
+    ("variant", "episode"),
+    [
+        (20, [("pause_soon", 192, 0), step("edit_and_drop", 337)]),
+        (14, [step("declare", 1), step("edit_and_drop", 1), step("declare", 5), step("edit_and_drop", 7)]),
+        (6, [*DELETED, fault("break_restoration", Fault.NO_EFFECT), ("roll_back", 94, 3), step("declare", 14)]),
+        (8, [BOTH, ("crash_soon", 14, 0), step("roll_back", 8), step("delete_by_hand")]),
+        (13, [*DELETED, ("crash_soon", 16, 0), ("break_journal", 8, 0), step("declare", 4), step("roll_back", 2)]),
+        (GUARDED, [*DELETED, fault("break_restoration", Fault.RETRY_HALFWAY), step("declare")]),
+    ],
+    ids=[
+        "a declaration is dropped during its save",
+        "a removal that is confirmed again stays marked",
+        "a restored database does not exist",
+        "a turn fails after a deletion with an unknown outcome",
+        "a node forgets that it has created a database",
+        "a restoration asks for a retry after it has begun",
+    ],
+)
+def test_an_episode_that_once_broke_a_promise(variant, episode, world):
+    assert play(variant, episode, world) is None
+
+
 def returning(value):
     return lambda *_: value
 
@@ -102,7 +126,6 @@ def permit_without_mark(*arguments, permit=halted_plan.HaltedSteps._permit):
     return replace(permit(*arguments), is_irreversible=False)
 
 
-DELETED = [BOTH, step("drop")]
 REFUSED = [BOTH, REFUSED_DELETION, step("drop")]
 HALF_RESTORED = [*DELETED, HALF_RESTORATION, step("declare")]
 LEFT_UNDECLARED = [*HALF_RESTORED, step("roll_back", WITHOUT_UNDEFINE)]
