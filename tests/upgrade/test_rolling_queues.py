@@ -82,10 +82,11 @@ def test_a_rolling_upgrade_keeps_every_job_with_its_headers_and_its_place(releas
             for upgraded in (second, first, third):
                 upgrade(upgraded)
                 cluster.wait_voting(1, 2, 3)
-                assert upgraded is third or read_format(first) == 1
+                lacks_format_2 = release == V0_7 and upgraded is not third
+                assert not lacks_format_2 or read_format(first) == 1
                 for primary in nodes:
                     make_primary(primary)
-                    if upgraded is not third:
+                    if lacks_format_2:
                         check_events_are_refused(nodes)
                     for version, node in zip(versions, (node for node in nodes if node is not primary), strict=True):
                         add_jobs(version, node)
