@@ -74,7 +74,7 @@ def fill_and_delete(node: Node, server: Server, database: str) -> list[int]:
 def check_halted(node: Node, database: str) -> None:
     """A node reports the step to the registry by itself, so a command may return before that."""
     text = f"Database '{database}' is halted"
-    node.wait("the drift", lambda drift: text in str(drift["differences"]), ask=("dcm", "cluster_drift"))
+    block_until(lambda: text in node.covey("cluster", "drift").out, "the drift")
     block_until(lambda: text in node.covey("doctor").out, "the finding")
 
 

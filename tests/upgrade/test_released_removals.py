@@ -79,7 +79,7 @@ def rows_of(store: Store) -> set[int]:
 
 
 def find_outcome(node: HostedNode, cls: str, store: Store) -> str:
-    if f"{cls} 'shop' is halted" in str(node.call("dcm", "cluster_drift")["differences"]):
+    if any(f"{cls} 'shop' is halted" in each["message"] for each in node.call("dcm", "cluster_drift")["differences"]):
         return "halted"
     return "kept" if "shop" in store.boxes else "deleted"
 
