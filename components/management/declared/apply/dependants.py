@@ -9,7 +9,7 @@ covey saves a copy only of what it removes itself, so a removal that has a depen
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -19,10 +19,9 @@ from msgspec.structs import replace
 from .....config.utilities.suggestions import format_some
 from ....interfaces.cluster_file import NodeChange
 from ....interfaces.declarations import controller_of
-from ....sections.plan import ClusterFile
-from ..model.declaration import SECTION, Declaration
+from ..model.declaration import SECTION
 from ..model.removals import Removal
-from .removal_plan import Classes, PlacedResource, declared_resources
+from .context import Apply, PlacedResource, declared_resources
 
 
 class Dependant(NamedTuple):
@@ -48,19 +47,14 @@ class _Index(NamedTuple):
 
 @dataclass
 class Dependants:
-    """The dependants of one apply's removals, among the resources that are declared `before` it.
+    """The dependants of one apply's removals, among the resources that are declared before it.
 
-    `nodes` includes the actors. `pending` are the removals of earlier applies, `rows` are the plan's, and `confirmed`
-    has the resources whose removal the user has confirmed.
+    `pending` are the removals of earlier applies, and `confirmed` has the resources whose removal the user has
+    confirmed. The plan must have all its rows.
     """
 
-    file: ClusterFile
-    before: Mapping[str, Declaration]
-    after: Mapping[str, Declaration]
-    classes: Classes
-    nodes: Collection[str]
+    apply: Apply
     pending: Collection[Removal]
-    rows: Sequence[NodeChange]
     confirmed: set[PlacedResource]
     _indexes: dict[tuple[str, str], _Index] = field(default_factory=dict, init=False)
 
@@ -86,7 +80,7 @@ class Dependants:
     def mark_rows(self) -> list[NodeChange]:
         """Return the rows with the dependants of their removals named. A row is split if these differ by node."""
         marked = []
-        for row in self.rows:
+        for row in self.apply.plan.node_changes:
             if row.action != "undefine" and row.removal not in ("delete", "restore"):
                 marked.append(row)
                 continue
@@ -103,7 +97,7 @@ class Dependants:
 
     def _describe(self, dependant: Dependant) -> str:
         resource = f"{dependant.cls} {dependant.key}".strip()
-        owner = self.file.owner_of(SECTION, dependant.name)
+        owner = self.apply.file.owner_of(SECTION, dependant.name)
         entry = f"resources/{dependant.name} of {owner}" if owner else f"resources/{dependant.name}"
         return f"{resource} ({entry})"
 
@@ -114,7 +108,8 @@ class Dependants:
         return deletions & self.confirmed if self.confirmed else deletions
 
     def _list_with_outcome(self, outcome: str) -> set[PlacedResource]:
-        return {(row.cls, row.key, node) for row in self.rows if row.removal == outcome for node in row.nodes}
+        rows = self.apply.plan.node_changes
+        return {(row.cls, row.key, node) for row in rows if row.removal == outcome for node in row.nodes}
 
     def _build_index(self, cls: str, node: str) -> _Index:
         index = _Index({}, [])
@@ -125,7 +120,7 @@ class Dependants:
             named = [key for key, parts in keys.items() if parts <= texts]
             for key in named:
                 index.by_key.setdefault(key, []).append(candidate)
-            is_known_to_depend = bool(self.classes.get(candidate.cls))
+            is_known_to_depend = bool(self.apply.classes.get(candidate.cls))
             if not named and is_known_to_depend:
                 index.unattributed.append(candidate)
         return index
@@ -133,8 +128,8 @@ class Dependants:
     def _list_keys(self, cls: str, node: str) -> dict[str, set[str]]:
         """Return the values in the key of each resource of a class that the apply knows, by the key as text."""
         keys = {each.key: each.values for each in self.pending if each.cls == cls}
-        for declarations in (self.before, self.after):
-            resources = declared_resources(declarations, {cls: self.classes.get(cls, ())}, node)
+        for declarations in (self.apply.before, self.apply.after):
+            resources = declared_resources(declarations, {cls: self.apply.classes.get(cls, ())}, node)
             keys |= {key: declared.key for (_, key), declared in resources.items()}
         return {key: _as_texts(values) for key, values in keys.items()}
 
@@ -145,28 +140,28 @@ class Dependants:
         """
         classes = {
             name: descriptions
-            for name, descriptions in self.classes.items()
+            for name, descriptions in self.apply.classes.items()
             if not descriptions or any(cls in each.depends for each in descriptions)
         }
-        before = {name: each for name, each in sorted(self.before.items()) if each.cls in classes}
-        removes_first = any(each.removes_first for each in self.classes.get(cls, ()))
+        before = {name: each for name, each in sorted(self.apply.before.items()) if each.cls in classes}
+        removes_first = any(each.removes_first for each in self.apply.classes.get(cls, ()))
         for place in self._list_related_nodes(node) if before else ():
             keys = {each.name: key for (_, key), each in declared_resources(before, classes, place).items()}
-            later = declared_resources(self.after, classes, place)
+            later = declared_resources(self.apply.after, classes, place)
             for name, declaration in before.items():
                 if not declaration.concerns(place):
                     continue
                 key = keys.get(name, "")
                 successor = later.get((declaration.cls, key))
                 # The apply may move the resource to another parent, which usually precedes the old parent's removal.
-                current = self.after[successor.name] if successor and not removes_first else declaration
+                current = self.apply.after[successor.name] if successor and not removes_first else declaration
                 yield Dependant(name, declaration.cls, key, place), current.for_node(place).values
 
     def _list_related_nodes(self, node: str) -> list[str]:
         """Return the nodes whose resources can depend on those of a node. An actor's belong to the whole cluster."""
         if controller_of(node):
-            return sorted(self.nodes)
-        return [node, *sorted(filter(controller_of, self.nodes))]
+            return sorted(self.apply.nodes_and_actors)
+        return [node, *sorted(filter(controller_of, self.apply.nodes_and_actors))]
 
 
 def _with_loss(row: NodeChange, note: str) -> NodeChange:

@@ -7,7 +7,7 @@ the step's id in `file.attempts`, and the row then has that action.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from msgspec import UNSET
@@ -19,14 +19,14 @@ from ....client.registry.listing import read_prefix
 from ....interfaces.cluster_file import NodeChange
 from ....interfaces.registry_keys import NODES_PREFIX
 from ....resources.change_roles import requires_admin
-from ....sections.plan import ClusterFile, Plan
 from ..model.actors import actor_definitions
-from ..model.declaration import SECTION, Declaration
+from ..model.declaration import SECTION
 from ..model.halts import HaltedStep, Verdict
 from ..model.removals import Removal
 from ..store.actors import fetch_actors
 from ..store.halts import plan_verdicts, read_halted
-from .removal_plan import Classes, RemovalUpdate, declared_resources
+from .context import Apply, declared_resources
+from .removal_plan import RemovalUpdate
 
 OVERWRITES = "irreversible: the saved copy replaces whatever is there"
 REPLACES_COPY = "a new copy replaces the earlier one, although the failed attempt may have damaged the resource"
@@ -78,32 +78,25 @@ async def read_halts(bus: Client) -> list[Halt]:
 
 @dataclass
 class HaltedSteps:
-    """Plans the halted steps for one apply.
+    """Plans the halted steps for one apply."""
 
-    `after` has the declarations after the apply, and `left_alone` names those that the file is not responsible for.
-    """
-
-    file: ClusterFile
-    plan: Plan
+    apply: Apply
     halts: Sequence[Halt]
-    after: Mapping[str, Declaration]
-    left_alone: Collection[str]
     removals: RemovalUpdate
-    classes: Classes
 
-    async def plan_rows(self, bus: Client) -> list[NodeChange]:
+    async def plan_rows(self) -> list[NodeChange]:
         """Return a row for each step, and make the plan store the verdicts of the confirmed ones."""
         verdicts: dict[str, Verdict] = {}
         rows = []
         for halt in self.halts:
             row = self._offer(halt)
-            if row.next_action and halt.step.id in self.file.attempts:
+            if row.next_action and halt.step.id in self.apply.file.attempts:
                 verdicts[halt.step.id] = "restore" if row.next_action == "define" else "remove"
                 row = self._permit(halt, row)
             elif halt.step.is_restoring and self._is_new(self._find_removal(halt)):
                 verdicts[halt.step.id] = "remove"  # The `release` row has said that the remains are not saved.
             rows.append(row)
-        await plan_verdicts(bus, self.plan, verdicts)
+        await plan_verdicts(self.apply.bus, self.apply.plan, verdicts)
         return rows
 
     def correct_rows(self, rows: Sequence[NodeChange]) -> list[NodeChange]:
@@ -118,15 +111,15 @@ class HaltedSteps:
         if removal := self._find_removal(halt):
             if self._is_new(removal):  # It has an attempt of its own, which its `release` row describes.
                 return replace(row, note=f"{halt.step.describe()}; the new removal takes its place")
-            is_own = removal.owner == self.file.owner or self.file.is_whole_rollback
+            is_own = removal.owner == self.apply.file.owner or self.apply.file.is_whole_rollback
             if halt.step.is_restoring:
                 row = replace(row, note=f"{row.note}; --undefine goes on with its removal")
             return replace(row, name=removal.name, next_action="undefine" if is_own else UNSET)
         if not halt.step.is_restoring:
             return replace(row, note=f"{halt.step.describe()}; it is no longer to be removed")
-        classes = {row.cls: self.classes.get(row.cls, ())}
-        declared = declared_resources(self.after, classes, halt.node).get(halt.step.resource)
-        if declared is None or declared.name in self.left_alone:
+        classes = {row.cls: self.apply.classes.get(row.cls, ())}
+        declared = declared_resources(self.apply.after, classes, halt.node).get(halt.step.resource)
+        if declared is None or declared.name in self.apply.left_alone:
             return row
         return replace(row, name=declared.name, next_action="define")
 
@@ -140,10 +133,10 @@ class HaltedSteps:
 
     def _permit(self, halt: Halt, row: NodeChange) -> NodeChange:
         """Make the apply retry a step with the role that its class requires, and return the row for that."""
-        descriptions = self.classes.get(row.cls, ())
+        descriptions = self.apply.classes.get(row.cls, ())
         if not descriptions or any(map(requires_admin, descriptions)):
-            self.plan.role = Role.ADMIN
-        self.plan.unfinished[SECTION] = sorted({*self.plan.unfinished.get(SECTION, ()), row.name})
+            self.apply.plan.role = Role.ADMIN
+        self.apply.plan.unfinished[SECTION] = sorted({*self.apply.plan.unfinished.get(SECTION, ()), row.name})
         note = f"another attempt after this failure: {halt.step.problem}"
         if row.next_action == "define":
             return replace(row, action="define", note=f"{OVERWRITES}; {note}", is_irreversible=True)

@@ -11,14 +11,13 @@ created. `file.classes` has the classes of the controllers whose settings the sa
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from .....bus.messages import Role
-from .....bus.rpc.client import Client
 from .....bus.rpc.typed.interface import Interface
 from .....config.capabilities import ResourcesCapability
 from .....config.utilities.suggestions import format_some
@@ -31,14 +30,12 @@ from ....interfaces.resources import DeclaredChange
 from ....resources.actors.directory import ActorDirectory
 from ....resources.change_roles import requires_admin
 from ....resources.messages import SERVICE
-from ....sections.plan import ClusterFile
-from ..model.actors import Actors, actor_definitions
 from ..model.compatibility import is_restorable, may_have_diffs
 from ..model.declaration import SECTION, Declaration
 from ..model.removal_table import Origin
 from ..store.content_store import ContentStore
+from .context import Apply, Classes, declared_resources
 from .removal_decisions import RemovalDecisions
-from .removal_plan import Classes, declared_resources
 from .review import MAX_WARNINGS
 
 PREVIEW_TIMEOUT_SECONDS = 10.0
@@ -72,47 +69,28 @@ call_peer = Interface(SERVICE, _PeerMethods)
 
 
 class NodePreview:
-    """The preview of one apply, which leads from the declarations `before` to those `after`."""
+    """The preview of one apply."""
 
     def __init__(
-        self,
-        bus: Client,
-        contents: ContentStore,
-        file: ClusterFile,
-        directory: ActorDirectory,
-        before: Mapping[str, Declaration],
-        after: Mapping[str, Declaration],
-        changed: Collection[str],
-        decisions: RemovalDecisions,
-        may_check_values: bool,
+        self, apply: Apply, contents: ContentStore, directory: ActorDirectory, decisions: RemovalDecisions
     ) -> None:
-        """Without `may_check_values`, the nodes are asked only about the resources that the apply releases."""
         self.warnings: list[str] = []
         self._nodes_by_warning: dict[str, set[str]] = {}
         """The warnings that several nodes may have, which are printed once."""
-        self._bus = bus
+        self._apply = apply
+        self._file = apply.file
         self._contents = contents
-        self._file = file
         self._directory = directory
-        self._changed = set(changed)
-        self._replaced = {name: each for name, each in before.items() if name in self._changed}
-        """The previous versions of the declarations that the apply changes or drops."""
-        self._after = after
-        self._classes = decisions.classes
         self._decisions = decisions
-        self._may_check_values = may_check_values
 
-    async def run(self, nodes: Mapping[str, int], actors: Actors, online: Collection[int]) -> list[NodeChange]:
-        """Return the rows of all nodes and actors, with equal ones merged, and fill `warnings`.
-
-        `nodes` has the numbers by name, and `online` the numbers of the nodes and actors that can be asked.
-        """
-        nodes = {each["name"]: each["number"] for each in actor_definitions(actors)} | dict(nodes)
-        rows_of = self._rows_of if self._may_check_values else self._releases_of
-        requests = [rows_of(node, number, number in online) for node, number in nodes.items()]
-        rows_by_node = dict(zip(nodes, await asyncio.gather(*requests), strict=True))
+    async def run(self) -> list[NodeChange]:
+        """Return the rows of all nodes and actors, with equal ones merged, and fill `warnings`."""
+        nodes = self._apply.nodes_and_actors
+        # A check on the nodes reads their secret files, so the caller needs the role that the changes require.
+        rows_of = self._rows_of if self._file.role >= self._apply.plan.role else self._releases_of
+        rows_by_node = dict(zip(nodes, await asyncio.gather(*map(rows_of, nodes)), strict=True))
         if self._file.undefine or any(row.action == "release" for rows in rows_by_node.values() for row in rows):
-            await self._decisions.fetch_features(self._bus)
+            await self._decisions.fetch_features(self._apply.bus)
         for node, rows in rows_by_node.items():
             self._warn_about_failed_definitions(node, rows)
             self._collect_controller_warnings(node, rows)
@@ -127,41 +105,40 @@ class NodePreview:
             self._warn_about_unrestored(merged)
         return merged
 
-    async def _releases_of(self, node: str, number: int, is_online: bool) -> list[DeclaredChange]:
+    async def _releases_of(self, node: str) -> list[DeclaredChange]:
         """Return only the `release` rows of one node, for a caller whose role is too low for the full preview.
 
         The node is sent only declarations that are stored already, and none of the caller's new ones.
         """
-        old = _concerning(node, self._replaced)
+        old = _concerning(node, self._apply.replaced)
         # Work out from the declarations alone, as for an offline node, which of them are released.
-        expected = self._offline_rows(node, old, _concerning(node, self._after))
+        expected = self._offline_rows(node, old, _concerning(node, self._apply.after))
         released = {row.name: old[row.name] for row in expected if row.action == "release"}
-        rows = await self._ask(node, number, is_online, old=released, new={})
+        rows = await self._ask(node, old=released, new={})
         return [_without_host_details(row) for row in rows]
 
-    async def _rows_of(self, node: str, number: int, is_online: bool) -> list[DeclaredChange]:
+    async def _rows_of(self, node: str) -> list[DeclaredChange]:
         """Return all rows of one node. They include the differences of declarations that the caller may not change."""
-        old = _concerning(node, self._replaced)
+        old = _concerning(node, self._apply.replaced)
         if self._file.role >= Role.ADMIN:
             # A node previews a class that requires an admin only with an approval, which an operator's entry lacks.
             old = {name: replace(each, approval=each.approval or "given") for name, each in old.items()}
-        rows = await self._ask(node, number, is_online, old, _concerning(node, self._after))
+        rows = await self._ask(node, old, _concerning(node, self._apply.after))
         return [row if self._may_see_previews(row.cls) else _without_host_details(row) for row in rows]
 
     def _may_see_previews(self, cls: str) -> bool:
         """Return whether the caller's role is known to allow changes of a class, in all its versions."""
         if self._file.role >= Role.ADMIN:
             return True
-        descriptions = self._classes.get(cls, ())
+        descriptions = self._apply.classes.get(cls, ())
         return bool(descriptions) and not any(map(requires_admin, descriptions))
 
-    async def _ask(
-        self, node: str, number: int, is_online: bool, old: _Declarations, new: _Declarations
-    ) -> list[DeclaredChange]:
+    async def _ask(self, node: str, old: _Declarations, new: _Declarations) -> list[DeclaredChange]:
         """Return a node's rows about some declarations, or rows that say why it cannot be asked."""
         if not old and not new:
             return []
-        if not is_online:
+        number = self._apply.nodes_and_actors[node]
+        if number not in self._apply.online:
             # The changed declarations have a row `unknown` already, so only the releases need correcting.
             return self._with_changed_controllers({}, self._offline_rows(node, old, new))
         controller = controller_of(node)  # This is empty unless the node stands for an actor.
@@ -171,7 +148,7 @@ class NodePreview:
         try:
             if controller:
                 number = await self._directory.require(controller, ACTOR_WAIT_SECONDS)  # The real node that acts.
-            peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+            peer = call_peer(self._apply.bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
             # `actor` is left out for a real node, because that argument needs `ResourcesCapability.ACTORS`.
             rows = await peer.declared_preview(before=old, after=new, **({"actor": controller} if controller else {}))
             if self._file.role >= Role.ADMIN:  # Only an admin may see what is on a host.
@@ -182,15 +159,15 @@ class NodePreview:
 
     def _unknown_rows(self, declarations: _Declarations, note: str) -> list[DeclaredChange]:
         """Return a row `unknown` for each of the declarations that the apply changes."""
-        return [_unknown_row(name, each, note) for name, each in declarations.items() if name in self._changed]
+        return [_unknown_row(name, each, note) for name, each in declarations.items() if name in self._apply.changed]
 
     def _offline_rows(self, node: str, old: _Declarations, new: _Declarations) -> list[DeclaredChange]:
         """Return the rows of a node that cannot be asked. The declarations tell which resources it releases.
 
         Only the node knows whether covey has created a resource.
         """
-        earlier = declared_resources(old, self._classes, node)
-        later = declared_resources(new, self._classes, node) if earlier else {}
+        earlier = declared_resources(old, self._apply.classes, node)
+        later = declared_resources(new, self._apply.classes, node) if earlier else {}
         rows = [
             DeclaredChange(
                 earlier[cls, key].name, cls, key, "release", "", is_adopted=True, origin=Origin.UNKNOWN.value
@@ -230,8 +207,8 @@ class NodePreview:
         """
         differing = [row.name for row in rows if row.action in ("define", "set", "skip", "unknown")]
         # A change that only drops `Variables` or `Syntax` has no row yet, since no declared value differs.
-        rowless = sorted(self._changed - {row.name for row in rows})
-        templates = _with_possible_diffs([*differing, *rowless], declarations, self._classes, node)
+        rowless = sorted(self._apply.changed - {row.name for row in rows})
+        templates = _with_possible_diffs([*differing, *rowless], declarations, self._apply.classes, node)
         rendered = await self._render(node, number, templates)
         completed = [_with_diff(row, rendered.get(row.name)) for row in rows]
         return completed + [rendered[name] for name in rowless if name in rendered]
@@ -249,7 +226,7 @@ class NodePreview:
         references = set(filter(is_content_reference, values))
         try:
             contents = [await self._contents.read(reference) for reference in sorted(references)]
-            peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+            peer = call_peer(self._apply.bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
             rows = await peer.declared_diffs(after=templates, contents=contents)
         except (NoVerb, BadAttribute, ResourceNotFound):
             # The node lacks `ResourcesCapability.DIFFS`, or runs 0.5.0, which takes every declaration for a file.
@@ -292,10 +269,10 @@ class NodePreview:
         """Warn if the plan removes or restores a resource with a saved copy, and some node would repeat that."""
         classes = {cls for cls, _, _ in self._file.undefine}
         classes |= {row.cls for rows in rows_by_node.values() for row in rows if row.note == RETURNS_FROM_COPY}
-        restorable = [cls for cls in classes if any(map(is_restorable, self._classes.get(cls, ())))]
+        restorable = [cls for cls in classes if any(map(is_restorable, self._apply.classes.get(cls, ())))]
         if all(map(self._decisions.is_file, restorable)):
             return
-        if not await has_feature(self._bus, ResourcesCapability.SINGLE_ATTEMPTS.name):
+        if not await has_feature(self._apply.bus, ResourcesCapability.SINGLE_ATTEMPTS.name):
             self.warnings.append(OLDER_NODES_RETRY)
 
     def _warn_about_failed_definitions(self, node: str, rows: Sequence[DeclaredChange]) -> None:
@@ -312,7 +289,7 @@ class NodePreview:
     def _warn_about_unused_copies(self, node: str, rows: Sequence[DeclaredChange]) -> None:
         """Warn about each deleted resource whose data the user may expect back, although its copy is not used."""
         for row in rows:
-            if not row.has_copy or row.name not in self._changed:
+            if not row.has_copy or row.name not in self._apply.changed:
                 continue
             resource = f"{row.cls} {row.key}"
             if row.action == "define":
@@ -328,7 +305,7 @@ class NodePreview:
         warning, because covey restores that resource from a copy that it saved before the deletion.
         """
         for row in rows:
-            if row.action != "define" or row.name not in self._changed or row.has_copy:
+            if row.action != "define" or row.name not in self._apply.changed or row.has_copy:
                 continue
             # A file loses nothing, because covey deletes a file only if its declaration has the content.
             if row.note != RETURNS_FROM_COPY and not self._decisions.is_file(row.cls):

@@ -12,12 +12,11 @@ from typing import NamedTuple
 from .....bus.rpc.client import Client
 from ....interfaces.rollouts import FAILED_STATES
 from ....sections.service import read_stored
-from ..model.declaration import Declaration
 from ..model.removals import Removal
-from ..model.selectors import LabelsByNode, bind_selectors
+from ..model.selectors import bind_selectors
 from ..rollouts.state import Change, Progress
 from ..rollouts.stored import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
-from .removal_plan import Classes, PlacedResource, declared_resources
+from .context import Apply, PlacedResource, declared_resources
 
 
 class OpenRollout(NamedTuple):
@@ -58,22 +57,20 @@ class OpenRollout(NamedTuple):
             companions = tuple(name for name, change in self.changes.items() if change.owner == own.owner)
         return {name for name in companions if name in self.unfinished}
 
-    def find_failed_additions(
-        self, declared: Mapping[str, Declaration], classes: Classes, labels: LabelsByNode
-    ) -> set[PlacedResource]:
-        """Return the class, key and node of each resource in `declared` that a stopped change has added.
+    def find_failed_additions(self, apply: Apply) -> set[PlacedResource]:
+        """Return the class, key and node of each resource that a stopped change has added, and an apply replaces.
 
         A change has *added* a resource if no earlier version of the same declaration had that resource on that node.
         """
         found: set[PlacedResource] = set()
-        for name in self.list_stopped() & declared.keys():
-            declaration = declared[name]
+        for name in self.list_stopped() & apply.replaced.keys():
+            declaration = apply.before[name]
             change = self.changes[name]
             # `received` has the versions that some nodes have instead of `previous`.
             versions = [change.previous, *(each.declaration for each in change.received)]
-            earlier = bind_selectors({str(index): each for index, each in enumerate(versions) if each}, labels)
-            for node in declaration.nodes or labels:  # No `nodes` means all nodes, which are the keys of `labels`.
-                resources = declared_resources({name: declaration}, classes, node).keys()
-                added = resources - declared_resources(earlier, classes, node).keys()
+            earlier = bind_selectors({str(index): each for index, each in enumerate(versions) if each}, apply.labels)
+            for node in declaration.nodes or apply.nodes:  # No `nodes` means all nodes.
+                resources = declared_resources({name: declaration}, apply.classes, node).keys()
+                added = resources - declared_resources(earlier, apply.classes, node).keys()
                 found.update((cls, key, node) for cls, key in added)
         return found

@@ -10,43 +10,30 @@ has confirmed it, since they may take the place of its resource.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
-import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from .....bus.rpc.client import Client
 from .....config.capabilities import ResourcesCapability
 from ....client.features import has_feature
 from ....interfaces.cluster_file import NodeChange
-from ....interfaces.hold import REMOVALS_KEY
-from ....resources.rpc.class_variants import ClassVariants
-from ....sections.plan import ClusterFile, Plan
-from ..model.declaration import FILE_CLASS, SECTION, Declaration
+from ..model.declaration import FILE_CLASS, SECTION
 from ..model.removal_table import Decision, Origin, Reason, ability_of, decide, mark_lost_copies
 from ..model.removals import Removal, Removals
+from .context import Apply, PlacedResource
 from .open_rollout import OpenRollout
-from .removal_plan import PlacedResource, RemovalUpdate, note_cancelled
+from .removal_plan import note_cancelled
 
 
 @dataclass
 class PendingRemovals:
-    """Reviews the `stored` removals for one apply.
+    """Reviews the `stored` removals for one apply."""
 
-    `after` has the declarations after the apply, with each selector resolved to node names. `left_alone` names the
-    declarations that the apply must not retry.
-    """
-
-    file: ClusterFile
-    plan: Plan
+    apply: Apply
     stored: Removals
-    revision: int
     rollout: OpenRollout
-    after: Mapping[str, Declaration]
-    left_alone: Collection[str]
-    nodes: Mapping[str, int]
 
     def list_newly_confirmed(self, rows: Sequence[NodeChange]) -> list[PlacedResource]:
         """Return the resources whose removal the user has confirmed, except those with a pending removal.
@@ -55,29 +42,27 @@ class PendingRemovals:
         """
         pending = {(*item.resource, node) for item in self.stored.items for node in self._node_names(item)}
         pending -= {(row.cls, row.key, node) for row in rows if row.action == "release" for node in row.nodes}
-        return [each for each in self.file.undefine if each not in pending]
+        return [each for each in self.apply.file.undefine if each not in pending]
 
-    async def review(
-        self, bus: Client, variants: ClassVariants, removals: RemovalUpdate
-    ) -> tuple[RemovalUpdate, list[NodeChange]]:
+    async def review(self, removals: Removals) -> tuple[Removals, list[NodeChange]]:
         """Cancel each pending removal that is in question, unless the user has confirmed it again.
 
         Even a confirmed one is cancelled if `removal_table.py` now says to leave its resource in place. If any removal
-        is cancelled or changed, make the plan store the new list.
+        is cancelled or changed, the plan must be committed.
 
         Return the remaining removals, and the plan's rows about the removals of earlier applies.
         """
         earlier = {item.tombstone_name for item in self.stored.items}
         if not earlier:
             return removals, []
-        nodes_use_table = await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name)
-        changed = {change.name for change in self.plan.changes}
+        nodes_use_table = await has_feature(self.apply.bus, ResourcesCapability.REMOVAL_TABLE.name)
+        changed = {change.name for change in self.apply.plan.changes}
         stopped = self.rollout.list_stopped()
-        confirmed = set(self.file.undefine)
+        confirmed = set(self.apply.file.undefine)
         kept = []
         cancelled = []
         rows: list[NodeChange] = []
-        for item in removals.after.items:
+        for item in removals.items:
             if item.tombstone_name not in earlier:  # This apply has added the removal.
                 kept.append(item)
                 continue
@@ -95,13 +80,10 @@ class PendingRemovals:
                 kept.append(replace(item, restores=True, last_values={}))
             else:
                 kept.append(item)
-        await note_cancelled(bus, variants, self.plan, cancelled)
-        result = replace(removals.after, items=kept)
-        if result != removals.after:
-            self.plan.compare[REMOVALS_KEY] = self.revision
-            self.plan.put[REMOVALS_KEY] = msgspec.to_builtins(result)
-            self.plan.must_commit = True
-        return removals._replace(after=result), rows
+        await note_cancelled(self.apply, cancelled)
+        if kept != removals.items:
+            self.apply.plan.must_commit = True
+        return replace(removals, items=kept), rows
 
     def _find_reason(self, item: Removal, changed: set[str], stopped: Collection[str]) -> Reason | None:
         """Return the `Reason` with which to look a pending removal up in `removal_table.py` again.
@@ -110,16 +92,16 @@ class PendingRemovals:
         this apply changes, and `stopped` the changes that a failure has stopped.
         """
         # A rollback puts later removals in question, except those that a rollback has confirmed (`restores`).
-        if self._rolls_back_past(item) and not item.restores:
+        if self.apply.rolls_back_past(item) and not item.restores:
             return Reason.ROLLED_BACK
-        if not changed or not self.file.may_change(item.owner):
+        if not changed or not self.apply.file.may_change(item.owner):
             return None  # This apply changes nothing, or the removal belongs to another owner (such as a team).
         replacements = self.rollout.list_replacements(item)
         if self._has_unmatched_successor(replacements, changed):
             return Reason.SLIP  # The selector probably has a typo.
         # A removal that a failure has stopped is in question if this apply retries one of its replacements.
         if self._retries_any(replacements, changed) and item.tombstone_name in stopped:
-            return Reason.ROLLED_BACK if self.file.is_rollback or item.restores else Reason.DROPPED
+            return Reason.ROLLED_BACK if self.apply.file.is_rollback or item.restores else Reason.DROPPED
         return None
 
     def _has_unmatched_successor(self, replacements: set[str], changed: set[str]) -> bool:
@@ -128,10 +110,11 @@ class PendingRemovals:
         The *successors* are the replacements that this apply changes. If the apply drops a replacement, any changed
         declaration may take its place, so all changed declarations count.
         """
-        keeps_all_replacements = replacements <= self.after.keys()
-        successors = changed & replacements if keeps_all_replacements else changed & self.after.keys()
+        after = self.apply.after
+        keeps_all_replacements = replacements <= after.keys()
+        successors = changed & replacements if keeps_all_replacements else changed & after.keys()
         # `named_nodes` has the nodes to which the selector was resolved.
-        return any(self.after[name].selector and not self.after[name].named_nodes for name in successors)
+        return any(after[name].selector and not after[name].named_nodes for name in successors)
 
     def _retries_any(self, names: set[str], changed: set[str]) -> bool:
         """Return whether this apply retries any of the unfinished declarations in `names`.
@@ -139,13 +122,9 @@ class PendingRemovals:
         A rollback retries only those that it changes. Any other apply retries all except the `left_alone` ones: those
         of other owners, and those that its file omits without deleting them.
         """
-        if self.file.is_rollback:
+        if self.apply.file.is_rollback:
             return bool(names & changed)
-        return bool(names.difference(self.left_alone))
-
-    def _rolls_back_past(self, item: Removal) -> bool:
-        """Return whether this apply is a rollback to a version from before the removal was confirmed."""
-        return self.file.rollback_to is not None and item.is_after(self.file.rollback_to, self.file.owner)
+        return bool(names.difference(self.apply.left_alone))
 
     def _release_row(self, item: Removal, decision: Decision) -> NodeChange:
         """Return the plan's row for a removal that is in question."""
@@ -161,15 +140,15 @@ class PendingRemovals:
 
         There is a row only if this apply may resume the removal, or rolls back to a version from before the removal.
         """
-        has_work = self.plan.changes or self.plan.unfinished.get(SECTION) or self.file.is_rollback
-        may_resume = has_work and item.name in self.rollout.unfinished and self.file.may_change(item.owner)
-        if may_resume or self._rolls_back_past(item):
+        has_work = self.apply.plan.changes or self.apply.plan.unfinished.get(SECTION) or self.apply.file.is_rollback
+        may_resume = has_work and item.name in self.rollout.unfinished and self.apply.file.may_change(item.owner)
+        if may_resume or self.apply.rolls_back_past(item):
             note = f"pending from an earlier apply; `covey resource keep {item.cls} {item.key}` prevents it"
             row = NodeChange(SECTION, item.name, self._node_names(item), item.cls, item.key, "undefine", note)
             yield replace(row, is_irreversible=may_lose_data(item) or UNSET)
 
     def _node_names(self, item: Removal) -> list[str]:
-        names = {number: name for name, number in self.nodes.items()}
+        names = {number: name for name, number in self.apply.nodes.items()}
         # The id of an actor's definition is its name.
         return [names.get(number) or self.stored.definitions[str(number)] for number in item.nodes]
 

@@ -5,43 +5,37 @@ The declaration from before the apply decides, so lifting the protection takes a
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 
 from .....controllers.schema.file_declarations import is_absence
 from .....errors import Refused
 from ..model.declaration import Declaration
+from .context import Apply, PlacedResource, declared_resources
 from .dependants import Dependants
-from .removal_plan import Classes, PlacedResource, declared_resources
 
 HINT = "nothing was changed; first remove `protect` in an apply of its own"
 
 
-def refuse_protected_removals(
-    before: Mapping[str, Declaration],
-    after: Mapping[str, Declaration],
-    removals: Collection[PlacedResource],
-    classes: Classes,
-    nodes: Collection[str],
-) -> None:
+def refuse_protected_removals(apply: Apply, removals: Collection[PlacedResource]) -> None:
     """Raise Refused if a protected resource is among the `removals`, or is a file that is now declared absent."""
-    protected = {name: each for name, each in before.items() if each.protect}
+    protected = {name: each for name, each in apply.before.items() if each.protect}
     if not protected:
         return
-    for node in sorted({*nodes, *(node for _, _, node in removals)}):
+    for node in sorted({*apply.nodes, *(node for _, _, node in removals)}):
         removed = {(cls, key) for cls, key, place in removals if place == node}
-        absences = {name: each for name, each in after.items() if _is_absent_on(node, each)}
-        removed.update(declared_resources(absences, classes, node))
+        absences = {name: each for name, each in apply.after.items() if _is_absent_on(node, each)}
+        removed.update(declared_resources(absences, apply.classes, node))
         if not removed:
             continue
         existing = {name: each for name, each in protected.items() if not _is_absent_on(node, each)}
-        for (cls, key), declared in declared_resources(existing, classes, node).items():
+        for (cls, key), declared in declared_resources(existing, apply.classes, node).items():
             if (cls, key) in removed:
                 raise Refused(f"resources/{declared.name} protects {cls} {key} on {node} from removal", HINT)
 
 
 def refuse_protected_dependants(dependants: Dependants) -> None:
     """Raise Refused if a confirmed removal may take a protected resource with it."""
-    protected = {name for name, each in dependants.before.items() if each.protect}
+    protected = {name for name, each in dependants.apply.before.items() if each.protect}
     if not protected:
         return
     for cls, key, node in dependants.list_removals():

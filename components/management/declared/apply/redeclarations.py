@@ -8,34 +8,31 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
-from .....bus.rpc.client import Client
-from ....sections.plan import ClusterFile
 from ....sections.service import read_stored
 from ....sections.versions import CONTENTS_PREFIX, decode_content
 from ..model.declaration import SECTION, Declaration
-from .removal_plan import Classes
+from .context import Apply, Classes
 from .slips import list_resources
 
 
-async def find_last_undeclared(
-    bus: Client, file: ClusterFile, replaced: Mapping[str, Declaration], classes: Classes
-) -> dict[str, int]:
+async def find_last_undeclared(apply: Apply) -> dict[str, int]:
     """Return, for each declaration that a rollback replaces, the last version that had none of its resources.
 
     Only the versions after the rollback's target are searched. If the search finds none for a declaration, its result
-    is the target version. Return {} if `file` is not a rollback.
+    is the target version. Return {} unless the apply is a rollback.
     """
+    file = apply.file
     if file.rollback_to is None:
         return {}
-    last_undeclared = dict.fromkeys(replaced, file.rollback_to)
-    remaining = dict(replaced)
+    remaining = apply.replaced
+    last_undeclared = dict.fromkeys(remaining, file.rollback_to)
     for version in reversed(range(file.rollback_to + 1, file.version)):
         if not remaining:
             break
-        parts = (await read_stored(bus, f"{CONTENTS_PREFIX}{version}/")).values
+        parts = (await read_stored(apply.bus, f"{CONTENTS_PREFIX}{version}/")).values
         if not parts:
             break  # Another change has dropped the version meanwhile.
-        for name in await asyncio.to_thread(_list_undeclared, parts, remaining, classes):
+        for name in await asyncio.to_thread(_list_undeclared, parts, remaining, apply.classes):
             last_undeclared[name] = version
             del remaining[name]
     return last_undeclared

@@ -31,7 +31,7 @@ from ..model.removal_table import (
     has_missed_release,
     mark_lost_copies,
 )
-from .removal_plan import Classes, PlacedResource
+from .context import Classes, PlacedResource
 
 SAVED_FIRST = "covey saves a copy first, but anything written after the save is lost"
 

@@ -16,195 +16,131 @@ from .....bus.messages import Role
 from .....bus.rpc.client import Client
 from .....config.capabilities import ResourcesCapability
 from .....config.utilities.suggestions import format_some
-from .....controllers.schema.classes import ClassDescription
 from .....controllers.schema.file_declarations import ABSENT, is_absence
-from .....controllers.schema.key_notation import key_text
 from .....errors import ChangedMeanwhile, Refused, Unsupported
 from ....client.features import has_feature, require_feature
 from ....client.registry.listing import read_prefix
 from ....interfaces.cluster_file import CancelledRemoval, NodeChange
-from ....interfaces.hold import REMOVALS_KEY
 from ....interfaces.registry_keys import NODES_PREFIX
-from ....resources.rpc.class_variants import ClassVariants
-from ....sections.plan import ClusterFile, Plan
 from ....sections.service import read_stored
-from ..model.actors import Actors, actor_definitions
+from ..model.actors import actor_definitions
 from ..model.compatibility import is_restorable
-from ..model.declaration import (
-    GUARD_KEY,
-    MAX_DECLARATIONS,
-    SECTION,
-    Declaration,
-    declared_key,
-)
+from ..model.declaration import GUARD_KEY, MAX_DECLARATIONS, SECTION, Declaration
 from ..model.removals import CONTROLLERS_PREFIX, Removal, Removals
-from ..store.removals import find_in_flight, read_removals
-
-Classes = Mapping[str, Sequence[ClassDescription]]
-"""Every known version of each class."""
-
-Resource = tuple[str, str]
-"""A class, and a key as text."""
-
-PlacedResource = tuple[str, str, str]
-"""A class, a key as text, and the name of a node."""
-
-
-class DeclaredKey(NamedTuple):
-    """The name of a resource's declaration, and the attributes of its key."""
-
-    name: str
-    key: dict[str, Any]
+from ..store.removals import find_in_flight
+from .context import Apply, Classes, DeclaredKey, PlacedResource, Resource, declared_resources
 
 
 class RemovalUpdate(NamedTuple):
-    """The pending removals before and after an apply."""
+    """The pending removals before and after an apply, and the newly confirmed ones that the table has `allowed`."""
 
     before: Removals
     after: Removals
-
-
-def declared_resources(
-    declarations: Mapping[str, Declaration], classes: Classes, node: str
-) -> dict[Resource, DeclaredKey]:
-    """Return the resources that some declarations have on a node. Those of unknown classes are left out."""
-    resources = {}
-    for name, declaration in declarations.items():
-        if not declaration.concerns(node):
-            continue
-        for description in classes.get(declaration.cls, ()):
-            if key := declared_key(description, declaration.for_node(node).values):
-                resources[declaration.cls, key_text(key)] = DeclaredKey(name, key)
-    return resources
+    allowed: Sequence[PlacedResource]
 
 
 async def plan_removals(
-    bus: Client,
-    variants: ClassVariants,
-    file: ClusterFile,
-    plan: Plan,
-    before: Mapping[str, Declaration],
-    after: Mapping[str, Declaration],
-    classes: Classes,
-    online: Collection[int],
+    apply: Apply,
+    stored: Removals,
+    allowed: Sequence[PlacedResource],
     unfinished: Collection[str],
-    actors: Actors,
     rows: Sequence[NodeChange],
     last_undeclared: Mapping[str, int],
-) -> RemovalUpdate:
-    """Add the confirmed removals to a plan, and cancel those of resources that it declares again.
+) -> Removals:
+    """Return the `stored` removals with the `allowed` ones added, and without those that are declared again.
 
     A rollback also cancels a removal if it goes back to before the apply that confirmed it, and the removal's name is
-    among those that the rollout has left `unfinished`. `online` has the numbers of the online nodes and actors.
+    among those that the rollout has left `unfinished`.
     """
-    stored, revision = await read_removals(bus)
-    ended_absences = {name: each for name, each in before.items() if _has_absence(each) and each != after.get(name)}
-    may_add = bool(file.undefine or ended_absences)
-    may_cancel = bool(stored.items) and (before != after or file.is_rollback)
+    file = apply.file
+    absences = {name: each for name, each in apply.before.items() if _has_absence(each)}
+    ended_absences = {name: each for name, each in absences.items() if each != apply.after.get(name)}
+    may_add = bool(allowed or ended_absences)
+    may_cancel = bool(stored.items) and (apply.before != apply.after or file.is_rollback)
     if not may_add and not may_cancel:
-        return RemovalUpdate(stored, stored)
+        return stored
 
     # Finding a declaration's resource is work for each node, so it is done only for the classes that removals concern.
     relevant = {each.cls for each in stored.items}
     relevant |= {each.cls for each in ended_absences.values()}
-    relevant |= {cls for cls, _, _ in file.undefine}
-    classes = {cls: descriptions for cls, descriptions in classes.items() if cls in relevant}
-    definitions = [entry.value for entry in await read_prefix(bus, NODES_PREFIX)] + actor_definitions(actors)
-    planner = _RemovalPlanner(file, plan, before, after, classes, definitions)
+    relevant |= {cls for cls, _, _ in allowed}
+    classes = {cls: descriptions for cls, descriptions in apply.classes.items() if cls in relevant}
+    definitions = [entry.value for entry in await read_prefix(apply.bus, NODES_PREFIX)] + actor_definitions(
+        apply.actors
+    )
+    planner = _RemovalPlanner(apply, classes, definitions)
     kept, declared_again = planner.drop_obsolete(stored)
-    planner.note_declared_again(declared_again, rows, await find_in_flight(bus, declared_again))
-    kept = await _cancel_for_rollback(bus, variants, file, plan, kept, unfinished)
+    await planner.note_declared_again(declared_again, rows)
+
+    def is_taken_back(item: Removal) -> bool:
+        return item.name in unfinished and apply.rolls_back_past(item)
+
+    await note_cancelled(apply, list(filter(is_taken_back, kept.items)))
+    kept = kept.without(lambda item, _: is_taken_back(item))
     added = []
     if may_add:
-        settings = (await read_stored(bus, CONTROLLERS_PREFIX)).revisions
-        added = planner.list_new(ended_absences, online, settings)
+        settings = (await read_stored(apply.bus, CONTROLLERS_PREFIX)).revisions
+        added = planner.list_new(allowed, ended_absences, settings)
         added = planner.note_nodes_without_copy(added, rows)
     if added:
-        await _require_support(bus, [*kept.items, *added])
-        await _require_order_support(bus, added)
-        if await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name):
+        await _require_support(apply.bus, [*kept.items, *added])
+        await _require_order_support(apply.bus, added)
+        if await has_feature(apply.bus, ResourcesCapability.REMOVAL_TABLE.name):
             # Each node then checks the origin once more, whatever the class.
             fields = {"restores": file.is_rollback, "needs_record": True}
             added = [
                 msgspec.structs.replace(each, last_undeclared=last_undeclared.get(each.name), **fields)
                 for each in added
             ]
-        if not await has_feature(bus, ResourcesCapability.RESTORE.name):
+        if not await has_feature(apply.bus, ResourcesCapability.RESTORE.name):
             # A node without it can undo only the removal of a file.
             added = [msgspec.structs.replace(removal, is_reversible=False) for removal in added]
     elif kept == stored:
-        return RemovalUpdate(stored, stored)
-    result = Removals([*kept.items, *added], planner.definition_ids)
-    plan.compare[REMOVALS_KEY] = revision
-    plan.put[REMOVALS_KEY] = msgspec.to_builtins(result)
-    return RemovalUpdate(stored, result)
+        return stored
+    return Removals([*kept.items, *added], planner.definition_ids)
 
 
-async def _cancel_for_rollback(
-    bus: Client, variants: ClassVariants, file: ClusterFile, plan: Plan, pending: Removals, unfinished: Collection[str]
-) -> Removals:
-    """If `file` is a rollback, cancel each pending removal that meets all of these conditions.
-
-    - Its name is in `unfinished`, the declarations that the rollout has not finished.
-    - It was confirmed after the rollback's target version.
-    - It belongs to `file.owner`, if the rollback is limited to one owner.
-
-    Record the cancellations in `plan`, and return the removals that stay pending.
-    """
-    version = file.rollback_to
-    if version is None:
-        return pending
-    taken_back = [item for item in pending.items if item.is_taken_back(version, file.owner, unfinished)]
-    await note_cancelled(bus, variants, plan, taken_back)
-    return pending.without(lambda item, _: item.is_taken_back(version, file.owner, unfinished))
-
-
-async def note_cancelled(bus: Client, variants: ClassVariants, plan: Plan, removals: Collection[Removal]) -> None:
-    """Record in a plan that it cancels these removals, warn of each, and require the role admin if one needs it.
+async def note_cancelled(apply: Apply, removals: Collection[Removal]) -> None:
+    """Record in the plan that it cancels these removals, warn of each, and require the role admin if one needs it.
 
     This is for resources that stay undeclared. `note_declared_again` handles those that are declared again.
     """
     for cls in {item.cls for item in removals}:
-        descriptions = [variant.description for variant in await variants.fetch_variants(cls)]
+        descriptions = [variant.description for variant in await apply.variants.fetch_variants(cls)]
         if any(item.needs_admin_to_cancel(descriptions) for item in removals if item.cls == cls):
-            plan.role = Role.ADMIN
-    for each in _list_cancelled(removals, await find_in_flight(bus, removals)):
-        plan.cancelled_removals.append(each)
-        if each.is_in_flight:
-            plan.warnings.append(_describe_in_flight(each))
-        else:
-            plan.warnings.append(f"this cancels the unfinished removal of {each.cls} {each.key}, which stays as it is")
+            apply.plan.role = Role.ADMIN
+    warnings = {
+        item.resource: f"this cancels the unfinished removal of {item.cls} {item.key}, which stays as it is"
+        for item in removals
+    }
+    await _add_cancellations(apply, removals, warnings)
 
 
-def _list_cancelled(removals: Collection[Removal], in_flight: Collection[Resource]) -> list[CancelledRemoval]:
-    """Return one `CancelledRemoval` for each resource of these removals, sorted by class and key."""
+async def _add_cancellations(apply: Apply, removals: Collection[Removal], warnings: Mapping[Resource, str]) -> None:
+    """Add the resources of cancelled removals to the plan, each with its warning, unless it may be too late for it."""
+    in_flight = await find_in_flight(apply.bus, removals)
     names = {item.resource: item.name for item in removals}
-    return [CancelledRemoval(name, *each, each in in_flight or msgspec.UNSET) for each, name in sorted(names.items())]
-
-
-def _describe_in_flight(removal: CancelledRemoval) -> str:
-    return f"covey stops trying to remove {removal.cls} {removal.key}, but a call that was sent may still remove it"
+    for (cls, key), name in sorted(names.items()):
+        is_in_flight = (cls, key) in in_flight
+        apply.plan.cancelled_removals.append(CancelledRemoval(name, cls, key, is_in_flight or msgspec.UNSET))
+        if is_in_flight:
+            warning = f"covey stops trying to remove {cls} {key}, but a call that was sent may still remove it"
+            apply.plan.warnings.append(warning)
+        elif (cls, key) in warnings:
+            apply.plan.warnings.append(warnings[cls, key])
 
 
 class _RemovalPlanner:
     """Works out the removals of one apply, and adds the warnings about them to its plan."""
 
-    def __init__(
-        self,
-        file: ClusterFile,
-        plan: Plan,
-        before: Mapping[str, Declaration],
-        after: Mapping[str, Declaration],
-        classes: Classes,
-        definitions: Sequence[Mapping[str, Any]],
-    ) -> None:
+    def __init__(self, apply: Apply, classes: Classes, definitions: Sequence[Mapping[str, Any]]) -> None:
         self.definition_ids = {str(node["number"]): node["definition_id"] for node in definitions}
         self._node_names: dict[int, str] = {node["number"]: node["name"] for node in definitions}
-        self._file = file
-        self._plan = plan
-        self._before = before
+        self._apply = apply
         self._classes = classes
-        self._declared = {number: declared_resources(after, classes, name) for number, name in self._node_names.items()}
+        self._declared = {
+            number: declared_resources(apply.after, classes, name) for number, name in self._node_names.items()
+        }
         """The resources of each node after the apply."""
 
     def drop_obsolete(self, stored: Removals) -> tuple[Removals, list[Removal]]:
@@ -224,33 +160,25 @@ class _RemovalPlanner:
         kept = current.without(lambda item, node: item.resource in self._declared[node])
         cancelled = [item for item in current.items if item not in kept.items]
         for item in cancelled:
-            if not self._file.may_change(item.owner):
+            if not self._apply.file.may_change(item.owner):
                 message = f"{item.owner} is removing {item.cls} {item.key}, and declaring it would cancel that"
                 raise Refused(message, "nothing was changed; wait for the removal, or apply with --take-over")
         return kept, cancelled
 
-    def note_declared_again(
-        self, cancelled: Collection[Removal], rows: Sequence[NodeChange], in_flight: Collection[Resource]
-    ) -> None:
-        """Add to the plan the removals that new declarations cancel. For those `in_flight`, that may be too late."""
+    async def note_declared_again(self, cancelled: Collection[Removal], rows: Sequence[NodeChange]) -> None:
+        """Add to the plan the removals that new declarations cancel."""
         # Warn only if the resource still exists. A removal stays stored until the end of the node's turn in the
         # rollout, so the node may have carried it out already. The plan then has a `define` row.
         missing = {(row.cls, row.key, node) for row in rows if row.action == "define" for node in row.nodes}
-        still_existing = {
-            item.resource
+        warnings = {
+            item.resource: f"{item.cls} {item.key} is declared again, which cancels its pending removal"
             for item in cancelled
             if any((*item.resource, self._node_names[node]) not in missing for node in item.nodes)
         }
-        for each in _list_cancelled(cancelled, in_flight):
-            self._plan.cancelled_removals.append(each)
-            if each.is_in_flight:
-                self._plan.warnings.append(_describe_in_flight(each))
-            elif (each.cls, each.key) in still_existing:
-                warning = f"{each.cls} {each.key} is declared again, which cancels its pending removal"
-                self._plan.warnings.append(warning)
+        await _add_cancellations(self._apply, cancelled, warnings)
 
     def list_new(
-        self, ended_absences: Mapping[str, Declaration], online: Collection[int], settings: Mapping[str, int]
+        self, allowed: Sequence[PlacedResource], ended_absences: Mapping[str, Declaration], settings: Mapping[str, int]
     ) -> list[Removal]:
         """Return the removals that the apply adds. `settings` has the revision of each controller's settings.
 
@@ -259,10 +187,10 @@ class _RemovalPlanner:
         added: dict[tuple[str, Resource, bool], Removal] = {}
         growing_classes: set[str] = set()
         for number, node in self._node_names.items():
-            earlier = declared_resources(self._before, self._classes, node)
+            earlier = declared_resources(self._apply.before, self._classes, node)
             growing_classes.update(cls for cls, _ in self._declared[number].keys() - earlier.keys())
-            resources = {(cls, key) for cls, key, place in self._file.undefine if place == node}
-            if number not in online and not self._file.is_rollback:
+            resources = {(cls, key) for cls, key, place in allowed if place == node}
+            if number not in self._apply.online and not self._apply.file.is_rollback:
                 # The node may never have seen a `Type: absent` that ends now, so it gets a removal in its place.
                 # A rollback is exempt, since it means that the absence should not have been declared.
                 own = {name: each for name, each in ended_absences.items() if _is_absence(each.for_node(node))}
@@ -276,11 +204,13 @@ class _RemovalPlanner:
                 removal = self._new_removal(resource, earlier[resource], node, settings)
                 replaces_absence = bool(removal.last_values)
                 added.setdefault((removal.name, resource, replaces_absence), removal).nodes.append(number)
-                if number not in online:
+                if number not in self._apply.online:
                     verb = "removes or gives back" if removal.restores else "removes"
                     subjects_by_verb.setdefault(verb, []).append(subject)
             for verb, subjects in subjects_by_verb.items():
-                self._plan.warnings.append(f"{node} is offline, and {verb} {format_some(subjects)} when it returns")
+                self._apply.plan.warnings.append(
+                    f"{node} is offline, and {verb} {format_some(subjects)} when it returns"
+                )
         first = self._find_making_way(added.values(), growing_classes)
         return [msgspec.structs.replace(each, makes_way=each.name in first) for each in added.values()]
 
@@ -321,30 +251,31 @@ class _RemovalPlanner:
     ) -> Removal:
         """Return the removal of a resource as it is declared for `node`, as yet with an empty list of nodes."""
         cls, key = resource
+        file = self._apply.file
         description = self._classes[cls][0]  # Any version of the class will do.
-        declaration = self._before[declared.name].for_node(node)
+        declaration = self._apply.before[declared.name].for_node(node)
         # A removal keeps the pace of its declaration, but not the check. The check needs the resource. Also, a removal
         # that cannot be undone is not guarded, and a record that is not guarded cannot fail a check.
         policy = declaration.rollout and msgspec.structs.replace(declaration.rollout, check=())
         # Until an absence's removal is carried out, the controller is still told that the file is to be absent.
-        replaces_absence = _is_absence(declaration) and not self._file.is_rollback
+        replaces_absence = _is_absence(declaration) and not file.is_rollback
         return Removal(
             name=declared.name,
             cls=description.name,
             key=key,
             values=declared.key,
-            token=self._plan.compare[GUARD_KEY],  # The revision of the declarations differs for each apply.
+            token=self._apply.plan.compare[GUARD_KEY],  # The revision of the declarations differs for each apply.
             nodes=[],
-            role=self._file.role,
+            role=file.role,
             settings=settings.get(description.controller, 0),  # 0 if the controller has no stored settings.
             after=declaration.after,
             on_change=declaration.triggers,
             rollout=policy,
-            restores=self._file.is_rollback and any(map(is_restorable, self._classes[cls])),
+            restores=file.is_rollback and any(map(is_restorable, self._classes[cls])),
             is_reversible=is_restorable(description),
             last_values=ABSENT if replaces_absence else {},
-            follows=self._file.version,
-            owner=self._file.owner or self._file.owner_of(SECTION, declared.name),
+            follows=file.version,
+            owner=file.owner or file.owner_of(SECTION, declared.name),
         )
 
 

@@ -86,11 +86,6 @@ class Review:
             review._units[name] = used | review._units.get(name, {})  # A stored unit takes precedence.
         return review
 
-    async def add_classes(self, variants: ClassVariants, names: Collection[str]) -> None:
-        """Add classes that no entry has to `classes`."""
-        for name in set(names) - self.classes.keys():
-            self.classes[name] = [variant.description for variant in await variants.fetch_variants(name)]
-
     def spell_out_units(self, entry: Mapping[str, Any]) -> dict[str, Any]:
         """Return an entry with the unit added to each plain number that some version of its class would misread."""
         result = dict(entry)

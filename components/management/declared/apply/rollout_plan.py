@@ -23,7 +23,6 @@ from ....interfaces.rollouts import FAILED_STATES
 from ....resources.rpc.class_variants import ClassVariants
 from ....sections.owners import entry_path
 from ....sections.plan import ClusterFile, Plan, Stored
-from ..model.actors import Actors
 from ..model.declaration import SECTION, Declaration, interpret, source_name
 from ..model.linked_secrets import with_shared_rollouts
 from ..rollouts.driver import next_rollout, read_cluster
@@ -39,35 +38,27 @@ from ..rollouts.stored import (
     encode_rollout,
 )
 from ..store.actors import with_actors
+from .context import Apply
 from .effects import action_effects
 from .removal_plan import RemovalUpdate
 
 
-async def plan_rollout(
-    bus: Client,
-    variants: ClassVariants,
-    file: ClusterFile,
-    plan: Plan,
-    before: dict[str, Declaration],
-    after: dict[str, Declaration],
-    removals: RemovalUpdate,
-    actors: Actors,
-    left_alone: Collection[str],
-    halted: Sequence[NodeChange],
-) -> None:
-    """Replace the last rollout by one that leads to the declarations `after`, and carries out the removals.
+async def plan_rollout(apply: Apply, removals: RemovalUpdate, halted: Sequence[NodeChange]) -> None:
+    """Replace the last rollout by one that leads to the wanted declarations, and carries out the removals.
 
     `halted` has the plan's rows about halted steps, which say whether each gets another attempt.
 
     This comes last in planning, because each step of a running rollout makes the apply start over. Raises TooLarge.
     """
-    changed = {name: declaration for name, declaration in after.items() if declaration != before.get(name)}
-    replaced = {declaration.cls for name, declaration in before.items() if declaration != after.get(name)}
+    file = apply.file
+    plan = apply.plan
+    changed = {name: each for name, each in apply.wanted.items() if each != apply.enforced.get(name)}
+    replaced = {each.cls for name, each in apply.enforced.items() if each != apply.wanted.get(name)}
     # A declaration can take a resource over only from one of the same class.
-    identify = await _make_identifier(variants, replaced & {declaration.cls for declaration in changed.values()})
-    why_unsupported = await _explain_missing_support(bus) if changed else ""
-    values = with_actors(await read_prefix(bus, CLUSTER_PREFIXES), actors)
-    stored = Stored(prefix="", items=await read_prefix(bus, (PROGRESS_KEY, CHANGES_KEY)))
+    identify = await _make_identifier(apply.variants, replaced & {declaration.cls for declaration in changed.values()})
+    why_unsupported = await _explain_missing_support(apply.bus) if changed else ""
+    values = with_actors(await read_prefix(apply.bus, CLUSTER_PREFIXES), apply.actors)
+    stored = Stored(prefix="", items=await read_prefix(apply.bus, (PROGRESS_KEY, CHANGES_KEY)))
     progress = decode_progress(stored.values.get(PROGRESS_KEY))
     # While a node lacks `ResourcesCapability.ROLLOUTS`, no rollout is started. An open one goes on, or its changes
     # would reach all nodes at once.
@@ -75,17 +66,16 @@ async def plan_rollout(
         plan.warnings.append(f"all nodes apply these declarations at once: {why_unsupported}")
         return
     changes = decode_changes(stored.values.get(CHANGES_KEY))
-    present = Rollout(with_shared_rollouts(before) | removals.before.tombstones(), changes, progress)
-    cluster = read_cluster(values, variants.table, present, file.classes)
-    wanted = with_shared_rollouts(after) | removals.after.tombstones()
-    for name in after.keys() - plan.kept.get(SECTION, ()):
+    present = Rollout(with_shared_rollouts(apply.enforced) | removals.before.tombstones(), changes, progress)
+    cluster = read_cluster(values, apply.variants.table, present, file.classes)
+    wanted = with_shared_rollouts(apply.wanted) | removals.after.tombstones()
+    for name in apply.wanted.keys() - plan.kept.get(SECTION, ()):
         cluster.owners[name] = file.assign_owner(entry_path(SECTION, name), file.owner_of(SECTION, name))
     cluster.owners.update({item.tombstone_name: item.owner for item in removals.after.items})
-    attempted = {row.name for row in halted if row.is_another_attempt}
-    listed = _listed_names(file, wanted, changed, left_alone, attempted)
+    listed = _listed_names(apply, wanted, changed, halted)
     rollout = await asyncio.to_thread(next_rollout, present, wanted, cluster, identify, listed)
     nodes = [member.node for member in cluster.members]
-    if file.undefine and not all(node.is_upgraded for node in nodes):
+    if removals.allowed and not all(node.is_upgraded for node in nodes):
         plan.warnings.append("until all nodes are upgraded, removals take no turns, and a file may not be given back")
     if not progress.is_open and not rollout.progress.is_open:
         return  # No node needs a turn, so the status goes on showing the last rollout.
@@ -108,24 +98,21 @@ async def plan_rollout(
 
 
 def _listed_names(
-    file: ClusterFile,
-    wanted: Mapping[str, Declaration],
-    changed: Collection[str],
-    left_alone: Collection[str],
-    attempted: set[str],
+    apply: Apply, wanted: Mapping[str, Declaration], changed: Collection[str], halted: Sequence[NodeChange]
 ) -> set[str] | None:
     """Return the declarations that the user means with this apply, or None for all. Only these are retried.
 
     With `--prune`, the file also stands for the pending removals.
     """
+    attempted = {row.name for row in halted if row.is_another_attempt}
     # A version has all declarations of its time, but a rollback means only those that it changes. One that repeats a
     # halted step also means those that have failed with that step.
-    if file.is_rollback and not attempted:
+    if apply.file.is_rollback and not attempted:
         return set(changed)
-    if file.prune and not left_alone:
+    if apply.file.prune and not apply.left_alone:
         return None
-    names = {source_name(name) for name, each in wanted.items() if file.prune or not each.tombstone}
-    return names.difference(left_alone) | attempted
+    names = {source_name(name) for name, each in wanted.items() if apply.file.prune or not each.tombstone}
+    return names.difference(apply.left_alone) | attempted
 
 
 def _write_rollout(plan: Plan, rollout: Rollout) -> None:

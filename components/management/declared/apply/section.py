@@ -18,10 +18,11 @@ Planning it takes these steps, each of which has a module of its own:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
+import msgspec
 from msgspec.structs import replace
 
 from .....bus.messages import Role
@@ -30,6 +31,7 @@ from .....bus.rpc.typed.interface import OneWay
 from .....errors import CoveyError
 from ....client.registry.listing import read_prefix
 from ....interfaces.cluster_file import Change, NodeChange
+from ....interfaces.hold import REMOVALS_KEY
 from ....interfaces.nodes import NodeDefinition
 from ....interfaces.registry_keys import NODES_PREFIX
 from ....interfaces.rollouts import FAILED_STATES
@@ -38,14 +40,15 @@ from ....resources.rpc.class_variants import ClassVariants
 from ....sections.node_names import find_former_names, warn_of_former_names
 from ....sections.plan import ClusterFile, Plan
 from ....sections.section import Section, SectionPlanner, StoredSections
-from ..model.actors import Actors, actor_name, assign_to_actors
-from ..model.declaration import GUARD_KEY, PREFIX, SECTION, Declaration
+from ..model.actors import assign_to_actors
+from ..model.declaration import GUARD_KEY, PREFIX, SECTION
 from ..model.selectors import LabelsByNode, bind_selectors
 from ..rollouts.driver import RolloutDriver, list_online
 from ..store.actors import fetch_actors, plan_actors, with_present_scopes
 from ..store.content_store import ContentStore
 from ..store.removals import read_removals
 from .cluster_check import ClusterCheck
+from .context import Apply
 from .dependants import Dependants
 from .effects import declared_effects
 from .halted_plan import Halt, HaltedSteps, read_halts
@@ -62,7 +65,7 @@ from .review import Review, as_written
 from .rollout_plan import plan_rollout
 from .scope_checks import describe_ignored_nodes
 from .selector_plan import bind_to_appliers, warn_of_unmatched
-from .slips import Claims, explain_slips, find_renames, find_unmatched, plan_claims, warn_of_slips
+from .slips import explain_slips, find_unmatched, plan_claims, warn_of_slips
 from .validation import needs_admin
 
 if TYPE_CHECKING:
@@ -77,61 +80,6 @@ class _Resources(Section):
     prefix = PREFIX
     role = Role.OPERATOR
     omit_if_empty = True
-
-
-class _Reviewed(NamedTuple):
-    """The entries before and after a valid file, and the cluster against which they were checked."""
-
-    before: Mapping[str, Any]
-    after: Mapping[str, Any]
-    listed: Collection[str]
-    wanted: dict[str, Declaration]
-    """The entries `after`, as declarations that are assigned to their actors."""
-    nodes: dict[str, int]
-    labels: LabelsByNode
-    stored_actors: Actors
-    actors: Actors
-
-
-class _Unfinished(NamedTuple):
-    """The declarations that the present rollout has not finished."""
-
-    names: set[str]
-    omitted: set[str]
-    """Those of them that the file leaves alone."""
-    unrelated: set[str]
-    """Those of the omitted ones that the plan does not show: they have failed, or belong to another owner."""
-
-    def covered_by(self, file: ClusterFile, declared: Collection[str]) -> set[str]:
-        """Return those that a file is responsible for, given the names that are `declared` after it is applied."""
-        covered = self.names - self.omitted
-        return covered if file.prune else covered.intersection(declared)
-
-
-class _Compared(NamedTuple):
-    """The declarations before and after an apply. In `old` and `new`, selectors are resolved to node names."""
-
-    old: dict[str, Declaration]
-    new: dict[str, Declaration]
-    enforced: dict[str, Declaration]
-    """The stored declarations with their stored actors, from which the rollout starts."""
-    changed: set[str]
-    left_alone: set[str]
-    """The names that the apply must not retry."""
-    unfinished: _Unfinished
-    claims: Claims
-    slips: dict[str, str]
-
-
-class _Previewed(NamedTuple):
-    """The nodes' preview of an apply, and the facts behind it that the removals also need."""
-
-    rows: list[NodeChange]
-    warnings: list[str]
-    decisions: RemovalDecisions
-    rollout: OpenRollout
-    online: Collection[int]
-    halts: list[Halt]
 
 
 class DeclarationSection(SectionPlanner):
@@ -181,150 +129,64 @@ class DeclarationSection(SectionPlanner):
         review.complete(plan, after, labels)
 
         plan.warnings += describe_ignored_nodes(as_declarations(after), actors) if actors else []
-        reviewed = _Reviewed(stored.values, after, revised, wanted, nodes, labels, stored_actors, actors)
-        await self._plan_work(file, plan, review, reviewed)
-        return plan
-
-    async def _plan_work(self, file: ClusterFile, plan: Plan, review: Review, reviewed: _Reviewed) -> None:
-        """Add the nodes' changes, the removals and the rollout to a valid plan: steps 4 to 8 of the module's list."""
-        file, compared = await self._compare_declarations(file, plan, review, reviewed)
-        previewed = await self._ask_nodes(file, plan, review, reviewed, compared)
-        confirmed = set(file.undefine)
-        file, removals, pending_rows = await self._plan_removals(file, plan, review, reviewed, compared, previewed)
-
-        plan.warnings += previewed.warnings
-        _add_rows(plan, _mark_corrections(previewed.rows, file, compared), file.role)
-        halted = HaltedSteps(file, plan, previewed.halts, compared.new, compared.left_alone, removals, review.classes)
-        halted_rows = await halted.plan_rows(self._bus)
-        attempts = [row for row in halted_rows if row.is_another_attempt]
-        confirmed |= {(row.cls, row.key, row.nodes[0]) for row in attempts if row.action == "undefine"}
-        plan.effects = declared_effects(compared.old, compared.new, [*plan.node_changes, *attempts], file.undefine)
-        warn_of_slips(plan, compared.slips)
-
-        changes_resources = plan.changes or plan.cancelled_removals or file.undefine
-        if changes_resources:
-            await plan_leftovers(self._bus, file, plan, compared.old, compared.claims)
-        if changes_resources or attempts:
-            plan_actors(plan, reviewed.stored_actors, reviewed.actors)
-            await plan_rollout(
-                self._bus,
-                self._variants,
-                file,
-                plan,
-                compared.enforced,
-                reviewed.wanted,
-                removals,
-                reviewed.actors,
-                compared.left_alone,
-                halted_rows,
-            )
-        plan.node_changes = [*halted.correct_rows([*plan.node_changes, *pending_rows]), *halted_rows]
-
-        nodes = {*reviewed.nodes, *map(actor_name, reviewed.actors.values())}
-        pending = removals.before.items
-        rows = plan.node_changes
-        dependants = Dependants(file, compared.old, compared.new, review.classes, nodes, pending, rows, confirmed)
-        await asyncio.to_thread(refuse_protected_dependants, dependants)
-        plan.node_changes = await asyncio.to_thread(dependants.mark_rows)
-
-    async def _compare_declarations(
-        self, file: ClusterFile, plan: Plan, review: Review, reviewed: _Reviewed
-    ) -> tuple[ClusterFile, _Compared]:
-        """Compare the declarations before and after the apply. Add the claims and the names to retry to `plan`.
-
-        A *claim* records that a second owner's file also lists a declaration. A *slip* is a declaration that seems to
-        give up its resource by mistake. An *actor* is the one node that works on a class with cluster scope.
-
-        Return the file and the comparison. If the file repeats a rollback, the returned file has the settings version
-        and the owners from before that rollback's first run.
-        """
-        before, after, listed, wanted, nodes, labels, stored_actors, actors = reviewed
-        new = bind_selectors(wanted, labels)
-        # `old` gets the same actors as `new`, so a class whose scope has changed releases no resource.
-        old = assign_to_actors(as_declarations(before), actors)
-        enforced = assign_to_actors(as_declarations(before), stored_actors)
-        left_alone = await self._find_left_alone(file, plan, before.keys() | after.keys())
-        unfinished = await self._find_unfinished(file, left_alone)
-        if not file.is_rollback:
-            # If the apply changes nothing, the method `applied` retries these: the unfinished declarations that the
-            # file covers, and those whose class has changed its scope.
-            plan.unfinished[SECTION] = sorted(unfinished.covered_by(file, after) | _find_rescoped(old, enforced, after))
-        # Resolve the selector of a replaced declaration only to the nodes that have applied that declaration.
-        old = await bind_to_appliers(self._bus, plan, bind_selectors(old, labels), new, nodes)
-        # *Leftovers* are the declarations that a rollback has dropped without removing their resources.
-        # A repeated rollback is planned as if it dropped them once more.
-        file, leftovers = await resume_rollback(self._bus, file, plan)
-        old |= leftovers
-        await review.add_classes(self._variants, {each.cls for each in leftovers.values()})
-        changed = {*(change.name for change in plan.changes), *leftovers}
-        renames = find_renames(old, new, review.classes)
-        claims = await plan_claims(self._bus, file, plan, listed, after, renames)
-        slips = explain_slips(find_unmatched(old, new, review.classes, nodes), claims)
-        return file, _Compared(old, new, enforced, changed, left_alone, unfinished, claims, slips)
-
-    async def _ask_nodes(
-        self, file: ClusterFile, plan: Plan, review: Review, reviewed: _Reviewed, compared: _Compared
-    ) -> _Previewed:
-        """Step 4: ask each node what it would do, and decide which undeclared resources `--undefine` may remove."""
-        old, new, changed = compared.old, compared.new, compared.changed
-        online = list_online(self._variants.table, reviewed.actors, file.classes)
-        # A check on the nodes reads their secret files, so the caller needs the role that the changes require.
-        may_check = file.role >= plan.role
-
-        rollout = await OpenRollout.read(self._bus, compared.unfinished.names)
-        replaced = {name: old[name] for name in changed & old.keys()}
-        failed_additions = rollout.find_failed_additions(replaced, review.classes, reviewed.labels)
-        last_undeclared = await find_last_undeclared(self._bus, file, replaced, review.classes)
-        decisions = RemovalDecisions(file, review.classes, compared.slips, failed_additions, last_undeclared)
-
-        preview = NodePreview(self._bus, self._contents, file, self._directory, old, new, changed, decisions, may_check)
-        all_rows = await preview.run(reviewed.nodes, reviewed.actors, online)
-        # Hide the unfinished declarations that the file leaves alone, if they have failed or have another owner.
-        rows = [row for row in all_rows if row.name not in compared.unfinished.unrelated]
-        halts = await read_halts(self._bus)
-        await review.add_classes(self._variants, {halt.step.cls for halt in halts})
-        return _Previewed(rows, preview.warnings, decisions, rollout, online, halts)
-
-    async def _plan_removals(
-        self,
-        file: ClusterFile,
-        plan: Plan,
-        review: Review,
-        reviewed: _Reviewed,
-        compared: _Compared,
-        previewed: _Previewed,
-    ) -> tuple[ClusterFile, RemovalUpdate, list[NodeChange]]:
-        """Step 5: plan the new removals, and review those that are pending from earlier applies.
-
-        Return the file with only the new and allowed removals in `undefine`, the pending removals before and after the
-        apply, and the plan's rows about the earlier removals.
-        """
-        stored, revision = await read_removals(self._bus)
-        pending = PendingRemovals(
-            file, plan, stored, revision, previewed.rollout, compared.new, compared.left_alone, reviewed.nodes
-        )
-        confirmed = pending.list_newly_confirmed(previewed.rows)
-        file = replace(file, undefine=previewed.decisions.list_allowed(confirmed, previewed.rows))
-        refuse_protected_removals(compared.old, compared.new, file.undefine, review.classes, reviewed.nodes)
-        # A user repeats a rollback to confirm another attempt at its halted removal, so that must not cancel it.
-        halted = {halt.step.removal for halt in previewed.halts}
-        repeatable = {item.name for item in stored.items if item.restores and item.tombstone_name in halted}
-        removals = await plan_removals(
+        apply = Apply(
             self._bus,
             self._variants,
             file,
             plan,
-            compared.old,
-            compared.new,
             review.classes,
-            previewed.online,
-            compared.unfinished.names - repeatable,
-            reviewed.actors,
-            previewed.rows,
-            previewed.decisions.last_undeclared,
+            nodes,
+            labels,
+            list_online(self._variants.table, actors, file.classes),
+            stored_actors,
+            actors,
+            as_declarations(stored.values),
+            wanted,
         )
-        removals, pending_rows = await pending.review(self._bus, self._variants, removals)
-        return file, removals, pending_rows
+        await self._plan_work(apply, revised)
+        return plan
+
+    async def _plan_work(self, apply: Apply, listed: Collection[str]) -> None:
+        """Take steps 4 to 8 of the module's list for a valid file, which has the declarations `listed`."""
+        plan = apply.plan
+        await _note_left_alone(apply)
+        hidden = await self._note_unfinished(apply)
+        await bind_to_appliers(apply)
+        await resume_rollback(apply)
+        claims = await plan_claims(apply, listed)
+        slips = explain_slips(find_unmatched(apply), claims)
+
+        rollout = await OpenRollout.read(self._bus, apply.unfinished)
+        failed_additions = rollout.find_failed_additions(apply)
+        last_undeclared = await find_last_undeclared(apply)
+        decisions = RemovalDecisions(apply.file, apply.classes, slips, failed_additions, last_undeclared)
+        preview = NodePreview(apply, self._contents, self._directory, decisions)
+        rows = [row for row in await preview.run() if row.name not in hidden]
+
+        halts = await read_halts(self._bus)
+        await apply.add_classes({halt.step.cls for halt in halts})
+        removals, pending_rows = await _plan_removals(apply, rollout, decisions, rows, halts)
+        plan.warnings += preview.warnings
+        _add_rows(plan, _mark_corrections(apply, rows), apply.file.role)
+
+        halted = HaltedSteps(apply, halts, removals)
+        halted_rows = await halted.plan_rows()
+        attempts = [row for row in halted_rows if row.is_another_attempt]
+        plan.effects = declared_effects(apply.before, apply.after, [*plan.node_changes, *attempts], removals.allowed)
+        warn_of_slips(plan, slips)
+
+        changes_resources = plan.changes or plan.cancelled_removals or removals.allowed
+        if changes_resources:
+            await plan_leftovers(apply, claims, removals.allowed)
+        if changes_resources or attempts:
+            plan_actors(plan, apply.stored_actors, apply.actors)
+            await plan_rollout(apply, removals, halted_rows)
+        plan.node_changes = [*halted.correct_rows([*plan.node_changes, *pending_rows]), *halted_rows]
+
+        repeated = {(row.cls, row.key, row.nodes[0]) for row in attempts if row.action == "undefine"}
+        dependants = Dependants(apply, removals.before.items, repeated.union(apply.file.undefine))
+        await asyncio.to_thread(refuse_protected_dependants, dependants)
+        plan.node_changes = await asyncio.to_thread(dependants.mark_rows)
 
     async def _read_nodes(self) -> tuple[dict[str, int], LabelsByNode]:
         """Return the numbers and the labels of the defined nodes, both by name."""
@@ -346,26 +208,25 @@ class DeclarationSection(SectionPlanner):
             problem_at((), disputes[cls], hint) for cls in sorted(classes.intersection(disputes).difference(planned))
         ]
 
-    async def _find_left_alone(self, file: ClusterFile, plan: Plan, declared: Collection[str]) -> set[str]:
-        """Return the names that an apply must not retry: those that it omits and keeps, and those of other owners."""
-        names = set(plan.kept.get(SECTION, ()))
-        if file.owners:
-            names.update(name for name in declared if not file.may_change(file.owner_of(SECTION, name)))
-        if file.prune and not file.is_rollback:  # Only such an apply retries the pending removals.
-            removals, _ = await read_removals(self._bus)
-            names.update(each.name for each in removals.items if each.owner != file.owner and each.name not in declared)
-        return names
+    async def _note_unfinished(self, apply: Apply) -> set[str]:
+        """Note what the present rollout has left to do, and return those names of it that the plan does not show.
 
-    async def _find_unfinished(self, file: ClusterFile, left_alone: Collection[str]) -> _Unfinished:
-        """Return what the present rollout has left to do."""
+        These are the ones that the file leaves alone, if they have failed or belong to another owner.
+        """
+        file = apply.file
         status = await self._rollouts.status()
-        names = set(status.unfinished or ())
-        omitted = names.intersection(left_alone)
+        apply.unfinished.update(status.unfinished or ())
+        if not file.is_rollback:
+            # If the apply changes nothing, the method `applied` retries these: the unfinished declarations that the
+            # file covers, and those whose class has changed its scope.
+            covered = {name for name in apply.unfinished - apply.left_alone if file.prune or name in apply.after}
+            apply.plan.unfinished[SECTION] = sorted(covered | _find_rescoped(apply))
         if self._rollouts.is_held:  # The end of a hold retries everything, whoever owns it.
-            return _Unfinished(names, omitted, set())
-        has_failed = status.state in FAILED_STATES
-        foreign = {name for name in omitted if file.owner_of(SECTION, name) != file.owner}
-        return _Unfinished(names, omitted, omitted if has_failed else foreign)
+            return set()
+        omitted = apply.unfinished & apply.left_alone
+        if status.state in FAILED_STATES:
+            return omitted
+        return {name for name in omitted if file.owner_of(SECTION, name) != file.owner}
 
     async def applied(self, changes: list[Change]) -> list[str]:
         """Follow up on a committed apply: have what has failed retried, and return the warnings for the user.
@@ -420,20 +281,57 @@ def _plan_entries(current: StoredSections, parsed: Sections, after: dict[str, An
     return plan
 
 
-def _find_rescoped(old: Mapping[str, Any], enforced: Mapping[str, Any], remaining: Collection[str]) -> set[str]:
-    """Return the `remaining` declarations that differ from what the nodes enforce only because of their scope."""
-    return {name for name in old if name in remaining and old[name] != enforced[name]}
+async def _note_left_alone(apply: Apply) -> None:
+    """Fill in `apply.left_alone`."""
+    file = apply.file
+    names = apply.left_alone
+    declared = apply.stored.keys() | apply.wanted.keys()
+    names.update(apply.plan.kept.get(SECTION, ()))
+    names.update(name for name in declared if not file.may_change(file.owner_of(SECTION, name)))
+    if file.prune and not file.is_rollback:  # Only such an apply retries the pending removals.
+        removals, _ = await read_removals(apply.bus)
+        names.update(each.name for each in removals.items if each.owner != file.owner and each.name not in declared)
 
 
-def _mark_corrections(rows: Sequence[NodeChange], file: ClusterFile, compared: _Compared) -> list[NodeChange]:
+def _find_rescoped(apply: Apply) -> set[str]:
+    """Return the remaining declarations that differ from what the nodes enforce only because of their scope."""
+    rescoped = assign_to_actors(apply.stored, apply.actors)
+    return {name for name, each in rescoped.items() if name in apply.wanted and each != apply.enforced[name]}
+
+
+async def _plan_removals(
+    apply: Apply, rollout: OpenRollout, decisions: RemovalDecisions, rows: Sequence[NodeChange], halts: Sequence[Halt]
+) -> tuple[RemovalUpdate, list[NodeChange]]:
+    """Step 5: plan the new removals, and review those that are pending from earlier applies.
+
+    `rows` are those of the nodes' preview. Return the removals, and the plan's rows about the earlier ones.
+    """
+    stored, revision = await read_removals(apply.bus)
+    pending = PendingRemovals(apply, stored, rollout)
+    allowed = decisions.list_allowed(pending.list_newly_confirmed(rows), rows)
+    refuse_protected_removals(apply, allowed)
+    # A user repeats a rollback to confirm another attempt at its halted removal, so that must not cancel it.
+    halted = {halt.step.removal for halt in halts}
+    repeatable = {item.name for item in stored.items if item.restores and item.tombstone_name in halted}
+    planned = await plan_removals(
+        apply, stored, allowed, apply.unfinished - repeatable, rows, decisions.last_undeclared
+    )
+    remaining, pending_rows = await pending.review(planned)
+    if remaining != stored:
+        apply.plan.compare[REMOVALS_KEY] = revision
+        apply.plan.put[REMOVALS_KEY] = msgspec.to_builtins(remaining)
+    return RemovalUpdate(stored, remaining, allowed), pending_rows
+
+
+def _mark_corrections(apply: Apply, rows: Sequence[NodeChange]) -> list[NodeChange]:
     """Mark the rows of the steps that the nodes take for the file's declarations outside the rollout."""
-    in_rollout = compared.changed | compared.unfinished.names
+    in_rollout = apply.changed | apply.unfinished
 
     def is_correction(row: NodeChange) -> bool:
-        if row.name in in_rollout or row.name in compared.left_alone:
+        if row.name in in_rollout or row.name in apply.left_alone:
             return False
         if row.action == "unknown":
-            return row.cls in file.classes  # The new settings of its controller may call for a step.
+            return row.cls in apply.file.classes  # The new settings of its controller may call for a step.
         return row.action in ("define", "set")
 
     return [replace(row, is_correction=True) if is_correction(row) else row for row in rows]

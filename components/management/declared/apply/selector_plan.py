@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
-from .....bus.rpc.client import Client
 from .....config.labels import explain_no_match
 from .....config.utilities.suggestions import format_some
 from ....client.registry.listing import read_prefix
 from ....resources.messages import APPLIED_PREFIX
-from ....sections.plan import Plan
 from ..model.declaration import Declaration
 from ..model.selectors import LabelsByNode, bind_to
 from ..rollouts.stored import Applied
+from .context import Apply
 from .parsing import warning_at
 
 if TYPE_CHECKING:
@@ -40,35 +39,27 @@ def warn_of_unmatched(
             yield warning_at((name, "nodes"), "; ".join(explain_no_match(declaration.selector, labels.values())))
 
 
-async def bind_to_appliers(
-    bus: Client,
-    plan: Plan,
-    before: Mapping[str, Declaration],
-    after: Mapping[str, Declaration],
-    nodes: Mapping[str, int],
-) -> dict[str, Declaration]:
-    """Return `before` with each replaced selector bound to only those of its nodes that have applied the declaration.
+async def bind_to_appliers(apply: Apply) -> None:
+    """Bind each replaced selector in `apply.before` to only those of its nodes that have applied the declaration.
 
     A node can match without that, as when it gets its labels during a halt or a hold. A resource with the same key is
-    then the host's own, and `--undefine` must not remove it. `nodes` has the numbers by name.
+    then the host's own, and `--undefine` must not remove it.
     """
-    result = dict(before)
-    replaced = [name for name, each in before.items() if each.selector and each != after.get(name)]
+    replaced = {name: each for name, each in apply.before.items() if each.selector and each != apply.after.get(name)}
     if not replaced:
-        return result
-    entries = await read_prefix(bus, APPLIED_PREFIX)
+        return
+    entries = await read_prefix(apply.bus, APPLIED_PREFIX)
     selected = {entry.value["node"]: set(entry.value_as(Applied).selected) for entry in entries}
     spared: dict[str, list[str]] = {}
-    for name in replaced:
+    for name, declaration in replaced.items():
         appliers = []
-        for node in before[name].named_nodes:
-            if name in selected.get(nodes[node], ()):
+        for node in declaration.named_nodes:
+            if name in selected.get(apply.nodes[node], ()):
                 appliers.append(node)
-            elif name not in after or not after[name].concerns(node):
+            elif name not in apply.after or not apply.after[name].concerns(node):
                 spared.setdefault(node, []).append(f"resources/{name}")
-        result[name] = bind_to(before[name], appliers)
+        apply.before[name] = bind_to(declaration, appliers)
     for node, names in spared.items():
-        plan.warnings.append(
+        apply.plan.warnings.append(
             f"{node} is not known to have applied {format_some(names)}, so --undefine does not apply there"
         )
-    return result

@@ -21,7 +21,7 @@ from ....sections.plan import ClusterFile, Plan
 from ....sections.service import read_stored
 from ..model.declaration import SECTION, Declaration, declared_key
 from ..model.selectors import bind_to
-from .removal_plan import Classes, Resource, declared_resources
+from .context import Apply, Classes, Resource, declared_resources
 from .review import MAX_WARNINGS
 
 CLAIMS_KEY = "/declared-claims"
@@ -45,43 +45,42 @@ def warn_of_slips(plan: Plan, slips: Mapping[str, str]) -> None:
     plan.warnings += [f"resources/{name} is left on its nodes: {slips[name]}" for name in released[:MAX_WARNINGS]]
 
 
-def find_unmatched(
-    before: Mapping[str, Declaration], after: Mapping[str, Declaration], classes: Classes, nodes: Collection[str]
-) -> set[str]:
-    """Return the names of the declarations in `before` whose successor has a selector that matches no node.
+def find_unmatched(apply: Apply) -> set[str]:
+    """Return the names of the declarations whose successor has a selector that matches no node.
 
-    A *successor* is a declaration in `after` with the same name, or for the same resource.
+    A *successor* is a declaration after the apply with the same name, or for the same resource.
     """
     # Treat each unmatched declaration as if it concerned all nodes, to find the resources that it would have there.
-    unmatched = {name: bind_to(each, nodes) for name, each in after.items() if each.selector and not each.named_nodes}
+    unmatched = {
+        name: bind_to(each, apply.nodes) for name, each in apply.after.items() if each.selector and not each.named_nodes
+    }
     if not unmatched:
         return set()
-    replaced = {name: each for name, each in before.items() if each != after.get(name)}
+    replaced = {name: each for name, each in apply.before.items() if each != apply.after.get(name)}
     names = replaced.keys() & unmatched.keys()
-    for node in nodes:
-        earlier = declared_resources(replaced, classes, node)
-        names.update(earlier[each].name for each in declared_resources(unmatched, classes, node) if each in earlier)
+    for node in apply.nodes:
+        earlier = declared_resources(replaced, apply.classes, node)
+        later = declared_resources(unmatched, apply.classes, node)
+        names.update(earlier[each].name for each in later if each in earlier)
     return names
 
 
-def find_renames(
-    before: Mapping[str, Declaration], after: Mapping[str, Declaration], classes: Classes
-) -> dict[str, set[str]]:
+def _find_renames(apply: Apply) -> dict[str, set[str]]:
     """Map the name of each renamed declaration to its former names.
 
     A new or changed declaration counts as a rename of each deleted one with the same class and key, on any node.
     """
-    deleted = {name: each for name, each in before.items() if name not in after}
+    deleted = {name: each for name, each in apply.before.items() if name not in apply.after}
     if not deleted:
         return {}
     names_by_resource: dict[Resource, set[str]] = {}
     for name, declaration in deleted.items():
-        for resource in list_resources(declaration, classes):
+        for resource in list_resources(declaration, apply.classes):
             names_by_resource.setdefault(resource, set()).add(name)
     renames: dict[str, set[str]] = {}
-    for name, declaration in after.items():
-        if declaration != before.get(name):
-            for resource in list_resources(declaration, classes) & names_by_resource.keys():
+    for name, declaration in apply.after.items():
+        if declaration != apply.before.get(name):
+            for resource in list_resources(declaration, apply.classes) & names_by_resource.keys():
                 renames.setdefault(name, set()).update(names_by_resource[resource])
     return renames
 
@@ -94,32 +93,27 @@ def list_resources(declaration: Declaration, classes: Classes) -> set[Resource]:
     return {(declaration.cls, key_text(key)) for key in keys if key}
 
 
-async def plan_claims(
-    bus: Client,
-    file: ClusterFile,
-    plan: Plan,
-    listed: Collection[str],
-    remaining: Collection[str],
-    renames: Mapping[str, set[str]],
-) -> Claims:
+async def plan_claims(apply: Apply, listed: Collection[str]) -> Claims:
     """Add the updated claims to the plan. Return the claims of other owners on the declarations that it changes.
 
-    `listed` names the declarations in the file, and `remaining` all that exist after the apply. `renames` has the
-    former names of each renamed declaration. A claim follows a rename, and ends when the declaration is deleted.
+    `listed` names the declarations in the file. A claim follows a rename, and ends when the declaration is deleted.
     """
-    stored = await read_stored(bus, CLAIMS_KEY)
+    file = apply.file
+    plan = apply.plan
+    renames = _find_renames(apply)
+    stored = await read_stored(apply.bus, CLAIMS_KEY)
     before: Claims = stored.values.get("", {})  # The key is the whole prefix, which leaves "".
     # A claim prevents a removal, so it takes the same role as changing the entry.
     forbidden_paths = set(plan.admin_entries) if file.role < Role.ADMIN else set()
     after = {}
-    for name in remaining:
+    for name in apply.after:
         claimants = {owner for each in (name, *renames.get(name, ())) for owner in before.get(each, ())}
         _update_claimants(claimants, file, entry_path(SECTION, name), forbidden_paths, is_listed=name in listed)
         if claimants:
             after[name] = sorted(claimants)
     if file.owners or before:
         plan.rely_on(stored, "")  # The apply is planned again if the claims change before its commit.
-    await _plan_storing_claims(bus, plan, file.owner, before, after)
+    await _plan_storing_claims(apply.bus, plan, file.owner, before, after)
     others = {change.name: set(before.get(change.name, ())) - {file.owner} for change in plan.changes}
     return {name: sorted(owners) for name, owners in others.items() if owners}
 

@@ -59,14 +59,6 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     nodes_without_copy: tuple[int, ...] = ()
     """The nodes on which the plan has shown the deletion as reversible, so that no earlier deletion had left a copy."""
 
-    def is_taken_back(self, version: int, owner: str | None, unfinished: Collection[str]) -> bool:
-        """Return whether a rollback to the settings of `version`, for one `owner` or all, cancels this removal.
-
-        It does if the removal is among the names that the rollout has left `unfinished`, and was confirmed after that
-        version, which means that it `follows` that version or a later one. If that is not recorded, it counts as after.
-        """
-        return self.name in unfinished and self.is_after(version, owner)
-
     def is_after(self, version: int, owner: str | None) -> bool:
         """Return whether this removal was confirmed after `version` of the settings, and belongs to `owner`.
 

@@ -21,6 +21,7 @@ from covey.components.management.declared.apply import (
     section,
     selector_plan,
 )
+from covey.components.management.declared.apply.context import Apply
 from covey.components.management.declared.apply.parsing import as_declarations
 from covey.components.management.declared.model.actors import actor_number, assign_to_actors
 from covey.components.management.declared.model.declaration import GUARD_KEY, SECTION
@@ -74,8 +75,7 @@ def connect_plans(monkeypatch):
         monkeypatch.setattr(module, "require_feature", do_nothing)
     monkeypatch.setattr(removal_plan, "find_in_flight", find_none)  # That only changes the wording of a warning.
     monkeypatch.setattr(node_preview, "call_peer", lambda cluster, node, **_: cluster.by_number[node])
-    monkeypatch.setattr(section, "list_online", lambda cluster, *_: [host.number for host in cluster.online])
-    monkeypatch.setattr(section, "plan_rollout", Cluster.plan_rollout)
+    monkeypatch.setattr(section, "plan_rollout", lambda apply, *arguments: apply.bus.plan_rollout(apply, *arguments))
     monkeypatch.setattr(halted_plan, "fetch_actors", Cluster.fetch_actors)
     monkeypatch.setattr(removals, "find_in_flight", find_none)
     monkeypatch.setattr(removals, "note_skipped", do_nothing)
@@ -202,16 +202,16 @@ class Cluster:
         numbers = {host.name: host.number for host in self._nodes}
         labels = {host.name: host.labels for host in self._nodes}
         wanted = assign_to_actors(as_declarations(after), self._actors)
-        reviewed = section._Reviewed(self.entries, after, listed, wanted, numbers, labels, self._actors, self._actors)
-        await self._section._plan_work(file, plan, reviewer, reviewed)
+        online = [host.number for host in self.online]
+        cluster = (reviewer.classes, numbers, labels, online, self._actors, self._actors)
+        apply = Apply(self, self, file, plan, *cluster, as_declarations(self.entries), wanted)
+        await self._section._plan_work(apply, listed)
         return plan
 
-    async def plan_rollout(self, _variants, file, _plan, before, after, update, _actors, left_alone, halted):
+    async def plan_rollout(self, apply, update, halted):
         """Note which failed changes the rollout is to retry. `commit` starts it."""
-        changed = {name for name, each in after.items() if each != before.get(name)}
-        attempted = {row.name for row in halted if row.is_another_attempt}
-        wanted = after | update.after.tombstones()
-        self._listed = rollout_plan._listed_names(file, wanted, changed, left_alone, attempted)
+        changed = {name for name, each in apply.wanted.items() if each != apply.enforced.get(name)}
+        self._listed = rollout_plan._listed_names(apply, apply.wanted | update.after.tombstones(), changed, halted)
 
     def commit(self, file, plan, after):
         self.version += 1

@@ -1,0 +1,98 @@
+"""What the steps of planning an apply share."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from .....bus.rpc.client import Client
+from .....controllers.schema.classes import ClassDescription
+from .....controllers.schema.key_notation import key_text
+from ....resources.rpc.class_variants import ClassVariants
+from ....sections.plan import ClusterFile, Plan
+from ..model.actors import Actors, actor_definitions, assign_to_actors
+from ..model.declaration import Declaration, declared_key
+from ..model.removals import Removal
+from ..model.selectors import LabelsByNode, bind_selectors
+
+Classes = Mapping[str, Sequence[ClassDescription]]
+"""Every known version of each class."""
+
+Resource = tuple[str, str]
+"""A class, and a key as text."""
+
+PlacedResource = tuple[str, str, str]
+"""A class, a key as text, and the name of a node."""
+
+
+class DeclaredKey(NamedTuple):
+    """The name of a resource's declaration, and the attributes of its key."""
+
+    name: str
+    key: dict[str, Any]
+
+
+@dataclass
+class Apply:
+    """An apply or a rollback whose `file` is valid. Each step of planning adds its part to `plan`.
+
+    `nodes` has the numbers of the real nodes by name, and `online` those of the nodes and actors that can be asked.
+    `stored` has the declarations before the apply, and `wanted` those after it, assigned to their `actors`.
+    """
+
+    bus: Client
+    variants: ClassVariants
+    file: ClusterFile
+    plan: Plan
+    classes: dict[str, list[ClassDescription]]
+    nodes: Mapping[str, int]
+    labels: LabelsByNode
+    online: Collection[int]
+    stored_actors: Actors
+    actors: Actors
+    stored: Mapping[str, Declaration]
+    wanted: Mapping[str, Declaration]
+
+    def __post_init__(self) -> None:
+        actor_numbers = {each["name"]: each["number"] for each in actor_definitions(self.actors)}
+        self.nodes_and_actors: dict[str, int] = {**actor_numbers, **self.nodes}
+        self.enforced = assign_to_actors(self.stored, self.stored_actors)
+        """The stored declarations with their stored actors, from which the rollout starts."""
+        self.after = bind_selectors(self.wanted, self.labels)
+        """The wanted declarations, with each selector resolved to node names."""
+        self.before = bind_selectors(assign_to_actors(self.stored, self.actors), self.labels)
+        """The stored ones in that form. They have the same actors, so a change of scope releases no resource."""
+        self.changed = {change.name for change in self.plan.changes}
+        self.left_alone: set[str] = set()
+        """The names that the apply must not retry: those that it omits and keeps, and those of other owners."""
+        self.unfinished: set[str] = set()
+        """The names that the present rollout has not finished."""
+
+    @property
+    def replaced(self) -> dict[str, Declaration]:
+        """The previous versions of the declarations that the apply changes or drops."""
+        return {name: each for name, each in self.before.items() if name in self.changed}
+
+    def rolls_back_past(self, removal: Removal) -> bool:
+        """Return whether this is a rollback, for a removal's owner or all, to a version from before that removal."""
+        return self.file.rollback_to is not None and removal.is_after(self.file.rollback_to, self.file.owner)
+
+    async def add_classes(self, names: Collection[str]) -> None:
+        """Add classes that no entry has to `classes`."""
+        for name in set(names) - self.classes.keys():
+            self.classes[name] = [variant.description for variant in await self.variants.fetch_variants(name)]
+
+
+def declared_resources(
+    declarations: Mapping[str, Declaration], classes: Classes, node: str
+) -> dict[Resource, DeclaredKey]:
+    """Return the resources that some declarations have on a node. Those of unknown classes are left out."""
+    resources = {}
+    for name, declaration in declarations.items():
+        if not declaration.concerns(node):
+            continue
+        for description in classes.get(declaration.cls, ()):
+            if key := declared_key(description, declaration.for_node(node).values):
+                resources[declaration.cls, key_text(key)] = DeclaredKey(name, key)
+    return resources
