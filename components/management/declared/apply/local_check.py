@@ -11,7 +11,7 @@ from .....controllers.schema.values import octal_warnings
 from ....interfaces.declarations import list_places
 from ....sections.plan import ClusterFile
 from ....sections.section import unverified
-from ..model.declaration import SECTION, Declaration
+from ..model.declaration import Declaration
 from ..store.content_values import resolve_contents, warn_about_secrets
 from .parsing import Entries, as_declarations, parse_section
 from .resource_checks import ClassVersion, find_problems
@@ -51,18 +51,20 @@ def check_declarations(file: ClusterFile, contents: Mapping[str, bytes], validat
 def _check_against_classes(
     declarations: Mapping[str, Declaration], descriptions: Mapping[str, ClassDescription]
 ) -> Iterator[Problem]:
-    """Check all declarations. A class that is not installed here is only a warning, since the cluster may have it."""
+    """Check all declarations. An unknown class or declaration is only a warning, since the cluster may have it."""
     # "all" is not taken for a node, so that `nodes: [all]` is still reported as a mistake.
     nodes = {node for each in declarations.values() for node in (*each.named_nodes, *each.per_node)} - {"all"}
     classes = {cls: [ClassVersion(description, nodes)] for cls, description in descriptions.items()}
-    # These are the classes that are not installed, by the path at which `find_problems` reports each.
-    unknown = {(SECTION, name, "class"): each.cls for name, each in declarations.items() if each.cls not in classes}
-    names = list(declarations)
-    for problem in find_problems(declarations, names, classes, list(classes), sorted(nodes), is_local=True):
-        if problem.path in unknown:
-            yield unverified(problem.path, f"the class '{unknown[problem.path]}'", problem.hint)
-        else:
-            yield problem
+    for problem in find_problems(declarations, list(declarations), classes, list(classes), sorted(nodes)):
+        match problem.path:
+            case (_, str(name), "class") if declarations[name].cls not in classes:
+                yield unverified(problem.path, f"the class '{declarations[name].cls}'", problem.hint)
+            case (_, str(name), "on_change", int(index), "class"):
+                yield unverified(problem.path, f"the class '{declarations[name].on_change[index].cls}'")
+            case (_, str(name), "after", int(index)) if declarations[name].after[index] not in declarations:
+                yield unverified(problem.path, f"the declaration '{declarations[name].after[index]}'")
+            case _:
+                yield problem
 
 
 def _warn_about_octal_numbers(entries: Entries, descriptions: Mapping[str, ClassDescription]) -> Iterator[Problem]:

@@ -10,8 +10,7 @@ from .....config.utilities.suggestions import closest_match, format_some
 from .....controllers.schema.classes import ClassDescription, resource_id
 from .....controllers.schema.file_declarations import find_forbidden_overrides
 from .....errors import BadAttribute
-from ....sections.section import unverified
-from ..model.declaration import SECTION, Declaration, interpret, split_by_node
+from ..model.declaration import Declaration, interpret, split_by_node
 from .parsing import problem_at, warning_at
 from .scope_checks import find_scope_mistakes
 from .validation import find_mistakes
@@ -46,23 +45,17 @@ def find_problems(
     classes: Mapping[str, Sequence[ClassVersion]],
     known_classes: Sequence[str],
     nodes: Sequence[str],
-    is_local: bool = False,
 ) -> Iterator[Problem]:
     """Check the changed declarations against the nodes, their classes and the other declarations.
 
-    `known_classes` serves only to suggest a name. With `is_local`, the check runs without a cluster. A reference to an
-    unknown class or declaration is then only a warning, since the cluster may have it.
+    `known_classes` serves only to suggest a name.
     """
     descriptions = {cls: [each.description for each in versions] for cls, versions in classes.items()}
     actors = {
         cls: each.controller for cls, versions in descriptions.items() for each in versions if each.cluster_scoped
     }
-    mistakes = find_mistakes(declarations, changed, descriptions, nodes)
-    for mistake in (*mistakes, *find_scope_mistakes(declarations, changed, actors)):
-        if is_local and mistake.unknown:
-            yield unverified((SECTION, *mistake.path), mistake.unknown)
-        else:
-            yield problem_at(mistake.path, mistake.message, mistake.hint)
+    yield from find_mistakes(declarations, changed, descriptions, nodes)
+    yield from find_scope_mistakes(declarations, changed, actors)
 
     # The unchanged declarations only fill `owners`. They go first, so that a duplicate is reported at the changed one.
     owners: _Owners = {}

@@ -7,16 +7,20 @@ Such a class has its resources on no particular node. One node at a time, the *a
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
+from typing import TYPE_CHECKING
 
 from .....config.utilities.suggestions import format_some
 from ..model.actors import Actors
 from ..model.declaration import Declaration
-from .validation import Mistake
+from .parsing import problem_at
+
+if TYPE_CHECKING:
+    from .....config.loading.error_locator import Problem
 
 
 def find_scope_mistakes(
     declarations: Mapping[str, Declaration], changed: Collection[str], actors: Actors
-) -> Iterator[Mistake]:
+) -> Iterator[Problem]:
     """Yield the errors in the changed declarations that come from the scopes of their classes.
 
     A declaration and its `on_change` need the same actor, or none. A cluster-scoped declaration also cannot name nodes,
@@ -29,16 +33,16 @@ def find_scope_mistakes(
             if actors.get(trigger.cls) != own_actor:
                 message = f"{name} and this action of {trigger.cls} are not carried out by the same node"
                 hint = "with `scope: cluster`, both need classes of that scope and of one controller"
-                yield Mistake((name, "on_change", index), message, hint)
+                yield problem_at((name, "on_change", index), message, hint)
         if own_actor is None:
             continue
         for key in _list_node_keys(declaration):
             message = f"{declaration.cls} has `scope: cluster`, so its resources are on no particular node"
-            yield Mistake((name, key), message, f"remove `{key}`")
+            yield problem_at((name, key), message, f"remove `{key}`")
         for index, other in enumerate(declaration.after):
             if other in declarations and actors.get(declarations[other].cls) != own_actor:
                 message = f"{name} has `scope: cluster`, so it can come only after others of that scope and controller"
-                yield Mistake((name, "after", index), message, f"apply {other} first, and remove it from `after`")
+                yield problem_at((name, "after", index), message, f"apply {other} first, and remove it from `after`")
 
 
 def describe_ignored_nodes(declarations: Mapping[str, Declaration], actors: Actors) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from .....config.utilities.suggestions import closest_match
 from .....controllers.schema.classes import ClassDescription
@@ -13,19 +13,11 @@ from .....errors import BadAttribute, CoveyError
 from ..model.declaration import Declaration, Trigger, has_reference
 from ..model.order import find_cycle
 from ..node.reporting.controller_view import parse_key
+from .context import Classes
+from .parsing import problem_at
 
-
-class Mistake(NamedTuple):
-    """An error at a path within the section.
-
-    If the error is that a class or a declaration was not found, `unknown` names it. A check without a cluster then only
-    warns, since the cluster may have it.
-    """
-
-    path: tuple[str | int, ...]
-    message: str
-    hint: str = ""
-    unknown: str = ""
+if TYPE_CHECKING:
+    from .....config.loading.error_locator import Problem
 
 
 def needs_admin(before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> bool:
@@ -51,9 +43,9 @@ def classes_to_know(declarations: Mapping[str, Declaration], changed: Collection
 def find_mistakes(
     declarations: Mapping[str, Declaration],
     changed: Collection[str],
-    classes: Mapping[str, Sequence[ClassDescription]],
+    classes: Classes,
     nodes: Sequence[str],
-) -> Iterator[Mistake]:
+) -> Iterator[Problem]:
     """Check the changed declarations, and the order of all."""
     for name in changed:
         declaration = declarations[name]
@@ -63,7 +55,7 @@ def find_mistakes(
     yield from _check_order(declarations, classes)
 
 
-def _check_unit_names(name: str, declaration: Declaration) -> Iterator[Mistake]:
+def _check_unit_names(name: str, declaration: Declaration) -> Iterator[Problem]:
     """Report the systemd units of a declaration and its actions that are of a kind that covey does not manage."""
     units: dict[tuple[str | int, ...], str] = {}
     if declaration.cls == UNIT_CLASS:
@@ -74,53 +66,49 @@ def _check_unit_names(name: str, declaration: Declaration) -> Iterator[Mistake]:
     for path, unit in units.items():
         if unit.endswith(OTHER_UNIT_SUFFIXES):
             message = f"{unit} is not a service, socket, mount or timer, which are the units that covey manages"
-            yield Mistake(path, message, f"if you mean a service of that name, write {unit}.service")
+            yield problem_at(path, message, f"if you mean a service of that name, write {unit}.service")
 
 
-def _check_per_node(name: str, declaration: Declaration, nodes: Sequence[str]) -> Iterator[Mistake]:
+def _check_per_node(name: str, declaration: Declaration, nodes: Sequence[str]) -> Iterator[Problem]:
     for node in declaration.per_node:
         if node not in nodes:
-            yield Mistake((name, "per_node", node), f"there is no node named '{node}'", _suggest(node, nodes))
+            yield problem_at((name, "per_node", node), f"there is no node named '{node}'", _suggest(node, nodes))
         elif not declaration.selector and not declaration.concerns(node):
-            yield Mistake((name, "per_node", node), f"{node} is not among this entry's `nodes`", "add it there")
+            yield problem_at((name, "per_node", node), f"{node} is not among this entry's `nodes`", "add it there")
 
 
-def _check_on_change(
-    name: str, declaration: Declaration, classes: Mapping[str, Sequence[ClassDescription]]
-) -> Iterator[Mistake]:
+def _check_on_change(name: str, declaration: Declaration, classes: Classes) -> Iterator[Problem]:
     """Report the actions that are repeated, or that some version of their class could not run."""
     for index, trigger in enumerate(declaration.on_change):
         path = (name, "on_change", index)
         if not classes.get(trigger.cls):
             message = f"no online node has a class '{trigger.cls}'"
-            yield Mistake((*path, "class"), message, "see `covey resource classes`", f"the class '{trigger.cls}'")
+            yield problem_at((*path, "class"), message, "see `covey resource classes`")
         elif trigger in declaration.on_change[:index]:
-            yield Mistake(path, f"{trigger} is listed twice")
+            yield problem_at(path, f"{trigger} is listed twice")
         try:
             for description in classes.get(trigger.cls, ()):
                 _check_trigger(trigger, description)
         except CoveyError as error:
             # The hint "nothing was run" is meant for a request to run the action, and would mislead in a plan.
-            yield Mistake(path, error.message, error.hint.removeprefix("nothing was run"))
+            yield problem_at(path, error.message, error.hint.removeprefix("nothing was run"))
 
 
-def _check_order(
-    declarations: Mapping[str, Declaration], classes: Mapping[str, Sequence[ClassDescription]]
-) -> Iterator[Mistake]:
+def _check_order(declarations: Mapping[str, Declaration], classes: Classes) -> Iterator[Problem]:
     """Report the names in `after` that are not declared, and a cycle."""
     for name, declaration in declarations.items():
         for index, other in enumerate(declaration.after):
             if other not in declarations:
                 message = f"{name} comes after '{other}', but there would be no declaration of that name"
                 hint = _suggest(other, list(declarations)) or "declare it, or remove it from `after`"
-                yield Mistake((name, "after", index), message, hint, f"the declaration '{other}'")
+                yield problem_at((name, "after", index), message, hint)
     depends = {cls: {other for each in variants for other in each.depends} for cls, variants in classes.items()}
     if cycle := find_cycle(declarations, depends):
         # The error is shown at an `after` that is part of the cycle, since that is what the user can change.
         with_after = [name for name in cycle if set(declarations[name].after) & set(cycle)]
         name = with_after[0] if with_after else cycle[0]
         message = f"these declarations wait for each other: {' -> '.join([*cycle, cycle[0]])}"
-        yield Mistake((name, "after"), message, "a declaration also follows those of the classes in its `depends`")
+        yield problem_at((name, "after"), message, "a declaration also follows those of the classes in its `depends`")
 
 
 def _check_trigger(trigger: Trigger, description: ClassDescription) -> None:
