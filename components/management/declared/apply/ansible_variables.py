@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ....interfaces.declarations import attributes_by_node
 from ..model.declaration import FILE_CLASS, SECTION, Declaration
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ def read_as_ansible(text: str, entries: dict[str, Any]) -> None:
     # Unlike the entries, the syntax tree still shows how each scalar was written, and whether in quotes.
     root, *_ = parse(text.encode(), Source(""), None, CLUSTER_FILE_LIMITS)
     for name in names:
-        for node, values in _values_by_node(entries[name]).items():
+        for node, values in attributes_by_node(entries[name]).items():
             values.pop(KEY_ORDER, None)
             if root and isinstance(values.get("Variables"), dict):
                 place = ("per_node", node) if node else ("values",)
@@ -46,15 +47,10 @@ def read_as_ansible(text: str, entries: dict[str, Any]) -> None:
         _add_key_order(entries[name])
 
 
-def _values_by_node(entry: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Return the values of each node in `per_node`, and the common ones under ""."""
-    return {"": entry["values"], **entry.get("per_node", {})}
-
-
 def _add_key_order(entry: dict[str, Any]) -> None:
     """Put a digest of the order of the keys beside each `Variables` that has a mapping with several keys."""
     declaration = msgspec.convert(entry, Declaration)
-    for node, values in _values_by_node(entry).items():
+    for node, values in attributes_by_node(entry).items():
         # These are the common variables merged with those of the node. For "", they are only the common ones.
         variables = declaration.for_node(node).values.get("Variables")
         if "Variables" not in values or not isinstance(variables, dict):
@@ -73,7 +69,7 @@ def without_key_order(entry: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of a declaration without the attribute `KEY_ORDER`, which its author has not written."""
     result: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(entry))
     if has_syntax(entry):
-        for values in _values_by_node(result).values():
+        for values in attributes_by_node(result).values():
             values.pop(KEY_ORDER, None)
     return result
 

@@ -9,7 +9,7 @@ nodes set back to the values that they had found. Any other dropped attribute ke
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +24,7 @@ from .....controllers.schema.key_notation import key_text
 from .....controllers.schema.values import format_value, octal_warnings
 from .....errors import Refused
 from ....client.features import has_feature, require_feature
+from ....interfaces.declarations import attributes_by_node
 from ....resources.change_roles import requires_admin
 from ....resources.rpc.class_variants import ClassVariants
 from ....sections.node_names import with_matching_nodes
@@ -82,7 +83,8 @@ class Review:
         review = cls(file, classes, await read_stored(bus, UNITS_PREFIX))
         for name, descriptions in classes.items():
             entries = [entry for entry in all_entries if entry["class"] == name]
-            used = units_in_use(descriptions, [values for entry in entries for values in _all_values(entry)])
+            all_values = [values for entry in entries for values in attributes_by_node(entry).values()]
+            used = units_in_use(descriptions, all_values)
             review._units[name] = used | review._units.get(name, {})  # A stored unit takes precedence.
         return review
 
@@ -236,7 +238,7 @@ class Review:
         except Refused as error:
             for name in names:
                 if self._requires_admin(revised[name]) and revised[name] != stored.get(name):
-                    self._report((name, "class"), error.message, error.hint)
+                    self.problems.append(problem_at((name, "class"), error.message, error.hint))
             return
         for name in names:
             if revised[name] == stored.get(name):
@@ -249,7 +251,7 @@ class Review:
         if not versions:
             return
         description = versions[0]  # One version is enough to tell which attributes are integers.
-        for values in _all_values(entry):
+        for values in attributes_by_node(entry).values():
             for attribute, value in values.items():
                 field = description.attribute(description.current_name(attribute))
                 self._warnings += [f"resources/{name}: {warning}" for warning in octal_warnings(value, field)]
@@ -274,7 +276,7 @@ class Review:
             if (path, text) in known or self._file.is_rollback:
                 self._warnings.append(f"resources/{name}: {subject}, and {number} still means {text}; {advice}")
             else:
-                self._report((name, "values"), f"{subject}, so {number} is ambiguous", advice)
+                self.problems.append(problem_at((name, "values"), f"{subject}, so {number} is ambiguous", advice))
 
     def _quantities(self, entry: Mapping[str, Any]) -> dict[tuple[str, str], Field]:
         """Return the field of each value that has a unit, by the value's path and text. The newest version wins."""
@@ -284,7 +286,7 @@ class Review:
             found[path, str(value)] = field
 
         for description in sorted(self.classes[entry["class"]], key=lambda each: each.version):
-            for values in _all_values(entry):
+            for values in attributes_by_node(entry).values():
                 replace_quantities(description, values, note)
         return found
 
@@ -327,9 +329,6 @@ class Review:
                     f"`covey resource set {old.cls} {resource} {attribute}=VALUE{node_option}`"
                 )
 
-    def _report(self, path: tuple[str, ...], message: str, hint: str) -> None:
-        self.problems.append(problem_at(path, message, hint))
-
 
 def _dropped_attributes(
     description: ClassDescription, earlier: Mapping[str, Any], later: Mapping[str, Any]
@@ -349,11 +348,6 @@ def _dropped_attributes(
 def _has_plain_default(field: Field) -> bool:
     """Return whether a field has a default that a message can show: a single value that is not secret."""
     return field.has_default and not (field.many or field.parts or field.sensitive)
-
-
-def _all_values(entry: Mapping[str, Any]) -> Iterable[Mapping[str, Any]]:
-    """Return an entry's common values, and those of each node in `per_node`."""
-    return [entry["values"], *entry.get("per_node", {}).values()]
 
 
 def _map_values(entry: dict[str, Any], convert: Callable[[Mapping[str, Any]], dict[str, Any]]) -> dict[str, Any]:

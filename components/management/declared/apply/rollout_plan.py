@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from .....bus.rpc.client import Client
 from .....config.capabilities import ResourcesCapability
+from .....config.utilities.suggestions import format_some
 from .....controllers.schema.classes import ClassDescription, resource_id
 from .....errors import BadAttribute, CoveyError, Refused, TooLarge
 from ....client.features import require_feature
@@ -92,7 +93,9 @@ async def plan_rollout(apply: Apply, removals: RemovalUpdate, halted: Sequence[N
         own = {name for name in carried_over if file.may_change(rollout.changes[name].owner)}
         # `source_name` gives a removal the name of its former declaration.
         retried = set(map(source_name, own - rollout.parked.keys())) - {row.name for row in halted}
-        _warn_about_retries(plan, sorted(retried), state)
+        if retried:
+            named = format_some(sorted(retried), limit=1)
+            plan.warnings.append(f"this also retries resources/{named} of the {state} rollout")
     if why_unsupported:
         plan.warnings.append(f"a node of an older release applies these declarations at once: {why_unsupported}")
 
@@ -139,13 +142,6 @@ def _add_repeated_actions(file: ClusterFile, plan: Plan, rollout: Rollout, nodes
             if node.id in change.doubtful:
                 effects = action_effects(node.name, rollout.wanted[name])
                 plan.effects += [each for each in effects if each not in plan.effects]
-
-
-def _warn_about_retries(plan: Plan, retried: Sequence[str], state: str) -> None:
-    """Warn that the apply retries unchanged declarations of a rollout that is halted or stuck."""
-    if retried:
-        others = f" and {len(retried) - 1} more" if len(retried) > 1 else ""
-        plan.warnings.append(f"this also retries resources/{retried[0]}{others} of the {state} rollout")
 
 
 async def _explain_missing_support(bus: Client) -> str:

@@ -124,6 +124,7 @@ class Removals(msgspec.Struct, frozen=True):
         common = items[-1]
         # `Type: absent` lets a node delete a file that is not covey's, so it must have been declared for all of them.
         last_values = common.last_values if all(item.last_values for item in items) else {}
+        tombstone = msgspec.convert(common, Tombstone, from_attributes=True)
         return Declaration(
             cls=common.cls,
             nodes=tuple(keys_by_node),
@@ -132,15 +133,5 @@ class Removals(msgspec.Struct, frozen=True):
             after=tuple(dict.fromkeys(dependants.get(common.name, ()))),
             on_change=common.on_change,
             rollout=common.rollout,
-            tombstone=Tombstone(
-                common.token,
-                common.role,
-                common.settings,
-                common.restores,
-                common.is_reversible,
-                last_values,
-                common.makes_way,
-                common.needs_record,
-                common.last_undeclared,
-            ),
+            tombstone=msgspec.structs.replace(tombstone, last_values=last_values),
         )

@@ -19,9 +19,6 @@ from .blame import find_failed_changes
 from .state import ACTIVE, HALTING, Node, Rollout, RolloutState, TurnRecord
 from .stored import Member
 
-MAX_NAMED = 5
-"""Nodes that one message names."""
-
 UNDEFINED_NODE = "an undefined node"
 
 HINTS = {
@@ -52,7 +49,7 @@ def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int)
         hint = hint.replace("roll back", "roll back with --undefine, which removes the new resource")
     unchecked = _source_names(progress.unchecked)
     if state == "waiting" and unchecked:
-        message = f"the rollout is not complete: no node could check {format_some(unchecked, MAX_NAMED)}"
+        message = f"the rollout is not complete: no node could check {format_some(unchecked)}"
         hint = "the change is checked when its failover service starts on a node that has it"
         if progress.skipped:  # Such a change has no failover service whose start would check it.
             hint = "it is checked by the next apply or `covey cluster rollout retry` at which its check can run"
@@ -191,11 +188,7 @@ def _summarize(state: RolloutState, rows: list[RolloutNode]) -> str:
 
 def _name_nodes(rows: Sequence[RolloutNode], states: Sequence[str]) -> str:
     """List the nodes that are in one of `states`, or return "" if there are none."""
-    names = [row.name for row in rows if row.state in states]
-    listed = ", ".join(names[:MAX_NAMED])
-    if len(names) > MAX_NAMED:
-        return f"{listed} and {len(names) - MAX_NAMED} more"
-    return listed
+    return format_some([row.name for row in rows if row.state in states])
 
 
 def _describe_cause(rows: Sequence[RolloutNode], states: Sequence[str]) -> str:
