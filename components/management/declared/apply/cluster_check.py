@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 _Classes = Mapping[str, Sequence[ClassVersion]]
 
 
+@dataclass
 class ClusterCheck:
     """The check of one file. `entries` are all declarations after the apply, of which it has `changed` some.
 
@@ -42,29 +44,22 @@ class ClusterCheck:
     file changes. `variants` knows the classes that the online nodes have now, in all their versions.
     """
 
-    def __init__(
-        self,
-        bus: Client,
-        variants: ClassVariants,
-        file: ClusterFile,
-        entries: Entries,
-        changed: Sequence[str],
-        actors: Actors,
-        labels: LabelsByNode,
-    ) -> None:
-        self._bus = bus
-        self._variants = variants
-        self._file = file
-        self._entries = entries
-        self._declarations = bind_selectors(as_declarations(entries), labels)
-        self._changed = changed
-        self._actors = actors
-        if file.is_rollback:
+    bus: Client
+    variants: ClassVariants
+    file: ClusterFile
+    entries: Entries
+    changed: Sequence[str]
+    actors: Actors
+    labels: LabelsByNode
+
+    def __post_init__(self) -> None:
+        self._declarations = bind_selectors(as_declarations(self.entries), self.labels)
+        if self.file.is_rollback:
             # The old settings may be from before a class was cluster-scoped. Naming nodes is an error for such a class.
             self._declarations |= {
                 name: msgspec.structs.replace(each, nodes=(), selector={}, per_node={})
                 for name, each in self._declarations.items()
-                if each.cls in actors
+                if each.cls in self.actors
             }
 
     async def run(self, nodes: Mapping[str, int], former_nodes: Collection[str]) -> list[Problem]:
@@ -73,8 +68,8 @@ class ClusterCheck:
             return [refusal]
         classes = await self._fetch_classes(nodes)
         # These are the names of all classes, from which a misspelt one gets a suggestion.
-        known = [*self._variants.table.variants(), *self._file.classes]
-        found = find_problems(self._declarations, self._changed, classes, known, [*nodes, *former_nodes])
+        known = [*self.variants.table.variants(), *self.file.classes]
+        found = find_problems(self._declarations, self.changed, classes, known, [*nodes, *former_nodes])
         # `found` is a generator, so the checks run in the thread and do not block the event loop.
         problems = await self._explain_missing_classes(await asyncio.to_thread(list, found))
         deadline = asyncio.get_running_loop().time() + VALIDATION_SECONDS
@@ -84,9 +79,9 @@ class ClusterCheck:
         return problems
 
     def _check_limits(self) -> Problem | None:
-        if (count := len(self._entries)) > MAX_DECLARATIONS:
+        if (count := len(self.entries)) > MAX_DECLARATIONS:
             return problem_at((), f"there would be {count} declarations; the limit is {MAX_DECLARATIONS}")
-        if (size := len(msgspec.json.encode(self._entries))) > MAX_SECTION_BYTES:
+        if (size := len(msgspec.json.encode(self.entries))) > MAX_SECTION_BYTES:
             return problem_at((), f"the declarations would take {size} bytes; the limit is {MAX_SECTION_BYTES}")
         return None
 
@@ -94,7 +89,7 @@ class ClusterCheck:
         """Return an error if the file uses a feature that some node lacks, since that node would ignore it."""
         for feature, subject, path in self._needed_features():
             try:
-                await require_feature(self._bus, feature, subject)
+                await require_feature(self.bus, feature, subject)
             except Refused as error:
                 return problem_at(path, error.message, error.hint)
         return None
@@ -102,29 +97,29 @@ class ClusterCheck:
     def _needed_features(self) -> Iterator[tuple[str, str, Sequence[str]]]:
         """Yield each feature that the file needs, what needs it, and the path of the first such entry."""
         yield ResourcesCapability.DECLARATIONS.name, f"the section `{SECTION}`", ()
-        if names := [name for name in self._changed if self._declarations[name].needs_rollouts]:
+        if names := [name for name in self.changed if self._declarations[name].needs_rollouts]:
             yield ResourcesCapability.ROLLOUTS.name, "using `rollout`, `per_node`, `after` or `on_change`", names[:1]
-        if names := [name for name in self._changed if has_syntax(self._entries[name])]:
+        if names := [name for name in self.changed if has_syntax(self.entries[name])]:
             # The releases that have this feature also understand `Syntax`.
             yield ResourcesCapability.PARKING.name, "`Syntax`", names[:1]
-        if names := [name for name in self._changed if self._declarations[name].cls in self._actors]:
+        if names := [name for name in self.changed if self._declarations[name].cls in self.actors]:
             yield ResourcesCapability.ACTORS.name, "`scope: cluster`", names[:1]
-        if names := [name for name in self._changed if self._declarations[name].selector]:
+        if names := [name for name in self.changed if self._declarations[name].selector]:
             yield DcmCapability.LABELS.name, "selecting nodes by labels", (names[0], "nodes")
-        if names := [name for name in self._changed if self._declarations[name].protect]:
+        if names := [name for name in self.changed if self._declarations[name].protect]:
             yield ResourcesCapability.PROTECTION.name, "`protect`", (names[0], "protect")
 
     async def _fetch_classes(self, nodes: Mapping[str, int]) -> _Classes:
         """Return the classes that the check needs, as they will be once the file's controller settings apply."""
         names = {number: name for name, number in nodes.items()}
         classes = {}
-        for cls in classes_to_know(self._declarations, self._changed):
-            if planned := self._file.classes.get(cls):
+        for cls in classes_to_know(self._declarations, self.changed):
+            if planned := self.file.classes.get(cls):
                 classes[cls] = [ClassVersion(from_wire(planned.description), set(nodes))]
-            elif cls in self._variants.table.variants():
+            elif cls in self.variants.table.variants():
                 classes[cls] = [
                     ClassVersion(description, {names[number] for number in numbers if number in names})
-                    for description, numbers in await self._variants.fetch_variants(cls)
+                    for description, numbers in await self.variants.fetch_variants(cls)
                 ]
         return classes
 
@@ -136,13 +131,13 @@ class ClusterCheck:
         """
         if not any(problem.message.startswith(NO_CLASS) for problem in problems):
             return problems
-        failures = await self._variants.describe_failed_controllers()
+        failures = await self.variants.describe_failed_controllers()
         explained = []
         for problem in problems:
             if problem.message.startswith(NO_CLASS):
                 if failures:
                     problem = problem._replace(hint=f"{failures}\nif it is another class, {problem.hint}")
-                problem = excuse_missing(self._file, problem)
+                problem = excuse_missing(self.file, problem)
             explained.append(problem)
         return explained
 
@@ -152,23 +147,23 @@ class ClusterCheck:
         The validator of a cluster-scoped class runs on its actor's node. Otherwise this node is preferred. `deadline`
         is a time of the event loop.
         """
-        changed = {name: self._declarations[name] for name in self._changed if self._declarations[name].cls == cls}
+        changed = {name: self._declarations[name] for name in self.changed if self._declarations[name].cls == cls}
         if not changed or not versions:
             return []
-        if cls in self._file.classes:
+        if cls in self.file.classes:
             return []  # The running controller lacks this file's settings. The plan shows these changes as unknown.
-        if self._file.role < Role.ADMIN and any(requires_admin(each.description) for each in versions):
+        if self.file.role < Role.ADMIN and any(requires_admin(each.description) for each in versions):
             return []  # A validator runs as the daemon's user. The plan says that it needs an admin.
         description = versions[0].description  # This node's version comes first, if it has one.
-        nodes = self._variants.nodes(cls)
+        nodes = self.variants.nodes(cls)
         if description.cluster_scoped:
             try:
-                nodes = [await ActorDirectory(self._bus, self._variants.table).require(description.controller)]
+                nodes = [await ActorDirectory(self.bus, self.variants.table).require(description.controller)]
             except CoveyError as error:
                 return [warn_unchecked(cls, list(changed), error.message)]
-        if (own := self._bus.node.number) in nodes:
-            return await run_validator(self._bus, description, changed, own, deadline)
+        if (own := self.bus.node.number) in nodes:
+            return await run_validator(self.bus, description, changed, own, deadline)
         if not nodes or any(attribute.type == "content" for attribute in description.attributes):
             # New contents are staged only on this node, so another node's validator could not read them.
             return [warn_unchecked(cls, list(changed), "it does not run on this node")]
-        return await run_validator(self._bus, description, changed, min(nodes), deadline)
+        return await run_validator(self.bus, description, changed, min(nodes), deadline)
