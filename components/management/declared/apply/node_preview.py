@@ -11,7 +11,7 @@ created. `file.classes` has the classes of the controllers whose settings the sa
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
 from msgspec import UNSET
@@ -35,7 +35,7 @@ from ..model.declaration import SECTION, Declaration
 from ..model.removal_table import Origin
 from ..store.content_store import ContentStore
 from .context import Apply, Classes, declared_resources
-from .removal_decisions import RemovalDecisions
+from .removal_decisions import RemovalDecisions, with_decision
 from .review import MAX_WARNINGS
 
 PREVIEW_TIMEOUT_SECONDS = 10.0
@@ -92,12 +92,10 @@ class NodePreview:
         if self._file.undefine or any(row.action == "release" for rows in rows_by_node.values() for row in rows):
             await self._decisions.fetch_features(self._apply.bus)
         for node, rows in rows_by_node.items():
-            self._warn_about_failed_definitions(node, rows)
-            self._collect_controller_warnings(node, rows)
-            self._warn_about_unused_copies(node, rows)
-            if self._file.is_rollback:
-                self._warn_about_lost_data(node, rows)
-                self._warn_about_overwritten(node, rows)
+            for row in rows:
+                self._warn_about_failed_definition(node, row)
+                for warning in self._list_warnings(node, row):
+                    self._warn(node, warning)
         self._add_shared_warnings(list(nodes))
         await self._warn_about_older_nodes(rows_by_node)
         merged = _merge_rows(rows_by_node, self._decisions)
@@ -245,16 +243,27 @@ class NodePreview:
         """Note a warning of one node. `_add_shared_warnings` merges it with the equal ones of other nodes."""
         self._nodes_by_warning.setdefault(warning, set()).add(node)
 
-    def _collect_controller_warnings(self, node: str, rows: Sequence[DeclaredChange]) -> None:
-        """Note the warnings that a node's controllers have attached to its rows.
-
-        The warnings of a release are about removing the resource, so they count only if that removal is confirmed.
-        """
-        for row in rows:
-            if row.action == "release" and (row.cls, row.key, node) not in self._file.undefine:
-                continue
-            for warning in row.warnings or ():
-                self._warn(node, f"resources/{row.name}: {warning}")
+    def _list_warnings(self, node: str, row: DeclaredChange) -> Iterator[str]:
+        """Yield the warnings of a node's controller about a row, and those about data that does not come back."""
+        resource = f"{row.cls} {row.key}"
+        # The warnings of a release are about removing the resource, so they count only if that removal is confirmed.
+        if row.action != "release" or (row.cls, row.key, node) in self._file.undefine:
+            yield from (f"resources/{row.name}: {warning}" for warning in row.warnings or ())
+        if row.overwritten and self._file.is_rollback:
+            found = ", ".join(f"{name} was {value}" for name, value in row.overwritten.items())
+            yield f"{resource} cannot be restored; before covey changed it, {found}"
+        if row.name not in self._apply.changed:
+            return
+        # The user may expect the data of a deleted resource back.
+        if row.has_copy and row.action == "define":
+            advice = "if the node still has a record of the copy, declaring the earlier values restores it"
+            yield f"{resource} is created anew, although covey has a copy from its deletion; {advice}"
+        elif row.has_copy and row.action == "set" and self._file.is_rollback:
+            yield f"{resource} keeps its present data: the copy from its deletion is not restored"
+        elif row.action == "define" and self._file.is_rollback:
+            # A file loses nothing, because covey deletes a file only if its declaration has the content.
+            if row.note != RETURNS_FROM_COPY and not self._decisions.is_file(row.cls):
+                yield f"{resource} is created anew: covey has no copy, so its earlier data is lost"
 
     def _add_shared_warnings(self, nodes: Sequence[str]) -> None:
         """Add each warning of the nodes to `warnings` once, with the names of those that have it."""
@@ -275,48 +284,15 @@ class NodePreview:
         if not await has_feature(self._apply.bus, ResourcesCapability.SINGLE_ATTEMPTS.name):
             self.warnings.append(OLDER_NODES_RETRY)
 
-    def _warn_about_failed_definitions(self, node: str, rows: Sequence[DeclaredChange]) -> None:
-        """Warn about each resource that a failed change has defined, and that the apply leaves behind."""
-        for row in rows:
-            if row.is_failed and not row.is_unlisted and (row.cls, row.key, node) not in self._file.undefine:
-                resource = f"{row.cls} {row.key}"
-                flag = "use --undefine, or " if self._decisions.decide(row, node).outcome == "delete" else ""
-                self.warnings.append(
-                    f"the failed resources/{row.name} has defined {resource} on {node}, which stays in effect "
-                    f"unless you {flag}run `covey resource undefine {resource} --node {node}`"
-                )
-
-    def _warn_about_unused_copies(self, node: str, rows: Sequence[DeclaredChange]) -> None:
-        """Warn about each deleted resource whose data the user may expect back, although its copy is not used."""
-        for row in rows:
-            if not row.has_copy or row.name not in self._apply.changed:
-                continue
+    def _warn_about_failed_definition(self, node: str, row: DeclaredChange) -> None:
+        """Warn about a resource that a failed change has defined, and that the apply leaves behind."""
+        if row.is_failed and not row.is_unlisted and (row.cls, row.key, node) not in self._file.undefine:
             resource = f"{row.cls} {row.key}"
-            if row.action == "define":
-                advice = "if the node still has a record of the copy, declaring the earlier values restores it"
-                self._warn(node, f"{resource} is created anew, although covey has a copy from its deletion; {advice}")
-            elif row.action == "set" and self._file.is_rollback:
-                self._warn(node, f"{resource} keeps its present data: the copy from its deletion is not restored")
-
-    def _warn_about_lost_data(self, node: str, rows: Sequence[DeclaredChange]) -> None:
-        """Warn about each deleted resource that a rollback creates again, but without its earlier data.
-
-        Only the declarations that the rollback changes are examined. A row with the note `RETURNS_FROM_COPY` needs no
-        warning, because covey restores that resource from a copy that it saved before the deletion.
-        """
-        for row in rows:
-            if row.action != "define" or row.name not in self._apply.changed or row.has_copy:
-                continue
-            # A file loses nothing, because covey deletes a file only if its declaration has the content.
-            if row.note != RETURNS_FROM_COPY and not self._decisions.is_file(row.cls):
-                self._warn(node, f"{row.cls} {row.key} is created anew: covey has no copy, so its earlier data is lost")
-
-    def _warn_about_overwritten(self, node: str, rows: Sequence[DeclaredChange]) -> None:
-        """Warn about each released resource that a rollback cannot restore, and list its original values."""
-        for row in rows:
-            if row.overwritten:
-                found = ", ".join(f"{name} was {value}" for name, value in row.overwritten.items())
-                self._warn(node, f"{row.cls} {row.key} cannot be restored; before covey changed it, {found}")
+            flag = "use --undefine, or " if self._decisions.decide(row, node).outcome == "delete" else ""
+            self.warnings.append(
+                f"the failed resources/{row.name} has defined {resource} on {node}, which stays in effect "
+                f"unless you {flag}run `covey resource undefine {resource} --node {node}`"
+            )
 
     def _warn_about_unrestored(self, rows: Sequence[NodeChange]) -> None:
         """Warn about each adopted resource that the rollback would restore only with `--undefine`."""
@@ -350,15 +326,7 @@ def _as_node_change(row: DeclaredChange, node: str, decisions: RemovalDecisions)
     change = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, note, row.diffs, row.is_adopted)
     if row.action == "define" and row.has_copy:  # No later declaration can restore the copy or the original.
         return replace(change, is_irreversible=True)
-    if row.action != "release":
-        return change
-    decision = decisions.decide(row, node)
-    return replace(
-        change,
-        removal=decision.outcome,
-        removal_note=decision.explanation or UNSET,
-        is_irreversible=decision.is_irreversible or UNSET,
-    )
+    return with_decision(change, decisions.decide(row, node)) if row.action == "release" else change
 
 
 def _without_host_details(row: DeclaredChange) -> DeclaredChange:

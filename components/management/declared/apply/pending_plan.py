@@ -24,6 +24,7 @@ from ..model.removal_table import Decision, Origin, Reason, ability_of, decide, 
 from ..model.removals import Removal, Removals
 from .context import Apply, PlacedResource
 from .open_rollout import OpenRollout
+from .removal_decisions import with_decision
 from .removal_plan import note_cancelled
 
 
@@ -72,8 +73,9 @@ class PendingRemovals:
                 rows += self._list_continuing(item)
                 continue
             decision = _decide(item, reason, nodes_use_table)
-            rows.append(self._release_row(item, decision))
-            is_confirmed = all((*item.resource, node) in confirmed for node in self._node_names(item))
+            row = NodeChange(SECTION, item.name, self._node_names(item), item.cls, item.key, "release", "")
+            rows.append(with_decision(row, decision))
+            is_confirmed = all((*item.resource, node) in confirmed for node in row.nodes)
             if decision.outcome == "leave" or not is_confirmed:
                 cancelled.append(item)
             elif decision.outcome == "restore":  # The nodes are to restore the original instead of deleting.
@@ -125,15 +127,6 @@ class PendingRemovals:
         if self.apply.file.is_rollback:
             return bool(names & changed)
         return bool(names.difference(self.apply.left_alone))
-
-    def _release_row(self, item: Removal, decision: Decision) -> NodeChange:
-        """Return the plan's row for a removal that is in question."""
-        return replace(
-            NodeChange(SECTION, item.name, self._node_names(item), item.cls, item.key, "release", ""),
-            removal=decision.outcome,
-            removal_note=decision.explanation or UNSET,
-            is_irreversible=decision.is_irreversible or UNSET,
-        )
 
     def _list_continuing(self, item: Removal) -> Iterator[NodeChange]:
         """Yield a row that reminds the user of a removal which stays pending.

@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from .....bus.rpc.client import Client
 from .....config.capabilities import ResourcesCapability
@@ -155,3 +156,9 @@ class RemovalDecisions:
         """Return whether a class is covey's own `File`, which every release can restore."""
         descriptions = self.classes.get(cls, ())
         return bool(descriptions) and all(map(is_built_in_file, descriptions))
+
+
+def with_decision(row: NodeChange, decision: Decision) -> NodeChange:
+    """Return a `release` row with what `--undefine` would do with its resource."""
+    note = decision.explanation or UNSET
+    return replace(row, removal=decision.outcome, removal_note=note, is_irreversible=decision.is_irreversible or UNSET)
