@@ -14,18 +14,10 @@ from ....bus.rpc.timing.deadlines import clamp_wait
 from ....errors import Denied
 from ...interfaces.cluster_file import Change
 from ...interfaces.health import Finding
-from ...interfaces.resources import (
-    DeclaredChange,
-    DeclaredStatus,
-    DeclaredValues,
-    KeptResource,
-    call_resources,
-)
+from ...interfaces.resources import DeclaredChange, DeclaredStatus, DeclaredValues, KeptResource, call_resources
 from ...interfaces.rollouts import RolloutStatus
 from ...resources.effects import EffectRunner
-from ...resources.messages import (
-    DescribeClass,
-)
+from ...resources.messages import DescribeClass
 from ...resources.rpc.change_router import audit
 from ...resources.rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
 from ...sections.owners import entry_path

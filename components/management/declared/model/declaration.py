@@ -13,10 +13,7 @@ from .....bus.messages import Role
 from .....config.fields.quantity_text import parse_seconds
 from .....config.labels import NO_NODE
 from .....controllers.schema.classes import ClassDescription, Field
-from .....controllers.schema.conformance import (
-    checked_definition,
-    redact_attributes,
-)
+from .....controllers.schema.conformance import checked_definition, redact_attributes
 from .....controllers.schema.values import from_text
 from .....errors import BadAttribute, CoveyError
 from ....interfaces.declarations import ACTOR_NAME_PREFIX, DECLARATIONS_PREFIX, RESOURCES_SECTION

@@ -10,12 +10,7 @@ import msgspec
 from .....bus.messages import Role
 from .....controllers.schema.classes import ClassDescription
 from ....resources.change_roles import requires_admin
-from .declaration import (
-    Declaration,
-    RolloutPolicy,
-    Tombstone,
-    Trigger,
-)
+from .declaration import Declaration, RolloutPolicy, Tombstone, Trigger
 
 CONTROLLERS_PREFIX = "/cluster/controllers/"
 """The settings of each controller, whose revision a `Removal` records."""
