@@ -182,8 +182,6 @@ class Ledger:
             raise Broken("attempt", f"no plan has permitted {subject}")
         if account.failed_step == step and not permit.is_marked:
             raise Broken("attempt", f"{subject} has failed, and no plan has marked its repetition")
-        if account.failed_step == RETURN and step == REMOVAL:
-            permit = permit._replace(saves_nothing=True)  # Incomplete data must not replace the copy.
         attempt = Attempt(host, key, step, permit, account.has_fresh_copy)
         self._hosts_in_step.add(host)
         account.permits.pop(RETURN, None)
