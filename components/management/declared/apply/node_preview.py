@@ -254,16 +254,16 @@ class NodePreview:
             yield f"{resource} cannot be restored; before covey changed it, {found}"
         if row.name not in self._apply.changed:
             return
-        # The user may expect the data of a deleted resource back.
-        if row.has_copy and row.action == "define":
+        # The user may expect the data of a deleted resource back. With `RETURNS_FROM_COPY`, covey does restore them.
+        # A file loses nothing, because covey deletes a file only if its declaration has the content.
+        has_its_data = row.note == RETURNS_FROM_COPY or self._decisions.is_file(row.cls)
+        if row.action == "define" and row.has_copy:
             advice = "if the node still has a record of the copy, declaring the earlier values restores it"
             yield f"{resource} is created anew, although covey has a copy from its deletion; {advice}"
-        elif row.has_copy and row.action == "set" and self._file.is_rollback:
+        elif row.action == "define" and self._file.is_rollback and not has_its_data:
+            yield f"{resource} is created anew: covey has no copy, so its earlier data is lost"
+        elif row.action == "set" and self._file.is_rollback and row.has_copy:
             yield f"{resource} keeps its present data: the copy from its deletion is not restored"
-        elif row.action == "define" and self._file.is_rollback:
-            # A file loses nothing, because covey deletes a file only if its declaration has the content.
-            if row.note != RETURNS_FROM_COPY and not self._decisions.is_file(row.cls):
-                yield f"{resource} is created anew: covey has no copy, so its earlier data is lost"
 
     def _add_shared_warnings(self, nodes: Sequence[str]) -> None:
         """Add each warning of the nodes to `warnings` once, with the names of those that have it."""

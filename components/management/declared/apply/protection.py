@@ -7,11 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from .....controllers.schema.file_declarations import is_absence
 from .....errors import Refused
-from ..model.declaration import Declaration
 from .context import Apply, PlacedResource, declared_resources
 from .dependants import Dependants
+from .removal_plan import is_absent_on
 
 HINT = "nothing was changed; first remove `protect` in an apply of its own"
 
@@ -23,11 +22,11 @@ def refuse_protected_removals(apply: Apply, removals: Collection[PlacedResource]
         return
     for node in sorted({*apply.nodes, *(node for _, _, node in removals)}):
         removed = {(cls, key) for cls, key, place in removals if place == node}
-        absences = {name: each for name, each in apply.after.items() if _is_absent_on(node, each)}
+        absences = {name: each for name, each in apply.after.items() if is_absent_on(node, each)}
         removed.update(declared_resources(absences, apply.classes, node))
         if not removed:
             continue
-        existing = {name: each for name, each in protected.items() if not _is_absent_on(node, each)}
+        existing = {name: each for name, each in protected.items() if not is_absent_on(node, each)}
         for (cls, key), declared in declared_resources(existing, apply.classes, node).items():
             if (cls, key) in removed:
                 raise Refused(f"resources/{declared.name} protects {cls} {key} on {node} from removal", HINT)
@@ -44,7 +43,3 @@ def refuse_protected_dependants(dependants: Dependants) -> None:
                 resource = f"{each.cls} {each.key}".strip()
                 message = f"resources/{each.name} protects {resource}, which may go with {cls} {key} on {node}"
                 raise Refused(message, HINT)
-
-
-def _is_absent_on(node: str, declaration: Declaration) -> bool:
-    return is_absence(declaration.cls, declaration.for_node(node).values)

@@ -84,7 +84,6 @@ async def plan_removals(
         added = planner.note_nodes_without_copy(added, rows)
     if added:
         await _require_support(apply.bus, [*kept.items, *added])
-        await _require_order_support(apply.bus, added)
         if await has_feature(apply.bus, ResourcesCapability.REMOVAL_TABLE.name):
             # Each node then checks the origin once more, whatever the class.
             fields = {"restores": file.is_rollback, "needs_record": True}
@@ -92,6 +91,10 @@ async def plan_removals(
                 msgspec.structs.replace(each, last_undeclared=last_undeclared.get(each.name), **fields)
                 for each in added
             ]
+        elif first := sorted({" ".join(each.resource) for each in added if each.makes_way}):
+            # Releases up to 0.6.0 do not know `makes_way`, and would ignore the order.
+            message = f"until all nodes are upgraded, one apply cannot remove {format_some(first)} before a creation"
+            raise Refused(message, "nothing was changed; remove the old declaration in an apply of its own first")
         if not await has_feature(apply.bus, ResourcesCapability.RESTORE.name):
             # A node without it can undo only the removal of a file.
             added = [msgspec.structs.replace(removal, is_reversible=False) for removal in added]
@@ -193,7 +196,7 @@ class _RemovalPlanner:
             if number not in self._apply.online and not self._apply.file.is_rollback:
                 # The node may never have seen a `Type: absent` that ends now, so it gets a removal in its place.
                 # A rollback is exempt, since it means that the absence should not have been declared.
-                own = {name: each for name, each in ended_absences.items() if _is_absence(each.for_node(node))}
+                own = {name: each for name, each in ended_absences.items() if is_absent_on(node, each)}
                 absent = declared_resources(own, self._classes, node)
                 resources |= absent.keys() - self._declared[number].keys()
             subjects_by_verb: dict[str, list[str]] = {}
@@ -258,7 +261,7 @@ class _RemovalPlanner:
         # that cannot be undone is not guarded, and a record that is not guarded cannot fail a check.
         policy = declaration.rollout and msgspec.structs.replace(declaration.rollout, check=())
         # Until an absence's removal is carried out, the controller is still told that the file is to be absent.
-        replaces_absence = _is_absence(declaration) and not file.is_rollback
+        replaces_absence = is_absent_on(node, declaration) and not file.is_rollback
         return Removal(
             name=declared.name,
             cls=description.name,
@@ -281,22 +284,12 @@ class _RemovalPlanner:
 
 def _has_absence(declaration: Declaration) -> bool:
     """Return whether the common values, or those of any node, declare a file absent."""
-    return _is_absence(declaration) or any(_is_absence(declaration.for_node(node)) for node in declaration.per_node)
+    return any(is_absent_on(node, declaration) for node in ("", *declaration.per_node))
 
 
-def _is_absence(declaration: Declaration) -> bool:
-    return is_absence(declaration.cls, declaration.values)
-
-
-async def _require_order_support(bus: Client, added: Collection[Removal]) -> None:
-    """Raise Refused if a removal must precede the creation of a resource, and any node runs 0.6.0 or older.
-
-    The field `makes_way` marks such a removal. Those releases do not know the field, and would ignore the order.
-    """
-    first = sorted({" ".join(each.resource) for each in added if each.makes_way})
-    if first and not await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name):
-        message = f"until all nodes are upgraded, one apply cannot remove {format_some(first)} before a creation"
-        raise Refused(message, "nothing was changed; remove the old declaration in an apply of its own first")
+def is_absent_on(node: str, declaration: Declaration) -> bool:
+    """Return whether a declaration says that a file must not exist on a node. "" stands for one without overrides."""
+    return is_absence(declaration.cls, declaration.for_node(node).values)
 
 
 async def _require_support(bus: Client, items: Collection[Removal]) -> None:
