@@ -65,9 +65,8 @@ async def plan_removals(
     relevant |= {each.cls for each in ended_absences.values()}
     relevant |= {cls for cls, _, _ in allowed}
     classes = {cls: descriptions for cls, descriptions in apply.classes.items() if cls in relevant}
-    definitions = [entry.value for entry in await read_prefix(apply.bus, NODES_PREFIX)] + actor_definitions(
-        apply.actors
-    )
+    definitions = [entry.value for entry in await read_prefix(apply.bus, NODES_PREFIX)]
+    definitions += actor_definitions(apply.actors)
     planner = _RemovalPlanner(apply, classes, definitions)
     kept, declared_again = planner.drop_obsolete(stored)
     await planner.note_declared_again(declared_again, rows)
