@@ -44,7 +44,7 @@ from ...interfaces.resources import call_resources
 from ...registry.settings import MAX_OPERATIONS
 from ...sections import versions
 from ...sections.owners import entry_path, list_affected
-from ...sections.plan import MAX_AUDITED_CHANGES, ClusterFile, Plan, Planner
+from ...sections.plan import MAX_AUDITED_CHANGES, OLDER_NODES_RETRY, ClusterFile, Plan, Planner
 from ...sections.service import TIMEOUT_SECONDS
 from ..declared.apply.halted_plan import read_halts
 from ..declared.model.declaration import FILE_CLASS
@@ -530,6 +530,8 @@ def _require_reversible(plan: Plan, file: ClusterFile) -> None:
     if steps := _list_irreversible(plan, file):
         message = f"the plan has irreversible steps for {format_some(steps)}; nothing was changed"
         raise Refused(message, "to see them, use --plan instead of --if-reversible")
+    if OLDER_NODES_RETRY in plan.warnings:
+        raise Refused(f"{OLDER_NODES_RETRY}; nothing was changed", "upgrade all nodes first")
 
 
 def _list_irreversible(plan: Plan, file: ClusterFile) -> list[str]:

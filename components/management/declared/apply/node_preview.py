@@ -31,7 +31,7 @@ from ....interfaces.resources import DeclaredChange
 from ....resources.actors.directory import ActorDirectory
 from ....resources.change_roles import requires_admin
 from ....resources.messages import SERVICE
-from ....sections.plan import ClusterFile
+from ....sections.plan import OLDER_NODES_RETRY, ClusterFile
 from ..model.actors import Actors, actor_definitions
 from ..model.compatibility import is_restorable, may_have_diffs
 from ..model.declaration import SECTION, Declaration
@@ -49,11 +49,6 @@ ACTOR_WAIT_SECONDS = 5.0
 
 MAX_RENDERED_DIFFS = 20
 """The templates of each node for which a plan shows the difference."""
-
-OLDER_NODES_RETRY = (
-    "not all nodes are upgraded: those of 0.8.0 or older still retry a failed deletion or restore, "
-    "and may restore a copy over newer data"
-)
 
 
 _Declarations = dict[str, Declaration]

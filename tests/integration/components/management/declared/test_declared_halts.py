@@ -255,6 +255,8 @@ def test_a_plan_warns_that_older_nodes_repeat_a_deletion_or_a_restore(site, monk
     version = site.apply(site.entries("new"))["current_version"]
     assert not warns(plan(site, {}, undefine=True))
     hide_feature(monkeypatch, node_preview, "ResourcesCapability.SINGLE_ATTEMPTS")
-    assert not warns(plan(site, account(site), undefine=True)), "the other classes behave as before"
+    assert not warns(apply(site, account(site), undefine=True, yes=True)), "the other classes behave as before"
+    with pytest.raises(Refused, match="still retry"):
+        apply(site, {}, undefine=True, yes=True, if_reversible=True)
     assert warns(apply(site, {}, undefine=True, yes=True))
     assert warns(roll_back(site, version, plan=True))
