@@ -100,6 +100,7 @@ if TYPE_CHECKING:
     from .config.fields.field_types import Secret as Secret
     from .config.fields.quantities import Duration as Duration
     from .config.fields.quantities import between as between
+    from .config.fields.quantity_text import to_seconds as to_seconds
     from .config.fields.setting_marks import Setting as Setting
     from .config.loading.verbatim import Verbatim as Verbatim
     from .config.utilities.atomic_files import write_atomic as write_atomic
@@ -155,6 +156,7 @@ __version__ = "0.9.0"
 _HOMES: dict[str, str] = {
     "App": "apps.app",
     "HandlerSignature": "components.client.handler_signature",
+    "to_seconds": "config.fields.quantity_text",
     "HandlerThreads": "bus.rpc.services.handler_threads",
     "run_in_middleware": "bus.rpc.services.wrapped_handler",
     "notify_systemd": "components.daemon.process.systemd_notify",

@@ -13,7 +13,7 @@ import covey
 
 from .handler import BodyHandler, Connections, Function
 from .listing import QUEUE_SERVICE
-from .schedule import SLOT_ID_PREFIX, Schedule, read_seconds, slot_id_prefix
+from .schedule import SLOT_ID_PREFIX, Schedule, slot_id_prefix
 from .unhandled import make_unhandled_error
 
 RETRY_SECONDS = 86_400.0
@@ -87,7 +87,7 @@ class QueuePlan:
                 subject = f"'{other}'" if other else "its jobs"
                 raise covey.UsageError(f"the queue '{self.name}' already has a handler for {subject}", "use another")
         known = inspect.signature(covey.Queue.work).parameters.keys() - {"self", "handler", "on_stuck"}
-        options = options | {name: read_seconds(options[name]) for name in DURATION_OPTIONS if name in options}
+        options = options | {name: covey.to_seconds(options[name]) for name in DURATION_OPTIONS if name in options}
         for name, value in options.items():
             if name not in known:
                 raise covey.UsageError(f"unknown option `{name}`", f"a queue's options are {', '.join(sorted(known))}")

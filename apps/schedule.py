@@ -95,20 +95,8 @@ def _multiple_after(seconds: float, time: float) -> float:
     return count * seconds
 
 
-def read_seconds(duration: float | timedelta | str) -> float:
-    """Return a duration in seconds; raises UsageError for an invalid text."""
-    if isinstance(duration, str):
-        from pydantic import TypeAdapter, ValidationError  # Only a program that uses a text pays for this import.
-
-        try:
-            return TypeAdapter[float](covey.Duration).validate_python(duration)
-        except ValidationError:
-            raise covey.UsageError(f"{duration!r} is not a duration", 'write it like "30s" or "5m"') from None
-    return duration.total_seconds() if isinstance(duration, timedelta) else duration
-
-
 def _read_interval(every: float | timedelta | str) -> float:
-    seconds = read_seconds(every)
+    seconds = covey.to_seconds(every)
     if not MIN_INTERVAL_SECONDS <= seconds < math.inf:
         raise covey.UsageError(f"`every` must be at least {MIN_INTERVAL_SECONDS:g} seconds, not {every!r}")
     return float(seconds)

@@ -1,4 +1,4 @@
-"""The spellings of durations and sizes, shared by files and the command line.
+"""The spellings of durations and sizes, shared by files, the command line and the Python API.
 
 Only forms with one meaning are parsed. `5M` could be minutes or months, and `512M` could be MB or MiB.
 """
@@ -6,8 +6,14 @@ Only forms with one meaning are parsed. `5M` could be minutes or months, and `51
 from __future__ import annotations
 
 import re
+from datetime import timedelta
 from fractions import Fraction
 from functools import lru_cache
+
+from ...errors import UsageError
+
+DurationLike = float | timedelta | str
+"""A duration as a program gives it: seconds, a `timedelta`, or a text such as "30s"."""
 
 MAX_QUANTITY_LENGTH = 40
 """Characters in a duration or size."""
@@ -33,6 +39,20 @@ SIZE_UNITS = dict.fromkeys(("b", "byte", "bytes"), 1) | {
 }
 
 _TERM = re.compile(rf"({NUMBER})\s*([^\W\d_]+)\s*")
+
+
+def to_seconds(duration: DurationLike) -> float:
+    """Return the seconds of a `timedelta` or of a text such as "30s"; raises UsageError for an invalid text.
+
+    Any other value is returned unchanged, so the caller still has to check its type and range.
+    """
+    if isinstance(duration, timedelta):
+        return duration.total_seconds()
+    if not isinstance(duration, str):
+        return duration
+    if (seconds := parse_seconds(duration)) is None:
+        raise UsageError(f"{duration!r} is not a duration", 'write it like "30s" or "5m"')
+    return seconds
 
 
 @lru_cache(maxsize=256)
