@@ -117,14 +117,8 @@ class RequestDispatcher:
                 raise NoService(f"service '{name}' has stopped")
             service.received_messages += 1
             verb = find_verb(service, envelope, self.cluster_id, self._is_component)
-            if (
-                envelope.role <= LOOK
-                and (size := codec.uncompressed_size(body, envelope.compressed)) > MAX_READ_ONLY_REQUEST_BYTES
-            ):
-                raise TooLarge(
-                    f"request of {size} bytes; the role look is limited to {MAX_READ_ONLY_REQUEST_BYTES}",
-                    "split the request",
-                )
+            if envelope.role <= LOOK or service.limits_request_size:
+                _check_size(envelope, body)
             decoded = verb.decode_arguments(codec.unpack_body(body, envelope.compressed), envelope.count)
         except CoveyError as error:
             self.reject(envelope, error)
@@ -527,6 +521,15 @@ def _withdraw_unstarted(requests: dict[int, _Running]) -> set[int]:
         if execution and execution.withdraw():
             unstarted.add(number)
     return unstarted
+
+
+def _check_size(envelope: Envelope, body: bytes | memoryview) -> None:
+    """Raise TooLarge if a user's request exceeds `MAX_READ_ONLY_REQUEST_BYTES`."""
+    size = codec.uncompressed_size(body, envelope.compressed)
+    if size > MAX_READ_ONLY_REQUEST_BYTES and envelope.role < Role.COMPONENT:
+        subject = "the role look" if envelope.role <= LOOK else f"'{_service_of(envelope)}'"
+        message = f"request of {size} bytes; {subject} is limited to {MAX_READ_ONLY_REQUEST_BYTES}"
+        raise TooLarge(message, "split the request")
 
 
 def _concurrency_limit(service: Service, envelope: Envelope) -> int:

@@ -427,6 +427,8 @@ class Service:
         """The methods that admit callers below their role, because their handlers decide what those may do."""
         self.middleware: tuple[Middleware, ...] = ()
         self.max_concurrent = MAX_CONCURRENT_REQUESTS
+        self.limits_request_size = False
+        """Whether the read-only role's limit of 1 MiB applies to all users. It is checked before any decoding."""
         source, offload = (verbs.verbs, verbs.run) if isinstance(verbs, Offloaded) else (verbs, None)
         handlers = _collect_handlers(source)
         # Every service has these two, and the read-only role may call them.

@@ -363,7 +363,8 @@ async def main(context: covey.ComponentContext) -> None:
     clock = covey.TrustedClock(context.bus)
     router = Router(context.bus, context.local.node, PlainEvents(context.bus, reserved_names), clock)
     service = QueueService(context.bus, router, reserved_names)
-    async with asyncio.TaskGroup() as tasks, context.bus.serve(SERVICE, service):
+    async with asyncio.TaskGroup() as tasks, context.bus.serve(SERVICE, service) as served:
+        served.limits_request_size = True  # Decoding megabytes only to refuse them would stall all queues.
         tasks.create_task(clock.follow())
         await context.ready(SERVICE, f"doctor.{SERVICE}")
         routing = asyncio.create_task(context.run_on_primary(router.dispatch, on_change=router.set_primary))
