@@ -4,9 +4,11 @@ The parts start in this order, and stop in the reverse one, so that each can use
 
 1. the connections,
 2. the lifespan,
-3. the service,
-4. the *consumers*, which are the workers and the readers of events. They all stop at the same time,
-5. the schedulers.
+3. the subscriptions to plain events, which a stream may relay for as long as the service drains,
+4. the service,
+5. the *consumers*, which are the workers and the readers of events. At the same time, the workers stop and the
+   readers catch up, while their handlers can still call the service,
+6. the schedulers.
 """
 
 from __future__ import annotations
@@ -136,6 +138,8 @@ class Copy:
                 await self._when_node_allows(partial(workers_bus.queue(plan.name).subscribe, topic))
         for topic, handler in events:
             self.readers.append(await self._when_node_allows(partial(self._subscribe, topic, handler, threads)))
+        reading: list[asyncio.Task[object]] = []
+        self._stack.push_async_callback(self._stop_reading, reading)
         if methods:
             offloaded = covey.Offloaded(methods, run_on_own_thread, one_thread=False)
             await self._enter(self._stack, partial(bus.serve, self.name, offloaded, shared="cluster"))
@@ -145,7 +149,8 @@ class Copy:
         self._stack.push_async_callback(lambda: asyncio.gather(*(scheduler.finish() for scheduler in schedulers)))
         self._stack.push_async_callback(self._stop_consumers)
         for reader in self.readers:
-            self._add_consumer().push_async_callback(self._stop_reading, reader, self._spawn(reader.run()))
+            reading.append(self._spawn(reader.run()))
+            self._add_consumer().push_async_callback(reader.catch_up, reading[-1], STOP_SECONDS)
         for name, plan in self.handlers.queues.items():
             on_stuck = partial(self._fail_as_stuck, f"slots for the queue '{name}'")
             await self._enter(
@@ -269,14 +274,18 @@ class Copy:
         for error in filter(None, outcomes):
             raise error
 
-    async def _stop_reading(self, reader: EventReader, task: asyncio.Task[object]) -> None:
+    async def _stop_reading(self, tasks: list[asyncio.Task[object]]) -> None:
         """Take no more events, and handle those that have arrived."""
-        await reader.subscription.aclose()
         try:
-            await asyncio.wait([task], timeout=STOP_SECONDS)
+            for reader in self.readers:
+                await reader.subscription.aclose()
+            if tasks:
+                await asyncio.wait(tasks, timeout=STOP_SECONDS)
         finally:
-            if task.cancel():
+            if not all(task.done() for task in tasks):
                 log.warning("the app '%s' stops before it has handled all events", self.name)
+            for task in tasks:
+                task.cancel()
 
     async def _leave_lifespan(self, lifespan: AsyncExitStack) -> None:
         """Leave the lifespan within a limit, since it may wait for something that a hung handler holds."""

@@ -15,6 +15,8 @@ log = logging.getLogger(__name__)
 HANDLER_SECONDS = 30.0
 """How long a handler may take for one event. Without a limit, one that hangs would silently end the delivery."""
 
+CATCH_UP_POLL_SECONDS = 0.01
+
 
 class EventReader:
     """A subscription to the events of all nodes, and its handler."""
@@ -45,6 +47,13 @@ class EventReader:
                 await self._handle(event)
                 self._is_handling = False
                 self.handled_count += 1
+
+    async def catch_up(self, running: asyncio.Task[object], seconds: float) -> None:
+        """Wait up to `seconds` until the task of `run` has no event to handle."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + seconds
+        while self.is_busy and now() < deadline and not running.done():
+            await asyncio.wait([running], timeout=CATCH_UP_POLL_SECONDS)
 
     async def _handle(self, event: covey.Event) -> None:
         """Run the handler inside the middleware, and log its failure."""
