@@ -86,6 +86,8 @@ from .wrapped_sending import send_wrapped
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
+    from ...config.fields.quantity_text import DurationLike
+
 log = logging.getLogger(__name__)
 
 DEFAULT_TIMEOUT_SECONDS = 10.0
@@ -331,6 +333,9 @@ class Client:
             self._calls.drop(call_id)
             if isinstance(error, CoveyError):
                 error.failed_call = topic
+                # A ping is a poll, as in `wait_for_service`.
+                if error.details.get("may_be_elsewhere") and destination == service and verb != "ping":
+                    await self._name_other_nodes(error, service, budget / 2)
             elif type(error) is TimeoutError:
                 method = verb.removesuffix(USER_LABEL) if is_for_user(topic) else verb
                 text = f"{destination} did not respond to '{method}' within {round(budget, 3):g} s"
@@ -340,6 +345,9 @@ class Client:
             elif isinstance(error, asyncio.CancelledError) and future.cancelled():
                 self._send_cancel(call_id)
             raise
+
+    async def _name_other_nodes(self, error: CoveyError, service: str, seconds: float) -> None:
+        """Make an error's hint name the nodes that have a service which this one lacks. `covey.Connection` does so."""
 
     async def call_as(
         self,
@@ -427,7 +435,14 @@ class Client:
         await send_wrapped(self, self._outgoing, message, send, DEFAULT_TIMEOUT_SECONDS)
 
     async def publish(
-        self, topic: str, body: Any, *, cause: str = "", durable: bool = False, id: str | None = None
+        self,
+        topic: str,
+        body: Any,
+        *,
+        cause: str = "",
+        durable: bool = False,
+        id: str | None = None,
+        give_up_after: DurationLike | None = None,
     ) -> None:
         """Publish an event on this node.
 
@@ -436,14 +451,14 @@ class Client:
         a tight loop should yield to the event loop regularly.
 
         With `durable`, first wait until the event is stored as a job in every queue that has subscribed to its topic.
-        A queue that still has this topic's event `id` does not get it again. The errors are those of `Queue.put`: to
-        try again safely, pass the error's `details["id"]` as `id`.
+        A queue that still has this topic's event `id` does not get it again. `give_up_after` and the errors are those
+        of `Queue.put`: to try again safely, pass the error's `details["id"]` as `id`.
         """
         if durable:
-            await self._publish_durably(topic, body, cause, id)
+            await self._publish_durably(topic, body, cause, id, give_up_after)
             return
-        if id is not None:
-            raise UsageError("only a durable event has an `id`", "pass durable=True")
+        if id is not None or give_up_after is not None:
+            raise UsageError("only a durable event has an `id` or `give_up_after`", "pass durable=True")
         if self._outgoing and not skips_middleware.get():
             await self._publish_wrapped(topic, body, cause)
             return
@@ -471,7 +486,9 @@ class Client:
                 raise
             await self._publish_wrapped(topic, body, cause)
 
-    async def _publish_durably(self, topic: str, body: Any, cause: str, id: str | None) -> None:
+    async def _publish_durably(
+        self, topic: str, body: Any, cause: str, id: str | None, give_up_after: DurationLike | None
+    ) -> None:
         """`covey.Connection` overrides this, because the bus itself knows no queues."""
         raise UsageError("a durable event needs a connection from `covey.connect`")
 

@@ -19,6 +19,8 @@ from .services.service import current_cause
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
+    from ...config.fields.quantity_text import DurationLike
+
 
 def can_prepare(bus: Client) -> bool:
     """Return whether `send` and `publish` would now only encode a message and pass it to a broker that keeps up."""
@@ -57,10 +59,17 @@ def prepare_send(
 
 
 def prepare_publish(
-    bus: Client, topic: str, body: Any, *, cause: str = "", durable: bool = False, id: str | None = None
+    bus: Client,
+    topic: str,
+    body: Any,
+    *,
+    cause: str = "",
+    durable: bool = False,
+    id: str | None = None,
+    give_up_after: DurationLike | None = None,
 ) -> OneWay | None:
     """Return the message of `Client.publish`, or raise its error. Return None if it would do more than send one."""
-    if durable or id is not None:
+    if durable or id is not None or give_up_after is not None:
         return None
     try:
         item = encode_body(topic, body)

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 
+from ...components.client.providers import find_providers
 from ...config.utilities.suggestions import closest_match, format_some
-from ...errors import CoveyError, NoService
+from ...errors import NoService
 from ..core.session import Session
-from ..tap.brokers import fetch_names
 
 SEARCH_TIMEOUT_SECONDS = 2.0
 """How long the error may be delayed for the sake of its hint."""
@@ -19,25 +17,8 @@ async def improve_hint(session: Session, error: NoService, service: str, advise:
     """Replace the error's hint by one that considers all nodes. `advise(node)` says how to reach a node's service."""
     if error.details.get("service") != service:
         return  # The service exists, and its handler has passed on the error of another call.
-    if providers := await _find_providers(session):
+    if providers := await find_providers(session.bus, min(SEARCH_TIMEOUT_SECONDS, session.remaining_seconds / 2)):
         error.hint = _choose_hint(service, providers, advise)
-
-
-async def _find_providers(session: Session) -> dict[str, list[str]]:
-    """Return the names of the nodes that provide each service, as far as they respond in time."""
-    providers: dict[str, list[str]] = {}
-
-    async def add_services(number: int, name: str) -> None:
-        with suppress(CoveyError):
-            status = await session.broker(node=number).status()
-            for service in {service for client in status.parties for service in client.services}:
-                providers.setdefault(service, []).append(name)
-
-    with suppress(TimeoutError):
-        async with asyncio.timeout(min(SEARCH_TIMEOUT_SECONDS, session.remaining_seconds / 2)):
-            names = await fetch_names(session)
-            await asyncio.gather(*(add_services(number, name) for number, name in names.items()))
-    return providers
 
 
 def _choose_hint(service: str, providers: Mapping[str, list[str]], advise: Callable[[str], str]) -> str:

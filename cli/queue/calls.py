@@ -215,7 +215,7 @@ async def publish_durably(session: Session, topic: str, body: Any, given_id: str
     event_id = secrets.token_hex(12) if given_id is None else given_id
     session.timeout_hint = f"the event may be stored; it is safe to repeat this with --id {shlex.quote(event_id)}"
     try:
-        await EventProducer(session.bus).publish(topic, body, cause="", id=event_id)
+        await EventProducer(session.bus).publish(topic, body, cause="", id=event_id, give_up_after=None)
     except CoveyError as error:
         if error.is_transient and error.may_have_run:
             error.hint = session.timeout_hint

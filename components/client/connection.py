@@ -23,6 +23,7 @@ from .locks.lease_machine import LeaseMachine
 from .locks.lock_machine import LockMachine
 from .locks.queue import LockHolder, escape_name, lock_prefix
 from .many_nodes import call_all
+from .providers import Providers
 from .readiness import NeverWaiting, wait_for_node
 from .registry.api import Registry
 from .resources import Resources
@@ -30,6 +31,7 @@ from .resources import Resources
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
+    from ...config.fields.quantity_text import DurationLike
     from .operations.cluster import Cluster
     from .operations.nodes import Nodes
     from .queues.api import Queue
@@ -60,6 +62,7 @@ class Connection(Client):
         self.resources = Resources(self._never_waiting)
         self._renewals: set[Renewal] = set()
         self._event_producer: EventProducer | None = None
+        self._providers = Providers()
 
     @property
     def cluster(self) -> Cluster:
@@ -96,6 +99,7 @@ class Connection(Client):
         for renewal in list(self._renewals):
             renewal.skip_revoke = True
             renewal.stop(ConnectionLost("the connection was closed"))
+        self._providers.close()
         await super().close()
 
     async def call_all(
@@ -132,12 +136,21 @@ class Connection(Client):
 
         return Queue(self._never_waiting, name)
 
-    async def _publish_durably(self, topic: str, body: Any, cause: str, id: str | None) -> None:
+    async def _publish_durably(
+        self, topic: str, body: Any, cause: str, id: str | None, give_up_after: DurationLike | None
+    ) -> None:
         if self._event_producer is None:
             from .queues.events import EventProducer  # Imported late, so that commands start faster.
 
             self._event_producer = EventProducer(self._never_waiting)
-        await self._event_producer.publish(topic, body, cause, id)
+        await self._event_producer.publish(topic, body, cause, id, give_up_after)
+
+    async def _name_other_nodes(self, error: CoveyError, service: str, seconds: float) -> None:
+        if not self._is_component:
+            # With `wait_for_ready`, the call is about to be repeated, and a later error has the result of the search.
+            await self._providers.improve_hint(
+                self._never_waiting, error, service, 0 if self.waits_for_ready else seconds
+            )
 
     def group(self, name: str, state: Any = b"", voted: Iterable[str] = ()) -> Group:
         """Return a group membership for `async with`, which joins on entry and leaves on exit.

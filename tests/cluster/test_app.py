@@ -7,7 +7,7 @@ import os
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -93,6 +93,122 @@ def test_generator_methods_stream_side_by_side(apps: Apps) -> None:
         assert (list(one), list(two)) == ([0, 1], [0, 1, 2])
     with apps.bus.stream("source", "awaiting", count=7) as items:
         assert list(items) == [7]
+
+
+async def test_a_stream_relays_events_while_its_app_stops(apps: Apps) -> None:
+    app = covey.App("chat")
+    lines: asyncio.Queue[str] = asyncio.Queue()
+    ready, stop = asyncio.Event(), asyncio.Event()
+    app.event("chat.line")(lines.put)
+
+    @app.method
+    async def follow() -> AsyncIterator[str]:
+        while (line := await lines.get()) != "bye":
+            yield line
+
+    async def run() -> None:
+        async with app.running():
+            ready.set()
+            await stop.wait()
+
+    async with asyncio.timeout(TIMEOUT_SECONDS), asyncio.TaskGroup() as tasks, covey.connect() as bus:
+        tasks.create_task(run())
+        await ready.wait()
+        async with bus.stream("chat", "follow") as stream:
+            stop.set()
+            with pytest.raises(covey.NoService):
+                while True:
+                    await bus.call("chat", "ping")
+            await bus.publish("chat.line", "still here")
+            await bus.publish("chat.line", "bye")
+            assert [line async for line in stream] == ["still here"]
+
+
+async def test_events_that_precede_a_stop_can_still_call_the_app(apps: Apps) -> None:
+    app = covey.App("counter")
+    counted = []
+
+    @app.method
+    async def count(number: int) -> None:
+        counted.append(number)
+
+    @app.event("tick")
+    async def tick(number: int, bus: covey.Connection) -> None:
+        await bus.call("counter", "count", number=number, timeout=TIMEOUT_SECONDS)
+
+    async with app.running() as bus:
+        for number in range(20):
+            await bus.publish("tick", number)
+        await wait_until(lambda: counted)
+    assert counted == list(range(20))
+
+
+@pytest.mark.parametrize("how", ["timeout", "cancellation", "disconnection"])
+async def test_a_plain_method_stores_events_and_jobs_after_its_caller_has_given_up(
+    apps: Apps, caplog: pytest.LogCaptureFixture, how: str
+) -> None:
+    app = covey.App("shop")
+    started = threading.Event()
+    seen = []
+
+    @app.event("order.placed", queue="audit")
+    @app.job("mail")
+    async def record(body: str) -> None:
+        seen.append(body)
+
+    @app.method
+    def order(bus: covey.SyncConnection) -> None:
+        started.set()
+        with suppress(covey.Timeout), bus.subscribe("nothing") as nothing:
+            nothing.get()  # This ends when the caller gives up.
+        bus.publish("order.placed", "event", durable=True, id="a")
+        bus.queue("mail").put("job", id="a")
+        with suppress(covey.TooLarge):
+            bus.queue("mail").put(bytes(10**6), id="large")
+        bus.publish("order.placed", bytes(10**6), durable=True, id="large")
+
+    async with app.running():
+        async with covey.connect() as caller:
+            # A request outlives a caller that disconnects, until its timeout.
+            while not started.is_set():  # On a busy host, a request can time out before it starts.
+                call = asyncio.create_task(caller.call("shop", "order", timeout=None if how == "cancellation" else 0.3))
+                await wait_until(lambda call=call: started.is_set() or call.done())
+            if how == "cancellation":
+                call.cancel()
+            if how != "disconnection":
+                await asyncio.wait([call])
+        await asyncio.gather(call, return_exceptions=True)
+        await wait_until(lambda: "an event of 'order.placed' was not stored" in caplog.text)
+        assert "an event of 'order.placed' was not stored (id large)" in caplog.text
+        assert "a job for 'mail' was not stored (id large)" in caplog.text
+        await wait_until(lambda: sorted(seen) == ["event", "job"])
+
+
+def test_a_cancelled_plain_job_can_neither_put_nor_publish(apps: Apps) -> None:
+    errors = []
+
+    def late(body: None) -> None:
+        covey.cancelled(wait=TIMEOUT_SECONDS)
+        for store in (apps.bus.queue("mail").put, partial(apps.bus.publish, "t", 1, durable=True)):
+            try:
+                store()
+            except covey.CoveyError as error:
+                errors.append(type(error))
+
+    with apps.bus.queue("slow").work(late, timeout=0.3, attempts=1000):
+        apps.bus.queue("slow").put()
+        block_until(lambda: len(errors) >= 2)
+    assert set(errors) == {covey.Timeout}
+    assert jobs(apps.bus, "mail") == []
+
+
+def test_a_blocking_connection_passes_give_up_after_on(apps: Apps) -> None:
+    for store in (apps.bus.queue("q").put, partial(apps.bus.publish, "t", 1, durable=True)):
+        store(give_up_after="1m")
+        with pytest.raises(covey.UsageError, match="positive duration"):
+            store(give_up_after=0)
+    with pytest.raises(covey.UsageError, match="only a durable event"):
+        apps.bus.publish("t", 1, give_up_after=1)
 
 
 def test_plain_methods_block_side_by_side_and_keep_their_role(apps: Apps) -> None:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 import signal
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import covey
@@ -153,3 +154,24 @@ def fail(tag: str) -> None:
         "{'job': 'process'}",
         "{'event': 'news', 'e': 'x'}",
     ]
+
+
+def test_the_outbox_publishes_an_order_once_although_its_relay_crashes(node: Node, tmp_path: Path) -> None:
+    code = read_recipe("orders.py")
+    publish = "        bus.publish(topic, json.loads(body), durable=True, id=id)\n"
+    crashing = "import os\n" + code.replace(publish, f"{publish}        os._exit(3)\n")
+    with covey.connect_sync(node.state) as bus:
+        bus.queue("audit").subscribe("order.*")
+        with running(crashing, COVEY_RUN, node, tmp_path, "is ready") as process:
+            with suppress(covey.ServiceDied):
+                bus.call("orders", "order", item="tea", node="any")
+            assert process.wait(TIMEOUT_SECONDS) == 3
+        with (
+            running(code, COVEY_RUN, node, tmp_path, "is ready"),
+            closing(sqlite3.connect(tmp_path / "orders.db")) as db,
+        ):
+            bus.call("orders", "order", item="jam", node="any")
+            block_until(lambda: db.execute("select count(*) from outbox").fetchall() == [(0,)])
+        ids = [job["id"] for job in bus.call("covey-queue", "jobs", queue="audit")["jobs"]]
+        bodies = [bus.call("covey-queue", "job", queue="audit", id=id)["body"] for id in ids]
+        assert bodies == [{"item": "tea"}, {"item": "jam"}]

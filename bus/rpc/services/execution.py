@@ -28,11 +28,20 @@ CALLER_CHECK_SECONDS = 0.1
 
 
 class Execution(msgspec.Struct):
-    """One run of a handler. `deadline` is on the loop's clock. `thread_job` is set for a blocking handler."""
+    """One run of a handler. `deadline` is on the loop's clock. `thread_job` is set for a blocking handler.
+
+    `is_method` is false for the handler of a job.
+    """
 
     deadline: float
     thread_job: Future[Any] | None = None
     waits_for_slot: bool = False
+    is_method: bool = False
+
+    @property
+    def is_blocking_method(self) -> bool:
+        """Whether it is a method on a thread, which runs on after its caller has given up."""
+        return self.is_method and self.thread_job is not None
 
     def withdraw(self) -> bool:
         """Return whether the handler has not started. It then never does, if the caller cancels its task now."""

@@ -346,9 +346,8 @@ class RequestDispatcher:
                 if wrapped:
                     task.add_done_callback(wrapped.on_task_done)
                 if not self._is_component:
-                    executions[task] = Execution(
-                        self._loop.time() + envelope.budget if envelope.budget > 0 else math.inf
-                    )
+                    deadline = self._loop.time() + envelope.budget if envelope.budget > 0 else math.inf
+                    executions[task] = Execution(deadline, is_method=True)
                 self._respond_when_done(number, envelope, position, verb, task, result)
 
     async def _await_handler(

@@ -105,6 +105,17 @@ class Directory:
             topic = topic.rpartition(".")[0]
         return bool(topic)
 
+    def _find_provider(self, service: str) -> LocalClient:
+        """Return the local provider of a service; raises NoService."""
+        if service in self.services:
+            return self.services[service]
+        available = ", ".join(sorted(self.services)) or "none"
+        hint = f"available services: {available}"
+        error = NoService(f"no service '{service}' on {self.own_label}", hint, service=service)
+        if self.peers and service not in self.reserved:  # Every node has its own components.
+            error.details["may_be_elsewhere"] = True
+        raise error
+
     def _find_stream_provider(self, name: str) -> LocalClient:
         """Return a client by its name, even if it drains; raises ServiceDied."""
         for client in self.clients.values():
@@ -132,15 +143,7 @@ class Directory:
         if is_local and service.startswith(PROVIDER_PREFIX):
             target = self._find_stream_provider(service.removeprefix(PROVIDER_PREFIX))
         elif is_local:
-            provider = self.services.get(service)
-            if provider is None:
-                available = ", ".join(sorted(self.services)) or "none"
-                raise NoService(
-                    f"no service '{service}' on {self.own_label}",
-                    f"available services: {available}",
-                    service=service,
-                )
-            target = provider
+            target = self._find_provider(service)
         else:
             if isinstance(node, int) and not self.node.number:
                 raise Unreachable("this node has not joined its cluster yet", "try again in a moment")

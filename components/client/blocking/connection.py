@@ -39,7 +39,7 @@ from .iterators import SyncGroup, SyncGroupEvents, SyncSubscription
 from .locks import SyncLease, SyncLock
 from .loop_thread import LoopThread
 from .methods import Forwarded, SyncForm, SyncPart, make_blocking, make_iterating
-from .queues import SyncQueue
+from .queues import SyncQueue, logging_loss_in_method
 from .send_queue import SendQueue
 from .streams import SyncStream
 
@@ -174,6 +174,10 @@ def _make_sending(
         message = prepare(bus, *arguments, **keywords) if queue.admits_next() else None
         if message is not None:
             queue.put(message)
+        elif method is Connection.publish and keywords.get("durable"):
+            topic = arguments[0] if arguments else keywords.get("topic")
+            with logging_loss_in_method(f"an event of '{topic}'"):
+                loop.run(bus.publish, *arguments, **keywords)
         else:
             loop.run(getattr(bus, method.__name__), *arguments, **keywords)
         if _process.is_exiting:  # An exit hook is sending after `deliver_before_exit`.

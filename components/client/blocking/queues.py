@@ -2,14 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 
 from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS
+from ....bus.rpc.services.execution import thread_execution
+from ....config.fields.quantity_text import DurationLike
+from ....errors import CoveyError
 from ..queues.api import OMITTED_ATTEMPTS, Job, Queue
 from .methods import CurrentConnection, SyncPart, make_blocking
 from .working import working
+
+log = logging.getLogger(__name__)
+
+
+@contextmanager
+def logging_loss_in_method(subject: str) -> Iterator[None]:
+    """Log a method's failure to store a job or an event. Its caller may be gone, and then nobody gets the error."""
+    try:
+        yield
+    except CoveyError as error:
+        execution = thread_execution.get()
+        if execution and execution.is_method:
+            outcome = "may not have been stored" if error.may_have_run else "was not stored"
+            log.error("%s %s (id %s): %s", subject, outcome, error.details.get("id", "unknown"), error)
+        raise
 
 
 class SyncJob(SyncPart):
@@ -48,10 +67,14 @@ class SyncQueue(SyncPart):
         delay: float | timedelta = 0.0,
         attempts: int = OMITTED_ATTEMPTS,
         timeout: float | timedelta | None = None,
+        give_up_after: DurationLike | None = None,
     ) -> SyncJob:
         """Add a job, and return once it is durable."""
         loop, queue = self._resolve()
-        job = loop.run(queue.put, body, id=id, delay=delay, attempts=attempts, timeout=timeout)
+        with logging_loss_in_method(f"a job for '{self.name}'"):
+            job = loop.run(
+                queue.put, body, id=id, delay=delay, attempts=attempts, timeout=timeout, give_up_after=give_up_after
+            )
         blocking_job = self.job(job.id)
         blocking_job.is_new = job.is_new
         return blocking_job

@@ -7,7 +7,7 @@ import math
 import os
 import warnings
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -17,12 +17,13 @@ import msgspec
 from ....bus import models
 from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS, Client
 from ....bus.rpc.events.subscription import wildcard_hint
-from ....bus.rpc.header_context import explicit_headers, skips_middleware
-from ....bus.rpc.middleware import Message, Wrapping, select_middleware
+from ....bus.rpc.header_context import explicit_headers
+from ....bus.rpc.middleware import Message
 from ....bus.rpc.services.service import check_concurrency
 from ....bus.rpc.timing.deadlines import clamp_wait
 from ....bus.rpc.timing.retry_delay import OUTAGES
-from ....errors import CoveyError, JobFailed, JobNotFound, NoService, ResultDropped, Timeout, UsageError, from_wire
+from ....config.fields.quantity_text import DurationLike
+from ....errors import JobFailed, JobNotFound, NoService, ResultDropped, Timeout, UsageError, from_wire
 from ...interfaces.queue import (
     DEFAULT_ATTEMPTS,
     MAX_WAIT_SECONDS,
@@ -155,14 +156,15 @@ class Queue:
         delay: float | timedelta = 0.0,
         attempts: int = OMITTED_ATTEMPTS,
         timeout: float | timedelta | None = None,
+        give_up_after: DurationLike | None = None,
     ) -> Job:
         """Add a job, and return once it is durable. If the queue still has a job with this `id`, return that instead.
 
         The job waits for `delay` seconds, and is started up to `attempts` times, for `timeout` seconds each. If
         you omit `attempts` or `timeout`, a worker's option of that name replaces the default.
 
-        Raises QueueFull, TooLarge or Denied, or the error of an outage that lasts for 20 s. The job may then exist:
-        to try again safely, pass the error's `details["id"]` as `id`.
+        Raises QueueFull, TooLarge or Denied, or the error of an outage that lasts for `give_up_after`, by default 20 s.
+        The job may then exist: to try again safely, pass the error's `details["id"]` as `id`.
         """
         if isinstance(delay, timedelta):
             delay = delay.total_seconds()
@@ -170,15 +172,15 @@ class Queue:
         if isinstance(delay, (int, float)) and delay < 0:  # The time that it was computed from has passed.
             delay = 0.0
         job = self.job(os.urandom(12).hex() if id is None else id)
+
+        async def add(headers: dict[str, str], encoded_body: msgspec.Raw, seconds: float) -> None:
+            is_new = await self._producer.put(
+                NewJob(self.name, job.id, encoded_body, headers, delay, **options), seconds
+            )
+            job.is_new = True if id is None else is_new  # Nobody else can have added a random id.
+
         message = Message("job", self.name, dict(explicit_headers.get()), body, job_id=job.id)
-        middleware = () if skips_middleware.get() else select_middleware(self._bus.middleware, "outgoing")
-        try:
-            async with Wrapping(middleware, "outgoing", message) if middleware else nullcontext():
-                is_new = await self._producer.put(NewJob(self.name, job.id, body, message.headers, delay, **options))
-                job.is_new = True if id is None else is_new  # Nobody else can have added a random id.
-        except CoveyError as error:
-            error.details["id"] = job.id
-            raise
+        await self._producer.send(message, job.id, give_up_after, add)
         return job
 
     def job(self, id: str) -> Job:

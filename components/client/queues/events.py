@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import logging
 import os
-from contextlib import nullcontext
+from functools import partial
 from typing import Any, cast
 
 import msgspec
 
 from ....bus.headers import check_headers
-from ....bus.rpc.client import encode_body
-from ....bus.rpc.header_context import HeaderBlock, explicit_headers, skips_middleware
-from ....bus.rpc.middleware import Message, Wrapping, select_middleware
+from ....bus.rpc.header_context import HeaderBlock, explicit_headers
+from ....bus.rpc.middleware import Message
 from ....bus.rpc.services.service import current_cause
+from ....config.fields.quantity_text import DurationLike
 from ....errors import CoveyError
 from ...interfaces.queue import DURABLE_HEADER, Added, NewEvent, call_queue
 from .calls import CALL_TIMEOUT_SECONDS, require_events
@@ -28,34 +28,34 @@ _MARK_ONLY = {DURABLE_HEADER: "1"}
 class EventProducer(Producer):
     """Publishes durable events through one connection."""
 
-    async def publish(self, topic: str, body: Any, cause: str, id: str | None) -> None:
+    _METHOD = "publish"
+
+    async def publish(
+        self, topic: str, body: Any, cause: str, id: str | None, give_up_after: DurationLike | None
+    ) -> None:
         """Publish an event as `Connection.publish` describes. Middleware sees both steps as one event."""
         event_id = os.urandom(12).hex() if id is None else id
         message = Message("event", topic, dict(explicit_headers.get()), body)
-        middleware = () if skips_middleware.get() else select_middleware(self._bus.middleware, "outgoing")
         cause_token = current_cause.set(cause) if cause else None
         try:
-            async with Wrapping(middleware, "outgoing", message) if middleware else nullcontext():
-                encoded = msgspec.Raw(encode_body(topic, body))  # Other tasks may change the body between the steps.
-                await self._store_and_send(NewEvent(topic, event_id, encoded, message.headers))
-        except CoveyError as error:
-            error.details["id"] = event_id
-            raise
+            await self.send(message, event_id, give_up_after, partial(self._store_and_send, topic, event_id))
         finally:
             if cause_token:
                 current_cause.reset(cause_token)
 
-    async def _store_and_send(self, event: NewEvent) -> None:
+    async def _store_and_send(
+        self, topic: str, id: str, headers: dict[str, str], body: msgspec.Raw, seconds: float
+    ) -> None:
         plain_headers = _MARK_ONLY
-        if event.job_headers:
-            plain_headers = event.job_headers | _MARK_ONLY
+        if headers:
+            plain_headers = headers | _MARK_ONLY
             check_headers(plain_headers)
-        await self.put(event)
+        await self.put(NewEvent(topic, id, body, headers), seconds)
         try:
             with HeaderBlock(plain_headers):
-                await self._bus.publish(event.topic, event.body)
+                await self._bus.publish(topic, body)
         except CoveyError as error:  # The event is stored, and a plain event may always be lost.
-            log.warning("the event %r is in its queues, but other subscribers have missed it: %s", event.topic, error)
+            log.warning("the event %r is in its queues, but other subscribers have missed it: %s", topic, error)
 
     async def _add_one(self, arguments: dict[str, Any]) -> Added:
         return await require_events(call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).publish(**arguments))

@@ -9,22 +9,36 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, cast
 
 import msgspec
 
 from ....bus.codec import encode_item
-from ....bus.rpc.client import Client
-from ....bus.rpc.header_context import housekeeping
-from ....bus.rpc.services.execution import remaining_seconds
+from ....bus.rpc.client import Client, encode_body
+from ....bus.rpc.header_context import housekeeping, skips_middleware
+from ....bus.rpc.middleware import Message, Wrapping, select_middleware
+from ....bus.rpc.services.execution import executions, remaining_seconds
 from ....bus.rpc.services.service import current_cause
-from ....errors import CoveyError
-from ...interfaces.queue import MAX_JOBS_PER_CALL, MAX_VALUE_BYTES, Added, NewEvent, NewJob, call_queue
+from ....config.fields.quantity_text import DurationLike, to_seconds
+from ....errors import CoveyError, Timeout, TooLarge, UsageError, not_run
+from ...interfaces.queue import (
+    MAX_JOBS_PER_CALL,
+    MAX_SECONDS,
+    MAX_VALUE_BYTES,
+    SERVICE,
+    Added,
+    NewEvent,
+    NewJob,
+    call_queue,
+)
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
 
 PUT_SECONDS = 20.0
-"""How long `put` tries. A job that is done is kept for much longer, so a repeated call cannot add it again."""
+"""How long `put` tries by default. A job that is done is kept much longer, so a repeated call cannot add it again."""
+
+Store = Callable[[dict[str, str], msgspec.Raw, float], Awaitable[None]]
+"""Stores a job or an event, given its headers, its encoded body, and the seconds for which to try."""
 
 
 class Batch:
@@ -71,39 +85,84 @@ class Batch:
 class Producer:
     """Adds jobs through one connection. `EventProducer` overrides the two calls, to add events instead."""
 
+    _METHOD = "put"
+
     def __init__(self, bus: Client) -> None:
         self._bus = bus
         self._batch: Batch | None = None
 
-    async def put(self, job: NewJob | NewEvent) -> bool | None:
+    async def send(self, message: Message, id: str, give_up_after: DurationLike | None, store: Store) -> None:
+        """Run `store` for a job or an event inside the middleware. An error gets the `id` as a detail.
+
+        A blocking method runs on after its caller has given up, and may have committed what the message announces.
+        So its message is sent in a new task, which has no deadline.
+        """
+        sending = self._send_in_middleware(message, id, _seconds_to_try(give_up_after), store)
+        execution = executions.get(asyncio.current_task())
+        await (asyncio.create_task(sending) if execution and execution.is_blocking_method else sending)
+
+    async def _send_in_middleware(self, message: Message, id: str, seconds: float, store: Store) -> None:
+        middleware = () if skips_middleware.get() else select_middleware(self._bus.middleware, "outgoing")
+        topic, body = message.topic, message.body
+        try:
+            async with Wrapping(middleware, "outgoing", message) if middleware else nullcontext():
+                await store(message.headers, self._encode_body(topic, body), seconds)
+        except CoveyError as error:
+            error.details["id"] = id
+            raise
+
+    def _encode_body(self, topic: str, body: object) -> msgspec.Raw:
+        """Return a body as it is sent in every try, however other tasks change it. Raises TooLarge or UsageError."""
+        try:
+            encoded = encode_body(topic, body)
+            if len(encoded) > MAX_VALUE_BYTES:
+                message = f"the body for '{topic}' has {len(encoded)} bytes, at most {MAX_VALUE_BYTES} are allowed"
+                raise TooLarge(message, "store large data in a file, and pass its path")
+        except CoveyError as error:
+            error.failed_call = f"{SERVICE}.{self._METHOD}"  # A handler's caller must not take it for its own mistake.
+            raise not_run(error) from None
+        return msgspec.Raw(encoded)
+
+    async def put(self, job: NewJob | NewEvent, seconds: float) -> bool | None:
         """Return whether the job is new, once it is durable. None means that a lost response has hidden that."""
-        encoded = _encode_for_batch(job)
+        encoded = _encode_for_batch(job, seconds)
         if encoded is None:
-            return await self._put_alone(job, PUT_SECONDS, may_be_added=False)
+            return await self._put_alone(job, seconds, may_be_added=False)
         if self._batch is None or not self._batch.is_open:
             self._batch = Batch(self._add_all)
         batch = self._batch
         clock = asyncio.get_running_loop().time
-        deadline = clock() + PUT_SECONDS
+        deadline = clock() + seconds
         if await batch.add(encoded):
             return True
-        job = _with_encoded_body(job, encoded)  # Other tasks have run meanwhile, and may have changed the body.
         return await self._put_alone(job, deadline - clock(), may_be_added=batch.may_have_run)
 
     async def _put_alone(self, job: NewJob | NewEvent, seconds: float, *, may_be_added: bool) -> bool | None:
         """Add one job in a call of its own, retrying for up to `seconds` during an outage. Return as `put` does."""
         arguments = {name: value for name, value in msgspec.structs.asdict(job).items() if value is not msgspec.UNSET}
+        last_error: CoveyError | None = None
 
         async def put() -> Added:
-            nonlocal may_be_added
+            nonlocal may_be_added, last_error
             try:
                 return await start_component_if_missing(self._bus, self._add_one(arguments))
             except CoveyError as error:
                 may_be_added |= error.may_have_run
                 error.may_have_run = may_be_added
+                last_error = error
+                raise
+            except asyncio.CancelledError:
+                may_be_added = True
                 raise
 
-        added = await repeat_in_outage(self._bus, put, seconds)
+        try:
+            async with asyncio.timeout(seconds):  # This also ends a try that is in flight.
+                added = await repeat_in_outage(self._bus, put, math.inf)
+        except TimeoutError:
+            error = last_error or Timeout(f"the queues did not respond within {seconds:.3g} s", "see `covey doctor`")
+            error.failed_call = error.failed_call or f"{SERVICE}.{self._METHOD}"
+            error.may_have_run = may_be_added
+            raise error from None
         return None if may_be_added and not added.created else added.created
 
     async def _add_one(self, arguments: dict[str, Any]) -> Added:
@@ -114,21 +173,22 @@ class Producer:
         return await call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).put_all(jobs=jobs, only_new=True)
 
 
-def _encode_for_batch(job: NewJob | NewEvent) -> bytes | None:
+def _seconds_to_try(give_up_after: DurationLike | None) -> float:
+    seconds = PUT_SECONDS if give_up_after is None else to_seconds(give_up_after)
+    if not (isinstance(seconds, int | float) and 0 < seconds <= MAX_SECONDS):
+        raise UsageError(f"give_up_after must be a positive duration of at most a year, not {give_up_after!r}")
+    return seconds
+
+
+def _encode_for_batch(job: NewJob | NewEvent, seconds: float) -> bytes | None:
     """Return the encoded job for a shared call, or None if the job must be sent alone.
 
-    A shared call cannot carry one caller's trace id or deadline. A job that cannot be encoded is also sent alone, so
-    that its own call raises the error.
+    A shared call cannot carry one caller's trace id or deadline, and must leave some of the `seconds` for another try.
+    A job that cannot be encoded is also sent alone, so that its own call raises the error.
     """
     trace_id = current_cause.get()
-    if trace_id or remaining_seconds() < math.inf:
+    if trace_id or remaining_seconds() < math.inf or seconds <= CALL_TIMEOUT_SECONDS:
         return None
     with suppress(CoveyError, TypeError):
         return encode_item(job)
     return None
-
-
-def _with_encoded_body(job: NewJob | NewEvent, encoded_job: bytes) -> NewJob | NewEvent:
-    """Return the job with its body taken from `encoded_job`. The caller may have changed the body's object since."""
-    fields = msgspec.msgpack.decode(encoded_job, type=dict[str, msgspec.Raw])
-    return msgspec.structs.replace(job, body=fields["body"])

@@ -6,7 +6,10 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import AsyncIterator
+from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
+from time import sleep
 
 import covey
 
@@ -19,6 +22,7 @@ TOPIC = "kiosk.ordered"
 EVENT_QUEUES = ("kiosk.packing", "kiosk.mail")
 SCHEDULED_QUEUE = "kiosk.report"
 SLOT_SECONDS = 10
+PATIENCE_SECONDS = 1.0
 
 
 class Apps(Area):
@@ -30,6 +34,8 @@ class Apps(Area):
         self._order_count = 0
         self._accepted: dict[int, float] = {}
         """When each acknowledged order was placed."""
+        self._late_orders: dict[int, Future[covey.CoveyError | None]] = {}
+        """The outcome of each publish that a plain method has begun or is about to begin."""
         self._handled: dict[str, set[int]] = defaultdict(set)
         self._slot_runs: dict[int, float] = {}
         """When each slot last ran. A slot's number is its time divided by the interval."""
@@ -45,10 +51,23 @@ class Apps(Area):
         async def order(number: int, bus: covey.Connection) -> None:
             await bus.publish(TOPIC, number, durable=True, id=str(number))
 
+        if self.world.site.kind == "daemons":  # A blocking client's thread does not follow the virtual clock.
+            app.method(self.order_late)
         for queue in EVENT_QUEUES:
             app.event(TOPIC, queue=queue)(partial(self._handle_order, queue))
         app.job(SCHEDULED_QUEUE, every=SLOT_SECONDS)(self._run_slot)
         return app
+
+    def order_late(self, number: int, bus: covey.SyncConnection) -> None:
+        outcome = self._late_orders[number] = Future()
+        outcome.set_running_or_notify_cancel()
+        sleep(2 * PATIENCE_SECONDS)
+        try:
+            bus.publish(TOPIC, number, durable=True, id=str(number))
+        except covey.CoveyError as error:
+            outcome.set_result(error)
+        else:
+            outcome.set_result(None)
 
     async def _handle_order(self, queue: str, number: int) -> None:
         await asyncio.sleep(1)
@@ -122,6 +141,31 @@ class Apps(Area):
                     self.world.report("order-refused", f"a call of the app on {node} failed with {error.code}")
             else:
                 self._accepted[number] = placed_at
+
+    @step("locks", weight=2, site="daemons", node=NODES, how=("timeout", "cancellation"))
+    async def order_and_give_up(self, node: str, how: str) -> None:
+        """Call a plain method that publishes only after its caller has given up. Start a copy if there is none."""
+        if not self._copies:
+            await self.start_app(node)
+        self.world.spawn(self._place_late_order(node, how))
+
+    async def _place_late_order(self, node: str, how: str) -> None:
+        bus = self.world.buses[node]
+        with suppress(covey.CoveyError):
+            await bus.wait_for_service(APP, node="any")
+        self._order_count += 1
+        number, placed_at = self._order_count, self.world.now()
+        with suppress(covey.CoveyError, TimeoutError):
+            async with asyncio.timeout(PATIENCE_SECONDS if how == "cancellation" else None):
+                timeout = PATIENCE_SECONDS if how == "timeout" else None
+                await bus.call(APP, "order_late", node="any", number=number, timeout=timeout)
+        if number not in self._late_orders:
+            return
+        error = await asyncio.wrap_future(self._late_orders[number])
+        if error is None:
+            self._accepted[number] = placed_at
+        elif self._is_undisturbed_since(placed_at):
+            self.world.report("late-event-lost", f"after its caller's {how}, a plain method could not publish: {error}")
 
     # --- settling ---
 

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import reduce
+from functools import partial, reduce
 from pathlib import Path
 
 import covey
@@ -79,6 +79,47 @@ async def test_a_refused_put_does_not_fail_a_concurrent_one(node, queue):
         assert isinstance(error, expected)
         assert (await call_queue(node.bus).job(queue="q", id=job.id)).body == 7
     assert (await read_stats(node)).ready == 4
+
+
+@pytest.mark.parametrize("outage", ["refusing", "silent"])
+@pytest.mark.parametrize(("give_up_after", "seconds"), [(None, 20), (0.5, 0.5), ("7s", 7), (timedelta(minutes=1), 60)])
+@on_node
+async def test_give_up_after_bounds_the_wait_in_an_outage(node, queue, monkeypatch, outage, give_up_after, seconds):
+    async def call(*arguments, timeout, **keywords):
+        if outage == "refusing":
+            raise covey.errors.not_run(covey.NoQuorum("injected"))
+        await asyncio.sleep(timeout)
+        raise covey.Timeout("injected")
+
+    now = asyncio.get_running_loop().time
+    with monkeypatch.context() as patch:
+        patch.setattr(node.bus, "call", call)
+        for store in (queue.put, partial(node.bus.publish, "t", 1, durable=True)):
+            started_at = now()
+            stores = (store(id=id, give_up_after=give_up_after) for id in "ab")
+            errors = await asyncio.gather(*stores, return_exceptions=True)
+            assert now() - started_at == pytest.approx(seconds, abs=0.1)
+            expected = (covey.NoQuorum, False) if outage == "refusing" else (covey.Timeout, True)
+            assert [(type(error), error.may_have_run) for error in errors] == [expected] * 2
+            assert [error.details["id"] for error in errors] == ["a", "b"]
+
+
+@on_node
+async def test_a_large_body_is_refused_without_a_call(node, queue):
+    with failing(node.bus, "put"), failing(node.bus, "publish"):
+        for store in (queue.put, partial(node.bus.publish, "t", durable=True)):
+            with pytest.raises(covey.TooLarge) as caught:
+                await store(bytes(12 * 2**20), id="a")
+            assert (caught.value.may_have_run, caught.value.details["id"]) == (False, "a")
+
+
+@on_node
+async def test_the_component_refuses_a_large_request_before_decoding_it(node, queue):
+    """The arguments are invalid, so decoding them would give BadArguments."""
+    await queue.put()
+    for method in ("put", "put_all", "publish", "publish_all", "exchange", "remove"):
+        with pytest.raises(covey.TooLarge, match="'covey-queue' is limited"):
+            await node.bus.call("covey-queue", method, unknown=bytes(2**20))
 
 
 @on_node
