@@ -21,16 +21,26 @@ class Connections(NamedTuple):
 
     def bind(self, function: Function) -> Function:
         """Return the function with its parameter `bus` bound, if it has one."""
-        signature = covey.HandlerSignature(function)
-        if "bus" not in signature.parameters:
-            return function
-        return partial(function, bus=self.asyncio if signature.is_async else self.blocking)
+        takes_bus = "bus" in covey.HandlerSignature(function).parameters
+        return partial(function, bus=self.choose(function)) if takes_bus else function
+
+    def choose(self, function: Function) -> covey.Connection | covey.SyncConnection | None:
+        """Return the connection for a function's parameter `bus`."""
+        return self.blocking if needs_blocking_connection(function) else self.asyncio
 
 
 def needs_blocking_connection(function: Function) -> bool:
-    """Return whether a function is plain and takes `bus`."""
+    """Return whether a function is plain and takes `bus`.
+
+    A plain decorator around an async function runs on a thread, because it may block or call `asyncio.run`. Usually it
+    returns the coroutine, which then runs on the event loop. So the async function gets the asyncio connection, unless
+    its annotation asks for the other one.
+    """
     signature = covey.HandlerSignature(function)
-    return "bus" in signature.parameters and not signature.is_async
+    if "bus" not in signature.parameters or signature.is_async:
+        return False
+    is_decorated_async = inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
+    return not is_decorated_async or "SyncConnection" in str(signature.parameters["bus"].annotation)
 
 
 def make_method(function: Function, connections: Connections, threads: covey.HandlerThreads) -> Function:
@@ -43,7 +53,7 @@ def make_method(function: Function, connections: Connections, threads: covey.Han
     async def run_on_thread(*arguments: Any, **keywords: Any) -> Any:
         return await threads.run(partial(function, *arguments, **keywords))
 
-    return partial(run_on_thread, bus=connections.blocking) if "bus" in signature.parameters else run_on_thread
+    return partial(run_on_thread, bus=connections.choose(function)) if "bus" in signature.parameters else run_on_thread
 
 
 async def run_on_own_thread(function: Function, *arguments: Any) -> Any:

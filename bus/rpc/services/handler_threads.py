@@ -86,7 +86,13 @@ class HandlerThreads:
         if (error := outcome.exception()) is not None:
             raise error
         result = outcome.result()
-        return await result if inspect.isawaitable(result) else result
+        if not inspect.isawaitable(result):
+            return result
+        # The function was a plain decorator around an async handler, which from here on runs as any other does.
+        thread_execution.set(None)
+        if execution:
+            execution.thread_job = None
+        return await result
 
     def _log_late_failure(self, context: contextvars.Context, future: Future[Any]) -> None:
         """Log the exception of a function for which nobody waits. A CoveyError is how it learns of its cancellation."""
