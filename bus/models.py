@@ -1,28 +1,54 @@
-"""msgspec hooks for the types that it does not know: pydantic models, paths, numpy values and registered types.
+"""msgspec hooks for the types that it does not know: pydantic's, numpy's, paths, subclasses and registered types.
 
 pydantic and numpy are never imported here unless the program has already loaded them.
 """
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
+import zlib
 from collections.abc import Callable
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from functools import partial
 from pathlib import PurePath
 from typing import Any, NamedTuple, TypeVar, get_origin
 
 import msgspec
 
-from ..errors import CoveyError, InternalError, Malformed, UsageError
+from ..errors import Malformed, UsageError
+from . import pydantic_types
 from .annotations import unresolved_error
-
-log = logging.getLogger(__name__)
+from .pydantic_types import StandIn, is_model, is_pydantics, run_validator
 
 T = TypeVar("T")
 
 NUMPY_KINDS = "biufSUO"
 """The kinds of numpy data that have an exact plain form: booleans, integers, floats, bytes, strings and objects."""
+
+
+def _copy_time(cls: type[date | time], value: date | time) -> object:
+    try:
+        return cls.fromisoformat(value.isoformat())
+    except ValueError:  # pandas' NaT is a datetime without a value.
+        raise TypeError(f"{value!r} is not a valid {cls.__name__}") from None
+
+
+_PLAIN_COPIES: dict[type, Callable[[Any], object]] = {
+    str: str.__str__,
+    int: int.__int__,
+    float: float.__float__,
+    bytes: memoryview,
+    bytearray: memoryview,
+    Decimal: Decimal,
+    timedelta: timedelta.__pos__,
+    **{cls: partial(_copy_time, cls) for cls in (datetime, date, time)},
+}
+"""How to get the plain value from an instance of a subclass, whose `str()` or `int()` may return something else.
+
+msgspec itself sends enums, and the subclasses of containers and of UUID.
+"""
 
 
 class _Conversion(NamedTuple):
@@ -49,30 +75,32 @@ def register_type(cls: type[T], encode: Callable[[T], object], decode: Callable[
 def convert(value: Any, annotation: type[T], subject: str) -> T:
     """Validate plain data as a type; raises Malformed, whose message starts with `subject`."""
     try:
-        return msgspec.convert(value, annotation, dec_hook=decode)
+        return msgspec.convert(value, adapt(annotation), dec_hook=decode)  # type: ignore[no-any-return]
     except msgspec.ValidationError as error:
         raise Malformed(f"{subject} does not have the expected type: {error}") from None
     except NameError as error:
         raise unresolved_error(subject, error) from None
 
 
-def is_model(annotation: object) -> bool:
-    """Whether a type is a pydantic model."""
-    pydantic = sys.modules.get("pydantic")
-    return pydantic is not None and isinstance(annotation, type) and issubclass(annotation, pydantic.BaseModel)
+def adapt(annotation: Any) -> Any:
+    """Return the type to decode with the hook `decode`, so that pydantic validates the parts that are pydantic's."""
+    return pydantic_types.adapt(annotation, decode)
 
 
 def encode(value: Any) -> Any:
     """Return the plain form of an object, which for a model is the mapping of its fields; raises TypeError."""
     if (convert_to_plain := _find_encoder(value)) is not None:
         return convert_to_plain(value)
-    if not is_model(type(value)):
-        raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported; see covey.register_type")
-    return msgspec.Raw(msgspec.msgpack.encode(value.model_dump(by_alias=True, round_trip=True), enc_hook=_encode_field))
+    if is_model(type(value)):
+        fields = value.model_dump(by_alias=True, round_trip=True)
+        return msgspec.Raw(msgspec.msgpack.encode(fields, enc_hook=_encode_field))
+    if is_pydantics(type(value)):
+        return _encode_field(value)
+    raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported; see covey.register_type")
 
 
 def _find_encoder(value: Any) -> Callable[[Any], object] | None:
-    """Return the function that converts a value of a registered type, a path or a numpy value."""
+    """Return the function that converts a value of a registered type, a path, a numpy value or a subclass."""
     for cls in type(value).__mro__:
         if cls in _conversions:
             return _conversions[cls].encode
@@ -81,7 +109,7 @@ def _find_encoder(value: Any) -> Callable[[Any], object] | None:
     # A long double has no plain form, so `tolist` would return it again.
     if _is_numpy(type(value)) and value.dtype.kind in NUMPY_KINDS and value.dtype.char != "g":
         return type(value).tolist  # type: ignore[no-any-return]
-    return None
+    return next((_PLAIN_COPIES[cls] for cls in type(value).__mro__ if cls in _PLAIN_COPIES), None)
 
 
 def _is_numpy(annotation: object) -> bool:
@@ -90,13 +118,14 @@ def _is_numpy(annotation: object) -> bool:
 
 
 def _encode_field(value: Any) -> Any:
-    """Convert a model's field that msgpack has no type for, such as a path or a URL."""
+    """Convert a value of pydantic's or a model's field that msgpack has no type for, such as a path or a URL."""
     from pydantic import TypeAdapter
 
     if (convert_to_plain := _find_encoder(value)) is not None:
         return convert_to_plain(value)
     if hasattr(value, "get_secret_value"):  # pydantic would silently send asterisks.
-        raise TypeError(f"a {type(value).__name__} field needs a field_serializer to be sent")
+        hint = "pass its `get_secret_value()`, or give its field a field_serializer"
+        raise TypeError(f"a {type(value).__name__} is not sent implicitly: {hint}")
     try:
         return TypeAdapter(Any).dump_python(value, mode="json")
     except ValueError as error:
@@ -105,14 +134,19 @@ def _encode_field(value: Any) -> Any:
 
 def decode(annotation: Any, value: Any) -> Any:
     """Build an instance of a type from plain data; raises ValueError or TypeError."""
-    cls = get_origin(annotation) or annotation
+    original = annotation.original if isinstance(annotation, StandIn) else annotation
+    cls = get_origin(original) or original
     if cls in _conversions and (rebuild := _conversions[cls].decode):
         return _rebuild(cls, rebuild, value)
+    if isinstance(annotation, StandIn):
+        return annotation.validate(value)
     if isinstance(cls, type) and issubclass(cls, PurePath) and isinstance(value, str):
         return cls(value)
     if _is_numpy(cls) and cls is sys.modules["numpy"].ndarray and isinstance(value, list):
         return sys.modules["numpy"].array(value)
-    return _validate_model(annotation, value) if is_model(annotation) else value  # msgspec checks the type.
+    if is_model(annotation):  # It is not strict, because tuples, enums and the like arrive as plain data.
+        return run_validator(annotation.__name__, partial(annotation.model_validate, strict=False), value)
+    return value  # msgspec checks the type.
 
 
 def _rebuild(cls: type, rebuild: Callable[[Any], object], value: Any) -> object:
@@ -123,29 +157,12 @@ def _rebuild(cls: type, rebuild: Callable[[Any], object], value: Any) -> object:
         raise ValueError(f"invalid {cls.__name__}: {error}") from None
 
 
-def _validate_model(annotation: Any, value: Any) -> Any:
-    """Validate plain data as a model; raises ValueError, whose message omits the input."""
-    from pydantic import ValidationError
-
-    try:
-        return annotation.model_validate(value, strict=False)  # Tuples, enums and the like arrive as plain data.
-    except ValidationError as error:
-        messages = (
-            f"{'.'.join(map(str, detail['loc'])) or annotation.__name__}: {detail['msg']}"
-            for detail in error.errors()[:5]
-        )
-        raise ValueError("; ".join(messages)) from None
-    except CoveyError:
-        raise
-    except Exception as error:
-        log.exception("a validator of %s failed", annotation.__name__)
-        raise InternalError(f"a validator of {annotation.__name__} raised {type(error).__name__}") from None
-
-
 def schema(annotation: Any) -> dict[str, Any]:
     """Return the JSON Schema of a type that msgspec does not know."""
     if isinstance(annotation, type) and issubclass(annotation, PurePath):
         return {"type": "string"}
+    if isinstance(annotation, StandIn):
+        return _describe_stand_in(annotation)
     if not is_model(annotation):
         return {"description": "anything"}
     from pydantic import PydanticUserError
@@ -155,3 +172,16 @@ def schema(annotation: Any) -> dict[str, Any]:
         return {"$id": f"urn:covey:{annotation.__name__}", **annotation.model_json_schema()}
     except PydanticUserError:
         return {"title": annotation.__name__}
+
+
+def _describe_stand_in(stand_in: StandIn) -> dict[str, Any]:
+    from pydantic import PydanticUserError
+
+    describe = stand_in.json_schema or partial(msgspec.json.schema, stand_in.original, schema_hook=schema)
+    try:
+        described = describe()
+    except (PydanticUserError, TypeError):
+        described = {}
+    if "$defs" in described:  # Stand-ins can have the same name, so the id that scopes the references has a checksum.
+        described["$id"] = f"urn:covey:{stand_in.__name__}:{zlib.crc32(repr(described).encode()):x}"
+    return described or {"title": stand_in.__name__}

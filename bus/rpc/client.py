@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from ...config.capabilities import BusCapability
+from ...config.fields.quantity_text import DurationLike, to_seconds
 from ...errors import (
     ConnectionLost,
     CoveyError,
@@ -60,6 +61,7 @@ from ..messages import (
     Welcome,
     WorkerOptions,
 )
+from ..pydantic_types import is_model
 from ..streams import START_SUFFIX
 from ..transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES
 from ..transport.inproc import Pipe, listener_at
@@ -275,7 +277,7 @@ class Client:
         /,
         *,
         node: int | str | None = None,
-        timeout: float | None = DEFAULT_TIMEOUT_SECONDS,
+        timeout: DurationLike | None = DEFAULT_TIMEOUT_SECONDS,
         request_id: str = "",
         cause: str = "",
         cluster: str = "",
@@ -284,8 +286,9 @@ class Client:
         """Call a method of a service and return its result as plain data.
 
         Pass the method's arguments as keywords, or as a mapping if a name collides with an option. `node` is a node
-        name, a number, `host:port` or "any" (default: this node). `timeout` is in seconds; None waits as long as a
-        broker tracks a request, 24 hours. With `cluster`, a service in a different cluster rejects the call.
+        name, a number, `host:port` or "any" (default: this node). `timeout` is seconds, a `timedelta` or a text such
+        as "30s"; None waits as long as a broker tracks a request, 24 hours. With `cluster`, a service in a different
+        cluster rejects the call.
 
         Raises the service's error, or NoService, UnknownNode, ServiceDied, Unreachable, Timeout, Overloaded,
         UpstreamError or ConnectionLost. The error's `may_have_run` is false if the method certainly did not start.
@@ -293,8 +296,8 @@ class Client:
         """
         topic = f"{service}.{verb}"
         destination = self._destination(service, node) if node else service
-        if timeout is None:
-            timeout = MAX_TIMEOUT_SECONDS
+        if type(timeout) is not float:
+            timeout = MAX_TIMEOUT_SECONDS if timeout is None else to_seconds(timeout)
         if (self._outgoing or self.waits_for_ready) and not skips_middleware.get():
             message = self._describe_request("call", topic, destination, arguments, keywords)
             keywords = dict(keywords, node=node, request_id=request_id, cause=cause, cluster=cluster)
@@ -365,7 +368,7 @@ class Client:
         /,
         *,
         node: int | str | None = None,
-        timeout: float | None = DEFAULT_TIMEOUT_SECONDS,
+        timeout: DurationLike | None = DEFAULT_TIMEOUT_SECONDS,
         request_id: str = "",
         cause: str = "",
         cluster: str = "",
@@ -385,7 +388,7 @@ class Client:
         request = partial(Client.call, self, service, verb + START_SUFFIX, arguments, **keywords)
         source = StreamSource(
             topic,
-            MAX_TIMEOUT_SECONDS if timeout is None else timeout,
+            MAX_TIMEOUT_SECONDS if timeout is None else to_seconds(timeout),
             wrapping=partial(Wrapping, () if skips_middleware.get() else self._outgoing, "outgoing", message),
             start=partial(send_wrapped, self, (), message, request),
             call=partial(Client.call, self),
@@ -504,9 +507,10 @@ class Client:
         return subscription
 
     async def wait_for_service(
-        self, service: str, *, node: int | str | None = None, timeout: float | None = 30.0
+        self, service: str, *, node: int | str | None = None, timeout: DurationLike | None = 30.0
     ) -> None:
         """Wait until a service responds; raises Timeout."""
+        timeout = None if timeout is None else to_seconds(timeout)
         if (remaining := remaining_seconds()) < (math.inf if timeout is None else timeout):
             timeout = max(remaining, 0.0)
         try:
@@ -561,7 +565,7 @@ class Client:
         *,
         shared: Sharing = False,
         concurrency: int | None = None,
-        drain: float | None = None,
+        drain: DurationLike | None = None,
     ) -> AsyncIterator[Service]:
         """Provide a service for the duration of the context; raises NameTaken, Denied.
 
@@ -579,8 +583,7 @@ class Client:
             raise NameTaken(f"this connection already serves '{name}'", "use one connection for each worker")
         if drain is None:
             drain = DEFAULT_DRAIN_SECONDS if shared else 0.0
-        if not (isinstance(drain, int | float) and drain >= 0):
-            raise UsageError(f"drain must be a number of seconds, not {drain!r}")
+        drain = read_drain(drain)
         service = Service(name, verbs, shared, concurrency, self._streams.run)
         service.middleware = self._incoming
         if shared == "cluster" and BusCapability.WORKERS.name not in self._features:
@@ -896,6 +899,14 @@ class Client:
         self._calls.fail_all("the broker disconnected")
 
 
+def read_drain(drain: DurationLike) -> float:
+    """Return the seconds of the option `drain`; raises UsageError."""
+    seconds = to_seconds(drain)
+    if not (isinstance(seconds, int | float) and seconds >= 0):
+        raise UsageError(f"drain must be a number of seconds, not {drain!r}")
+    return seconds
+
+
 def encode_body(topic: str, value: Any) -> bytes:
     """Return the bytes of a body; raises TooLarge, UsageError."""
     try:
@@ -912,7 +923,7 @@ def _mark_unsent(error: CoveyError, topic: str) -> None:
 def _merge_arguments(arguments: object, keywords: dict[str, Any]) -> object:
     if isinstance(arguments, Mapping):
         return {**arguments, **keywords}
-    if not models.is_model(type(arguments)):
+    if not is_model(type(arguments)):
         raise UsageError(f"arguments must be a mapping or a pydantic model, not {type(arguments).__name__}")
     if keywords:
         raise UsageError("a model of all arguments cannot be combined with keyword arguments")

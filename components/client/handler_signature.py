@@ -12,6 +12,7 @@ import msgspec
 from ...bus import models
 from ...bus.annotations import evaluate_annotation, explaining_unresolved
 from ...bus.codec import DECODE_ERRORS, encode_item
+from ...bus.pydantic_types import read_default
 from ...bus.rpc.services.service import annotated_function, unbound_parameters
 from ...errors import BadArguments
 
@@ -29,8 +30,9 @@ class HandlerSignature:
         self.is_generator = inspect.isgeneratorfunction(self._annotated) or inspect.isasyncgenfunction(self._annotated)
 
     def annotation(self, name: str) -> Any:
-        """Return the type of a parameter, or `Any`; raises UsageError."""
-        return evaluate_annotation(self._annotated, name)
+        """Return the type of a parameter with the constraints of `= Field(...)`, or `Any`; raises UsageError."""
+        default = self.parameters[name].default if name in self.parameters else None
+        return read_default(evaluate_annotation(self._annotated, name), default)[0]
 
     def body_validator(self, name: str) -> Callable[[Any], Any]:
         """Return a function that turns plain data into a parameter's type as `work` does, or raises BadArguments."""
@@ -43,7 +45,7 @@ class BodyDecoder:
 
     def __init__(self, annotation: Any) -> None:
         with explaining_unresolved("a job's body"):
-            self._decoder = msgspec.msgpack.Decoder(annotation, dec_hook=models.decode)
+            self._decoder = msgspec.msgpack.Decoder(models.adapt(annotation), dec_hook=models.decode)
 
     def decode(self, encoded_body: bytes, subject: str) -> Any:
         """Return the body; raises BadArguments, which names the `subject` that it was meant for."""

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from ...bus import models
 from ...bus.codec import DECODE_ERRORS
 from ...errors import BadArguments, BadKey, ReservedKey, TooLarge
 from .registry import Prefix
@@ -29,7 +30,7 @@ QUEUES_PREFIX = "/queues/"
 """Jobs. They have a limit of their own and do not count against the quota, so they cannot crowd out users' keys."""
 SERVERS_KEY = "/cluster/servers"
 QUOTA_KEY = "/registry/quota"
-_pack = msgspec.msgpack.Encoder().encode
+_pack = msgspec.msgpack.Encoder(enc_hook=models.encode).encode
 _unpack = msgspec.msgpack.Decoder().decode
 
 

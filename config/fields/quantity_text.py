@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import re
 from datetime import timedelta
-from fractions import Fraction
 from functools import lru_cache
+from typing import TYPE_CHECKING
 
 from ...errors import UsageError
+
+if TYPE_CHECKING:
+    from fractions import Fraction
 
 DurationLike = float | timedelta | str
 """A duration as a program gives it: seconds, a `timedelta`, or a text such as "30s"."""
@@ -20,10 +23,10 @@ MAX_QUANTITY_LENGTH = 40
 
 NUMBER = r"(?:[0-9]{1,18}(?:\.[0-9]+)?|\.[0-9]+)"
 TIME_UNITS = {
-    word: Fraction(seconds)
+    word: round(seconds * 1e6)
     for seconds, words in (
-        ("0.000001", "us usec µs μs"),
-        ("0.001", "ms msec msecs millis millisecond milliseconds"),
+        (0.000001, "us usec µs μs"),
+        (0.001, "ms msec msecs millis millisecond milliseconds"),
         (1, "s sec secs second seconds"),
         (60, "m min mins minute minutes"),
         (3600, "h hr hrs hour hours"),
@@ -32,6 +35,8 @@ TIME_UNITS = {
     )
     for word in words.split()
 }
+"""The microseconds of each unit."""
+
 SIZE_UNITS = dict.fromkeys(("b", "byte", "bytes"), 1) | {
     letter + suffix: base**power
     for power, letter in enumerate("kmgt", 1)
@@ -62,7 +67,8 @@ def parse_seconds(text: str) -> float | None:
     units = [TIME_UNITS[word.lower()] for _, word in terms if word != "M" and word.lower() in TIME_UNITS]
     if not terms or len(units) < len(terms) or units != sorted(set(units), reverse=True):
         return None
-    return round(float(sum(number * unit for (number, _), unit in zip(terms, units, strict=True))), 9)
+    microseconds = sum(number * unit for (number, _), unit in zip(terms, units, strict=True))
+    return round(float(microseconds / 1_000_000), 9)
 
 
 def parse_bytes(text: str) -> Fraction | None:
@@ -74,6 +80,8 @@ def parse_bytes(text: str) -> Fraction | None:
 
 
 def _split_terms(text: str) -> list[tuple[Fraction, str]]:
+    from fractions import Fraction  # Imported late, so that commands start faster.
+
     if len(text) > MAX_QUANTITY_LENGTH or _TERM.sub("", text.strip()):
         return []
     return [(Fraction(number), word) for number, word in _TERM.findall(text)]

@@ -81,4 +81,4 @@ def _awaited_type(annotation: Any) -> Any:
 
 
 def _make_schema(annotation: Any) -> dict[str, Any]:
-    return msgspec.json.schema(annotation, schema_hook=models.schema)
+    return msgspec.json.schema(models.adapt(annotation), schema_hook=models.schema)

@@ -11,8 +11,8 @@ import inspect
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from functools import cached_property, lru_cache, partial
-from types import FunctionType, MethodType
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from types import FunctionType, MethodType, UnionType
+from typing import Annotated, Any, Generic, Literal, NamedTuple, Protocol, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
@@ -21,6 +21,7 @@ from ... import models
 from ...annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
 from ...codec import DECODE_ERRORS, check_body, split_items
 from ...messages import MAX_CONCURRENT_REQUESTS, Envelope, Role, split_address
+from ...pydantic_types import read_default
 from ...streams import START_SUFFIX
 from ..header_context import NO_HEADERS, FrozenHeaders, context_without_headers
 from ..middleware import Middleware
@@ -77,8 +78,8 @@ def verb(
 ) -> Callable[[Function], Function]:
     """Mark an RPC method for callers with at least `role`. `anywhere` also admits callers from other clusters.
 
-    Arguments are passed by name; a parameter named `request` receives the `Request`. If it is keyword-only, it must
-    have no default, and the method no `**kwargs`.
+    Arguments are passed by name; a parameter named `request` receives the `Request`, unless it is annotated with
+    another type. If it is keyword-only, it must have no default, and the method no `**kwargs`.
 
     With `together`, a struct type for the arguments, the method handles a whole batch: it takes `Requests` and returns
     a list with a result or `CoveyError` for each, or an awaitable of that list.
@@ -175,29 +176,36 @@ def _analyze_signature(name: str, function: Callable[..., Any]) -> Signature:
     """Build the struct type and the decoders that validate a handler's arguments, from its annotations."""
     arguments_type = _get_mark(function, "__covey_together__", None)
     if arguments_type is not None:
-        return Signature(arguments_type, None, False, *_make_decoders(arguments_type))
+        return Signature(arguments_type, None, False, *_make_decoders(models.adapt(arguments_type)))
     parameters = unbound_parameters(function)
+    annotated = annotated_function(function)
+    request = next((each for each in parameters if each.name == "request" and _accepts_request(annotated)), None)
     fields: list[Any] = []
     for parameter in parameters:
-        if parameter.name == "request" or parameter.kind in (
-            parameter.VAR_KEYWORD,
-            parameter.VAR_POSITIONAL,
-        ):
+        if parameter is request or parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL):
             continue
-        annotation = evaluate_annotation(annotated_function(function), parameter.name)
-        if parameter.default is parameter.empty:
-            fields.append((parameter.name, annotation))
-        else:
-            fields.append((parameter.name, annotation, parameter.default))
+        annotation, default = read_default(evaluate_annotation(annotated, parameter.name), parameter.default)
+        fields.append((parameter.name, models.adapt(annotation), default))
     takes_any_keyword = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
     arguments_type = msgspec.defstruct(name, fields, kw_only=True, forbid_unknown_fields=not takes_any_keyword)
-    takes_request = _choose_request_passing(parameters, takes_any_keyword)
+    takes_request = _choose_request_passing(request, parameters, takes_any_keyword)
     return Signature(arguments_type, takes_request, takes_any_keyword, *_make_decoders(arguments_type))
 
 
-def _choose_request_passing(parameters: list[inspect.Parameter], takes_any_keyword: bool) -> _RequestPassing:
-    """Return how a handler receives the `Request`, or None if it does not."""
-    request = next((parameter for parameter in parameters if parameter.name == "request"), None)
+def _accepts_request(function: Callable[..., Any]) -> bool:
+    """Return whether the annotation of a function's parameter `request` admits a `Request`."""
+    try:
+        annotation = evaluate_annotation(function, "request", include_extras=False)
+    except Exception:  # Programs may import `Request` only for the type checker.
+        return True
+    members = get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
+    return any(each in (Request, Any, object) or Protocol in getattr(each, "__bases__", ()) for each in members)
+
+
+def _choose_request_passing(
+    request: inspect.Parameter | None, parameters: list[inspect.Parameter], takes_any_keyword: bool
+) -> _RequestPassing:
+    """Return how a handler's parameter `request` receives the `Request`, or None if it does not."""
     if request is None or request.kind is request.VAR_KEYWORD:
         return None
     if request.kind is not request.KEYWORD_ONLY:

@@ -39,6 +39,8 @@ def check_interface(interface: Interface[Any], *classes: type) -> None:
 def _compare(declared: Callable[..., Any], handler: Callable[..., Any]) -> Iterator[str]:
     verb = Verb(handler.__name__, handler.__get__(object()), Role.LOOK)
     accepted = get_type_hints(verb.signature.arguments)
+    if not verb.handles_batches:  # The struct has stand-ins for pydantic's types.
+        accepted = {name: evaluate_annotation(handler, name, include_extras=False) for name in accepted}
     hints = get_type_hints(declared)
     _self, *parameters = read_parameters(declared).values()
     for parameter in parameters:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict, namedtuple
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from enum import StrEnum
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import covey
 import numpy
@@ -16,6 +18,7 @@ import pytest
 from covey.bus import models
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
+from covey.components.interfaces.registry_keys import pack_value
 from numpy.typing import NDArray
 from pydantic import BaseModel
 
@@ -87,3 +90,54 @@ async def test_a_registered_type_travels_in_both_directions(bus: covey.Connectio
         await bus.call("v", "next", address="ten")
     with pytest.raises(covey.UsageError, match="fixed form"):
         covey.register_type(Decimal, float)
+
+
+def subclass_instance(base: type, *arguments: Any) -> Any:
+    """Return an instance of a subclass whose conversions mislead."""
+    return type("Subclass", (base,), {"__str__": lambda self: "wrong", "__int__": lambda self: -1})(*arguments)
+
+
+async def test_a_subclass_of_a_plain_type_is_sent_as_that_type(bus: covey.Connection) -> None:
+    for base, *arguments in [
+        (str, "a"),
+        (int, 2**40),
+        (float, 0.5),
+        (bytes, b"a"),
+        (bytearray, b"a"),
+        (Decimal, "1.10"),
+        (datetime, 2026, 1, 31, 12, 0, 0, 1, UTC),
+        (date, 2026, 1, 31),
+        (timedelta, 1, 2, 3),
+    ]:
+        value = subclass_instance(base, *arguments)
+        assert await bus.call_as(base, "v", "echo", value=value) == base(*arguments)
+    text = subclass_instance(str, "a")
+    nested = [OrderedDict({text: text}), namedtuple("Pair", "left right")(1, 2), Sample(value=text)]
+    assert await bus.call("v", "echo", value=nested) == [{"a": "a"}, [1, 2], {"value": "a"}]
+    assert pack_value("/app/a", [text]) == pack_value("/app/a", ["a"])
+
+
+async def test_an_enum_or_a_registered_subclass_keeps_its_own_form(bus: covey.Connection) -> None:
+    text = subclass_instance(str, "a")
+    covey.register_type(type(text), lambda _: "registered")
+    assert await bus.call("v", "echo", value=[text, StrEnum("Colour", {"RED": "r"}).RED]) == ["registered", "r"]
+
+
+class Caller(Protocol):
+    uid: int
+
+
+async def test_a_parameter_named_request_is_an_argument_if_it_has_another_type(bus: covey.Connection) -> None:
+    def make_handler(annotation: str) -> Any:
+        def handler(request):
+            return type(request).__name__
+
+        handler.__annotations__["request"] = annotation
+        return handler
+
+    for annotation in ("Sample", "Sample | None"):
+        async with bus.serve("r", {"name": make_handler(annotation)}):
+            assert await bus.call("r", "name", request={"value": 1}) == "Sample"
+    for annotation in ("covey.Request", "covey.Request | None", "Any", "object", "Caller", "NotImported"):
+        async with bus.serve("r", {"name": make_handler(annotation)}):
+            assert await bus.call("r", "name") == "Request"
