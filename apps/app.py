@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
-from datetime import timedelta
+from datetime import timedelta, tzinfo
 from functools import partial
 from typing import Any, TypeVar
 
@@ -80,14 +80,14 @@ class App:
         queue: str,
         *,
         cron: str | None = None,
-        timezone: str | None = None,
+        timezone: str | tzinfo | None = None,
         every: float | timedelta | str | None = None,
         **options: Any,
     ) -> Callable[[Function], Function]:
         """Run the jobs of a queue. The function's parameters and `options` are those of `Queue.work`.
 
         With `cron` or `every`, the app also adds a job without a body for each slot, once in the cluster. `cron` is in
-        UTC unless `timezone` names another zone. `every`, `timeout` and `drain` are seconds, or texts such as "5m".
+        UTC unless `timezone` is another zone's name or `ZoneInfo`. `every` is seconds, a `timedelta` or a text: "5m".
         """
         _require_name(queue, '@app.job("QUEUE")')
         schedule = make_schedule(cron, timezone, every)

@@ -50,12 +50,15 @@ def slot_id_prefix(app_name: str) -> str:
     return f"{SLOT_ID_PREFIX}{hashlib.sha256(app_name.encode()).hexdigest()[:16]}:"
 
 
-def make_schedule(cron: str | None, timezone: str | None, every: float | timedelta | str | None) -> Schedule | None:
+def make_schedule(
+    cron: str | None, timezone: str | tzinfo | None, every: float | timedelta | str | None
+) -> Schedule | None:
     """Return the schedule for the options of `App.job`, if they have one; raises UsageError."""
     if cron is not None and every is not None:
         raise covey.UsageError("a job takes either `cron` or `every`")
     if cron is not None:
-        return _make_cron_schedule(cron, timezone)
+        # The default zone is UTC and not the host's, because copies on hosts with different zones must agree.
+        return _make_cron_schedule(cron, UTC if timezone is None else timezone)
     if timezone is not None:
         raise covey.UsageError("`timezone` needs `cron`")
     if every is not None:
@@ -63,11 +66,10 @@ def make_schedule(cron: str | None, timezone: str | None, every: float | timedel
     return None
 
 
-def _make_cron_schedule(cron: str, timezone: str | None) -> Schedule:
-    """The default zone is UTC and not the host's, because copies on hosts with different zones must agree."""
+def _make_cron_schedule(cron: str, timezone: str | tzinfo) -> Schedule:
     try:
-        zone = UTC if timezone is None else ZoneInfo(timezone)
-    except (KeyError, ValueError, OSError):
+        zone = timezone if isinstance(timezone, tzinfo) else ZoneInfo(timezone)
+    except (KeyError, ValueError, TypeError, OSError):
         raise covey.UsageError(f"unknown time zone {timezone!r}", "write it like Europe/Berlin") from None
     hint = "the fields are minute, hour, day of the month, month and weekday; for seconds, use `every`"
     # The library would read a sixth field as seconds and put it first, whereas some others read it as the year.

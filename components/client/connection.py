@@ -15,6 +15,7 @@ from ...bus.rpc.binding import ClusterBinding
 from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client, opened
 from ...bus.rpc.local_endpoint import endpoint_of, find_endpoint
 from ...bus.rpc.middleware import Middleware
+from ...config.fields.quantity_text import DurationLike, to_seconds
 from ...errors import ConnectionLost, CoveyError, ServiceDied, Timeout, UsageError
 from ..interfaces.registry_keys import LOCKS_PREFIX
 from .groups import Group, GroupEvents
@@ -106,7 +107,7 @@ class Connection(Client):
         /,
         *,
         nodes: Mapping[str, str] | None = None,
-        timeout: float | None = DEFAULT_TIMEOUT_SECONDS,
+        timeout: DurationLike | None = DEFAULT_TIMEOUT_SECONDS,
         **keywords: Any,
     ) -> dict[str, Any]:
         """Call a method on all nodes at the same time. Return each node's result or `CoveyError` by its name.
@@ -116,6 +117,7 @@ class Connection(Client):
 
         Raises an error only if no node was called: UsageError, NotDefined outside a cluster, or that of the daemon.
         """
+        timeout = None if timeout is None else to_seconds(timeout)
         try:
             return await call_all(
                 self._never_waiting, service, verb, arguments, nodes=nodes, timeout=timeout, **keywords
@@ -152,9 +154,9 @@ class Connection(Client):
 
     def lease(
         self,
-        ttl: float = 10.0,
+        ttl: DurationLike = 10.0,
         *,
-        margin: float | None = None,
+        margin: DurationLike | None = None,
         on_renew: Callable[[float], object] | None = None,
         lease: str | None = None,
     ) -> Lease:
@@ -164,26 +166,28 @@ class Connection(Client):
         raised. `on_renew` is called with the first deadline and each later one. `lease` is the id of an existing lease
         to adopt.
         """
-        return Lease(Renewal(self._never_waiting, LeaseMachine(ttl, margin, lease), on_renew, self._renewals))
+        machine = LeaseMachine(to_seconds(ttl), None if margin is None else to_seconds(margin), lease)
+        return Lease(Renewal(self._never_waiting, machine, on_renew, self._renewals))
 
     def lock(
         self,
         name: str,
-        ttl: float = 10.0,
+        ttl: DurationLike = 10.0,
         *,
         value: Any = None,
-        wait: bool | float = True,
-        margin: float | None = None,
+        wait: bool | DurationLike = True,
+        margin: DurationLike | None = None,
         on_renew: Callable[[float], object] | None = None,
         lease: str | None = None,
     ) -> Lock:
         """Return a cluster-wide lock for `async with`, which waits for it on entry and releases it on exit.
 
-        Losing the lock cancels the block and raises LockLost. `wait` is False or a number of seconds to raise LockBusy
+        Losing the lock cancels the block and raises LockLost. `wait` is False or a duration to raise LockBusy
         instead of waiting indefinitely. Others can read `value` with `lock_holder`. See `lease` for the other options.
         """
-        machine = LockMachine(name, describe_contender(self, value), ttl, margin, lease)
-        return Lock(Renewal(self._never_waiting, machine, on_renew, self._renewals), wait)
+        margin = None if margin is None else to_seconds(margin)
+        machine = LockMachine(name, describe_contender(self, value), to_seconds(ttl), margin, lease)
+        return Lock(Renewal(self._never_waiting, machine, on_renew, self._renewals), to_seconds(wait))
 
     async def lock_holder(self, name: str) -> LockHolder | None:
         """Return who holds a lock, or None if it is free."""

@@ -38,7 +38,7 @@ READERS = (
         "class without that prefix, which describes the methods of both.",
         first="""
             App connect connect_sync Connection Client SyncConnection Event Subscription Stream Queue Job RunningJob
-            cancelled Registry Lock Lease Request verb Role headers Middleware Message
+            cancelled Registry Lock Lease Request verb Role headers Middleware Message to_seconds
         """,
         modules="""
             apps.* bus.messages bus.models bus.rpc.client bus.rpc.services.* bus.rpc.typed.*

@@ -10,8 +10,8 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from datetime import UTC, datetime
-from functools import partial
+from datetime import UTC, datetime, timedelta
+from functools import partial, wraps
 from typing import Any
 
 import covey
@@ -20,6 +20,7 @@ from covey.apps import copy, events, scheduler, unhandled
 from covey.apps.jobs import QueuePlan
 from covey.apps.schedule import make_schedule
 from covey.testing import Apps, _node_of_apps, apps, wait_until_idle  # noqa: F401
+from pydantic import Field, HttpUrl, PositiveInt
 from support.waiting import TIMEOUT_SECONDS, block_until, wait_until
 
 # ruff: noqa: F811  # The tests' parameters name the imported fixture.
@@ -71,6 +72,115 @@ def test_a_chain_of_plain_and_async_handlers_is_waited_for(apps: Apps, repetitio
     assert seen == [("order.placed", Order("tea")), ("chat.line: paid 3", True)]
     with pytest.raises(covey.BadArguments):
         apps.bus.call("shop", "order", item="tea", bus=1)
+
+
+def test_pydantic_validates_calls_events_and_jobs(apps: Apps) -> None:
+    app = covey.App("typed")
+    seen = []
+
+    @app.method
+    def visit(request: HttpUrl, count: int = Field(default=1, gt=0)) -> HttpUrl:
+        seen.append(count)
+        return request
+
+    @app.event("counted")
+    async def counted(count: PositiveInt) -> None:
+        seen.append(count)
+
+    @app.job("counts")
+    def count(count: int = Field(gt=0)) -> None:
+        seen.append(count)
+
+    apps.start(app)
+    assert apps.bus.call("typed", "visit", request="https://shop.example") == "https://shop.example/"
+    with pytest.raises(covey.BadArguments, match="greater than 0"):
+        apps.bus.call("typed", "visit", request="https://shop.example", count=-5)
+    apps.bus.publish("counted", -5)
+    with pytest.raises(AssertionError, match="greater than 0"):
+        apps.wait_until_idle()
+    apps.bus.publish("counted", 2)
+    apps.bus.queue("counts").put(3).result(TIMEOUT_SECONDS)
+    apps.wait_until_idle()
+    with pytest.raises(covey.JobFailed, match="greater than 0"):
+        apps.bus.queue("counts").put(-5).result(TIMEOUT_SECONDS)
+    assert sorted(seen) == [1, 2, 3]
+
+
+def decorate(function: Any, finish: Any = lambda coroutine: coroutine) -> Any:
+    """Wrap an async function in a plain one, which returns what `finish` makes of the coroutine."""
+    return wraps(function)(lambda *arguments, **keywords: finish(function(*arguments, **keywords)))
+
+
+def test_an_async_handler_under_a_plain_decorator_gets_the_asyncio_connection(apps: Apps) -> None:
+    """A decorator that runs the coroutine itself keeps working, and its handler can ask for the blocking connection."""
+    app = covey.App("decorated")
+    seen = []
+
+    @decorate
+    async def handle(kind: str, bus: covey.Connection) -> None:
+        await bus.call("bus", "ping")
+        seen.append(kind)
+
+    @app.method
+    @partial(decorate, finish=asyncio.run)
+    async def own_loop(bus: covey.SyncConnection) -> str:
+        return type(bus).__name__
+
+    app.job("decorated")(app.event("decorated")(app.method(handle)))
+    apps.start(app)
+    apps.bus.call("decorated", "handle", kind="call")
+    apps.bus.publish("decorated", "event")
+    apps.bus.queue("decorated").put("job")
+    apps.wait_until_idle()
+    assert sorted(seen) == ["call", "event", "job"]
+    assert apps.bus.call("decorated", "own_loop") == "SyncConnection"
+
+
+def test_a_cancelled_async_job_under_a_plain_decorator_can_clean_up_through_the_bus(apps: Apps) -> None:
+    app = covey.App("cleaner")
+    started = threading.Event()
+    cleaned = threading.Event()
+
+    @app.job("cleaner", drain=0)
+    @decorate
+    async def wait(body: None, bus: covey.Connection) -> None:
+        try:
+            started.set()
+            await asyncio.Event().wait()
+        finally:
+            await bus.call("bus", "ping")
+            cleaned.set()
+
+    apps.start(app)
+    apps.bus.queue("cleaner").put()
+    assert started.wait(TIMEOUT_SECONDS)
+    apps.stop()
+    assert cleaned.is_set()
+
+
+@pytest.mark.parametrize("minute", ["1m", timedelta(minutes=1)])
+def test_a_duration_can_be_a_text_or_a_timedelta(apps: Apps, minute: Any) -> None:
+    bus = apps.bus
+    assert bus.registry.put("/app/a", 1, timeout=minute) > 0
+    with bus.serve("timed", {"budget": lambda request: request.budget}, drain=minute):
+        bus.wait_for_service("timed", timeout=minute)
+        assert 50 < bus.call("timed", "budget", timeout=minute) <= 60
+        (budget,) = bus.call_all("timed", "budget", timeout=minute).values()
+        assert 30 < budget <= 60
+    with bus.serve("timed", {"count": lambda: (yield 1)}), bus.stream("timed", "count", timeout=minute) as items:
+        assert list(items) == [1]
+    with bus.subscribe("timed") as events:
+        bus.publish("timed", 1)
+        assert events.get(minute).body == 1
+    with bus.lease(minute, margin="1s") as lease, bus.lock("timed", minute, wait=minute, margin="1s") as lock:
+        assert lease.ttl == lock.lease.ttl == 60
+        lock.sleep("1ms")
+    queue = bus.queue("timed")
+    with queue.work(lambda body: -body, timeout=minute, drain=minute):
+        assert queue.put(-1, delay=minute).state() == "delayed"
+        assert queue.put(-2, timeout=minute).result(minute) == 2
+    with pytest.raises(covey.UsageError, match="'30' is not a duration"):
+        bus.call("bus", "ping", timeout="30")
 
 
 def test_generator_methods_stream_side_by_side(apps: Apps) -> None:

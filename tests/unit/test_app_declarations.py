@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import covey
 import pytest
@@ -27,6 +28,7 @@ def test_decorators_return_the_function() -> None:
         ({"cron": "0 0 31 2 *"}, "invalid cron"),
         ({"cron": "* * * * *", "every": 1}, "either"),
         ({"cron": "* * * * *", "timezone": "Mars/Base"}, "unknown time zone"),
+        ({"cron": "* * * * *", "timezone": 1}, "unknown time zone"),
         ({"every": 1, "timezone": "UTC"}, "needs `cron`"),
         ({"cron": "* * * * * *"}, "five fields"),
         ({"cron": "@reboot"}, "five fields"),
@@ -105,3 +107,8 @@ def test_the_latest_slot_of_a_long_outage_is_found(cron: str | None, every: floa
 def test_default_attempts_last_about_a_day() -> None:
     seconds = sum(covey.backoff(1, 600, retry) for retry in range(attempts_within(RETRY_SECONDS) - 1))
     assert 0.99 * RETRY_SECONDS < seconds <= RETRY_SECONDS
+
+
+def test_a_time_zone_can_be_a_zone_info() -> None:
+    schedule = make_schedule("0 9 * * *", ZoneInfo("Asia/Kolkata"), None)
+    assert schedule.slot_after(0) == 3.5 * 3600

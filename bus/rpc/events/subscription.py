@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from ....config.fields.quantity_text import DurationLike, to_seconds
 from ....errors import CoveyError, Malformed, Timeout, UnknownNode, UsageError, WrongCluster
 from ... import codec, models
 from ...headers import decoded_size
@@ -258,8 +259,9 @@ class Subscription:
             self._readable.clear()
             await self._readable.wait()
 
-    async def get(self, timeout: float | None = None) -> Event:
+    async def get(self, timeout: DurationLike | None = None) -> Event:
         """Return the next event; raises Timeout after `timeout` seconds, and StopAsyncIteration at the end."""
+        timeout = None if timeout is None else to_seconds(timeout)
         try:
             async with asyncio.timeout(timeout):
                 return await anext(self)

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, cast, get_args, get_origin
 
+from ....config.fields.quantity_text import DurationLike
 from ... import models
 from ...annotations import evaluate_annotation, read_parameters
 from ..calls.large_results import fetch_complete
@@ -23,7 +24,7 @@ class CallOptions(TypedDict, total=False):
     """The options of `Client.call`."""
 
     node: int | str | None
-    timeout: float | None
+    timeout: DurationLike | None
     request_id: str
     cause: str
     cluster: str

@@ -31,6 +31,7 @@ from ....bus.rpc.services.handler_threads import HandlerThreads
 from ....bus.rpc.services.service import Offloaded, Service, Sharing, check_concurrency
 from ....bus.rpc.streams.reader import Stream
 from ....bus.rpc.typed.interface import BlockingCaller
+from ....config.fields.quantity_text import DurationLike
 from ....errors import ConnectionLost, CoveyError, Overloaded
 from ..connection import Connection, check_hosted_node, make_connection
 from ..registry.api import Registry
@@ -314,7 +315,7 @@ class SyncConnection(SyncForm, BlockingCaller):
         *,
         shared: Sharing = False,
         concurrency: int | None = None,
-        drain: float | None = None,
+        drain: DurationLike | None = None,
     ) -> Iterator[Service]:
         """Provide a service for the duration of the context. Its plain handlers run on `concurrency` threads."""
         check_concurrency(concurrency)
@@ -339,10 +340,10 @@ class SyncConnection(SyncForm, BlockingCaller):
 
     def lease(
         self,
-        ttl: float = 10.0,
+        ttl: DurationLike = 10.0,
         *,
         interrupt: bool = True,
-        margin: float | None = None,
+        margin: DurationLike | None = None,
         on_renew: Callable[[float], object] | None = None,
         lease: str | None = None,
     ) -> SyncLease:
@@ -352,12 +353,12 @@ class SyncConnection(SyncForm, BlockingCaller):
     def lock(
         self,
         name: str,
-        ttl: float = 10.0,
+        ttl: DurationLike = 10.0,
         *,
         interrupt: bool = True,
         value: Any = None,
-        wait: bool | float = True,
-        margin: float | None = None,
+        wait: bool | DurationLike = True,
+        margin: DurationLike | None = None,
         on_renew: Callable[[float], object] | None = None,
         lease: str | None = None,
     ) -> SyncLock:

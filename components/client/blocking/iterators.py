@@ -10,6 +10,7 @@ from typing import Any, Self, TypeVar
 
 from ....bus.rpc.events.subscription import Event, Subscription, take_arrived
 from ....bus.rpc.services.handler_threads import HandlerThreads
+from ....config.fields.quantity_text import DurationLike
 from ....errors import ConnectionLost
 from ...interfaces.groups import GroupMember
 from ..groups import Group, GroupEvent, GroupEvents, GroupProposal
@@ -55,7 +56,7 @@ class SyncSubscription(_SyncEvents[Event]):
         """The number of events that have arrived and wait to be read."""
         return self._events.backlog + len(self._following)
 
-    def get(self, timeout: float | None = None) -> Event:
+    def get(self, timeout: DurationLike | None = None) -> Event:
         """Return the next event; raises Timeout after `timeout` seconds, and StopIteration at the end.
 
         In a handler, it also raises Timeout when that handler's caller gives up.

@@ -11,6 +11,7 @@ import threading
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Self
 
+from ....config.fields.quantity_text import DurationLike, to_seconds
 from ....errors import ConnectionLost
 from ..locks.client import Held, Lease, Lock
 from .loop_thread import LoopThread
@@ -68,9 +69,9 @@ class SyncHeld(SyncForm):
         """Raise LeaseLost or LockLost unless it is held."""
         self._held.check()
 
-    def sleep(self, seconds: float) -> None:
+    def sleep(self, seconds: DurationLike) -> None:
         """Sleep, but raise LeaseLost or LockLost as soon as it is lost."""
-        self._lost.wait(seconds)
+        self._lost.wait(to_seconds(seconds))
         self.check()
 
     def __enter__(self) -> Self:

@@ -27,6 +27,7 @@ from typing import Any, Generic, Protocol, Self, TypeVar
 
 from ....bus.rpc.client import inherited_error
 from ....bus.rpc.services.execution import thread_execution, with_thread_deadline
+from ....config.fields.quantity_text import DurationLike, to_seconds
 from ....errors import ConnectionLost, Timeout, UsageError, not_run
 from .jobs import CallJob, Job, TaskJob, resolve
 
@@ -251,12 +252,13 @@ class SyncIterator(Generic[T]):
     def __next__(self) -> T:
         return self.get()
 
-    def get(self, timeout: float | None = None) -> T:
+    def get(self, timeout: DurationLike | None = None) -> T:
         """Return the next event; raises Timeout after `timeout` seconds, and StopIteration at the end.
 
         In a handler, it also raises Timeout when that handler's caller gives up.
         """
         self._loop.check_process()
+        timeout = None if timeout is None else to_seconds(timeout)
         try:
             future = self._pending = self._pending or self._loop.submit(self._fetch)
             error = self._wait(future, timeout)

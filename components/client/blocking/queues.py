@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from datetime import timedelta
 
 from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS
+from ....config.fields.quantity_text import DurationLike
 from ..queues.api import OMITTED_ATTEMPTS, Job, Queue
 from .methods import CurrentConnection, SyncPart, make_blocking
 from .working import working
@@ -45,9 +45,9 @@ class SyncQueue(SyncPart):
         body: object = None,
         *,
         id: str | None = None,
-        delay: float | timedelta = 0.0,
+        delay: DurationLike = 0.0,
         attempts: int = OMITTED_ATTEMPTS,
-        timeout: float | timedelta | None = None,
+        timeout: DurationLike | None = None,
     ) -> SyncJob:
         """Add a job, and return once it is durable."""
         loop, queue = self._resolve()
@@ -65,10 +65,10 @@ class SyncQueue(SyncPart):
         handler: Callable[..., object],
         *,
         concurrency: int = 1,
-        drain: float = DEFAULT_DRAIN_SECONDS,
+        drain: DurationLike = DEFAULT_DRAIN_SECONDS,
         isolate: bool = False,
         attempts: int | None = None,
-        timeout: float | timedelta | None = None,
+        timeout: DurationLike | None = None,
         on_stuck: Callable[[], object] | None = None,
     ) -> AbstractContextManager[None]:
         """Run jobs in the background for the duration of the context."""

@@ -8,20 +8,20 @@ import os
 import warnings
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
-from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar, cast
 
 import msgspec
 
 from ....bus import models
-from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS, Client
+from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS, Client, read_drain
 from ....bus.rpc.events.subscription import wildcard_hint
 from ....bus.rpc.header_context import explicit_headers, skips_middleware
 from ....bus.rpc.middleware import Message, Wrapping, select_middleware
 from ....bus.rpc.services.service import check_concurrency
 from ....bus.rpc.timing.deadlines import clamp_wait
 from ....bus.rpc.timing.retry_delay import OUTAGES
+from ....config.fields.quantity_text import DurationLike, to_seconds
 from ....errors import CoveyError, JobFailed, JobNotFound, NoService, ResultDropped, Timeout, UsageError, from_wire
 from ...interfaces.queue import (
     DEFAULT_ATTEMPTS,
@@ -63,13 +63,13 @@ class Job:
     def __repr__(self) -> str:
         return f"Job({self.queue!r}, {self.id!r})"
 
-    async def result(self, timeout: float | None = None) -> Any:
+    async def result(self, timeout: DurationLike | None = None) -> Any:
         """Wait until the job is done, also through outages, and return its handler's result as plain data.
 
         Raises JobFailed after its last attempt, JobNotFound if it is no longer kept, and Timeout after `timeout`
         seconds, which leaves the job in the queue. ResultDropped means that the job is done, but has no stored result.
         """
-        job = await self._wait_for_end(math.inf if timeout is None else clamp_wait(timeout, math.inf))
+        job = await self._wait_for_end(math.inf if timeout is None else clamp_wait(to_seconds(timeout), math.inf))
         if job.error is None:
             return job.result
         if job.state == "done":
@@ -79,7 +79,7 @@ class Job:
         message = f"the job {self.id} of '{self.queue}' failed in attempt {job.attempt}: {cause.message}"
         raise JobFailed(message, "`covey queue retry` runs it again", code=job.error.code) from cause
 
-    async def result_as(self, annotation: type[T], timeout: float | None = None) -> T:
+    async def result_as(self, annotation: type[T], timeout: DurationLike | None = None) -> T:
         """Like `result`, but validate the result and return it as the given type; raises Malformed."""
         return models.convert(await self.result(timeout), annotation, f"the result of the job {self.id}")
 
@@ -152,9 +152,9 @@ class Queue:
         body: object = None,
         *,
         id: str | None = None,
-        delay: float | timedelta = 0.0,
+        delay: DurationLike = 0.0,
         attempts: int = OMITTED_ATTEMPTS,
-        timeout: float | timedelta | None = None,
+        timeout: DurationLike | None = None,
     ) -> Job:
         """Add a job, and return once it is durable. If the queue still has a job with this `id`, return that instead.
 
@@ -164,8 +164,7 @@ class Queue:
         Raises QueueFull, TooLarge or Denied, or the error of an outage that lasts for 20 s. The job may then exist:
         to try again safely, pass the error's `details["id"]` as `id`.
         """
-        if isinstance(delay, timedelta):
-            delay = delay.total_seconds()
+        delay = to_seconds(delay)
         options = _given_options(None if attempts is OMITTED_ATTEMPTS else attempts, timeout)
         if isinstance(delay, (int, float)) and delay < 0:  # The time that it was computed from has passed.
             delay = 0.0
@@ -206,10 +205,10 @@ class Queue:
         handler: Callable[..., object],
         *,
         concurrency: int = 1,
-        drain: float = DEFAULT_DRAIN_SECONDS,
+        drain: DurationLike = DEFAULT_DRAIN_SECONDS,
         isolate: bool = False,
         attempts: int | None = None,
-        timeout: float | timedelta | None = None,
+        timeout: DurationLike | None = None,
         on_stuck: Callable[[], object] | None = None,
     ) -> AbstractAsyncContextManager[None]:
         """Run up to `concurrency` jobs at once for the duration of the context; raises Denied, Refused.
@@ -225,8 +224,7 @@ class Queue:
         then be a plain function that another process can import; otherwise this raises UsageError.
         """
         check_concurrency(concurrency)
-        if not (isinstance(drain, int | float) and drain >= 0):
-            raise UsageError(f"drain must be a number of seconds, not {drain!r}")
+        drain_seconds = read_drain(drain)
         options = _given_options(attempts, timeout)
         try:
             defaults = msgspec.convert(options, JobDefaults) if options else None
@@ -235,13 +233,12 @@ class Queue:
 
         def work() -> AbstractAsyncContextManager[None]:
             job_handler = JobHandler(self._bus, self.name, handler, concurrency or 1, isolate)
-            return Worker(self._bus, job_handler, defaults, on_stuck).working(drain)
+            return Worker(self._bus, job_handler, defaults, on_stuck).working(drain_seconds)
 
         return Subscriptions(self._bus, self.name).repeating_during(work)
 
 
-def _given_options(attempts: int | None, timeout: float | timedelta | None) -> dict[str, Any]:
+def _given_options(attempts: int | None, timeout: DurationLike | None) -> dict[str, Any]:
     """Return the options that are not None, as they are sent."""
-    if isinstance(timeout, timedelta):
-        timeout = timeout.total_seconds()
+    timeout = None if timeout is None else to_seconds(timeout)
     return {name: value for name, value in (("attempts", attempts), ("timeout", timeout)) if value is not None}

@@ -9,14 +9,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import traceback
-from datetime import timedelta
+from contextlib import suppress
+from typing import Any
 
 import msgspec
 
 from ....bus.rpc.services.handler_errors import CANCELLED
 from ....bus.rpc.timing.deadlines import clamp_wait
+from ....config.fields.quantity_text import to_seconds
 from ....config.utilities.known_secrets import scrub
-from ....errors import BadArguments, CoveyError, Failed, InternalError, Retry
+from ....errors import BadArguments, CoveyError, Failed, InternalError, Retry, UsageError
 from ...interfaces.queue import MAX_SECONDS, MAX_TRACEBACK_CHARACTERS, Claim, JobError, Outcome
 from .handler import RunningJob
 
@@ -65,9 +67,9 @@ def log_late_failure(job: RunningJob, task: asyncio.Task[msgspec.Raw | None]) ->
 
 def _requested_delay(error: BaseException) -> float | None:
     """Return the seconds that a handler has asked for with `Retry(after=...)`, or None."""
-    after = error.details.get("after") if isinstance(error, Retry) else None
-    if isinstance(after, timedelta):
-        after = after.total_seconds()
+    after: Any = error.details.get("after") if isinstance(error, Retry) else None
+    with suppress(UsageError):
+        after = to_seconds(after)
     return float(clamp_wait(after, MAX_SECONDS)) if isinstance(after, int | float) else None
 
 

@@ -9,6 +9,7 @@ import msgspec
 
 from ....bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
 from ....bus.rpc.timing.retry_delay import RetryDelay
+from ....config.fields.quantity_text import DurationLike, to_seconds
 from ....errors import CompareFailed, UsageError
 from ...interfaces.hold import HOLD_KEY
 from ...interfaces.registry import Consistency, RegistryEntry, WriteResult, call_registry
@@ -38,8 +39,8 @@ class TransactionResult(msgspec.Struct, frozen=True):
 class Registry:
     """The replicated key-value store: `bus.registry`.
 
-    `timeout` is in seconds. After Timeout or a lost connection, a write may or may not have been applied; repeating it
-    with the same `request_id` applies it once.
+    `timeout` is as in `call`. After Timeout or a lost connection, a write may or may not have been applied; repeating
+    it with the same `request_id` applies it once.
 
     The key `Registry.HOLD_KEY` exists while the cluster is held after a restore. Read it, watch it, or compare it in a
     transaction. Its value is private.
@@ -51,7 +52,7 @@ class Registry:
         self._bus = bus
 
     async def get(
-        self, key: str, *, consistency: Consistency = "linear", timeout: float = DEFAULT_TIMEOUT_SECONDS
+        self, key: str, *, consistency: Consistency = "linear", timeout: DurationLike = DEFAULT_TIMEOUT_SECONDS
     ) -> RegistryEntry:
         """Return a key's entry; raises KeyNotFound. `consistency="stale"` needs no quorum, but may return old data."""
         found = await call_registry(self._bus, timeout=timeout).get(key=key, consistency=consistency)
@@ -64,7 +65,7 @@ class Registry:
         after: str = "",
         limit: int | None = None,
         consistency: Consistency = "linear",
-        timeout: float = DEFAULT_TIMEOUT_SECONDS,
+        timeout: DurationLike = DEFAULT_TIMEOUT_SECONDS,
     ) -> RegistryListing:
         """Return the entries under one or more prefixes, as of one revision. `timeout` applies to each page.
 
@@ -88,7 +89,7 @@ class Registry:
         ttl: float | None = None,
         lease: str | None = None,
         request_id: str = "",
-        timeout: float = DEFAULT_TIMEOUT_SECONDS,
+        timeout: DurationLike = DEFAULT_TIMEOUT_SECONDS,
     ) -> int:
         """Write a JSON value under `/app/` and return its `mod_revision`.
 
@@ -107,7 +108,7 @@ class Registry:
         *,
         if_revision: int | None = None,
         request_id: str = "",
-        timeout: float = DEFAULT_TIMEOUT_SECONDS,
+        timeout: DurationLike = DEFAULT_TIMEOUT_SECONDS,
     ) -> int:
         """Delete a key if it exists, and return the registry's revision. See `put` for `if_revision`."""
         registry = call_registry(self._bus, request_id=request_id, timeout=timeout)
@@ -119,7 +120,7 @@ class Registry:
         *,
         revision: int | None = None,
         dry_run: bool = False,
-        timeout: float = DEFAULT_TIMEOUT_SECONDS,
+        timeout: DurationLike = DEFAULT_TIMEOUT_SECONDS,
     ) -> PrefixDeletion:
         """Delete any number of keys that begin with `prefix`, except locks, and return the counts. This is not atomic.
 
@@ -136,7 +137,7 @@ class Registry:
         otherwise: Iterable[Mapping[str, object]] = (),
         *,
         request_id: str = "",
-        timeout: float = DEFAULT_TIMEOUT_SECONDS,
+        timeout: DurationLike = DEFAULT_TIMEOUT_SECONDS,
     ) -> TransactionResult:
         """Atomically apply `then` if all comparisons hold, else `otherwise`.
 
@@ -149,7 +150,12 @@ class Registry:
         return TransactionResult(written.succeeded, written.revision)
 
     def watch(
-        self, prefix: str | Sequence[str], *, poll: float = 20.0, timeout: float = 10.0, retry: RetryDelay | None = None
+        self,
+        prefix: str | Sequence[str],
+        *,
+        poll: DurationLike = 20.0,
+        timeout: DurationLike = 10.0,
+        retry: RetryDelay | None = None,
     ) -> RegistryWatch:
         """Return an async iterator that yields a put for each key under one or more prefixes, and then every change.
 
@@ -158,7 +164,7 @@ class Registry:
         Only invalid arguments and missing permissions raise. `poll` is the duration of one long poll in seconds, and
         `timeout` is how much longer a response may take. End the watch with `close` or a `with` block, or drop it.
         """
-        return RegistryWatch(self._bus, prefix, poll=poll, timeout=timeout, retry=retry)
+        return RegistryWatch(self._bus, prefix, poll=to_seconds(poll), timeout=to_seconds(timeout), retry=retry)
 
 
 def _require_success(written: WriteResult, key: str, if_revision: int | None) -> int:
