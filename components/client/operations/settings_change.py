@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -14,6 +14,8 @@ from ....errors import BadArguments, ChangedMeanwhile, Refused
 from ...interfaces.cluster_file import Applied, Conditions, Question, RolledBack, VersionDiff
 from .hazards import check_safety, describe_effects
 from .operation import Operation
+from .overview import has_halted_steps
+from .questions import attempt_question
 from .sources import Sources
 
 WithWarnings = TypeVar("WithWarnings", bound=Applied | VersionDiff)
@@ -54,15 +56,30 @@ class SettingsChange:
     """Everything is confirmed in advance."""
     if_version: int | None = None
     if_safe: bool = False
+    if_reversible: bool = False
+    """The node refuses each plan that has an irreversible step, including the one that it would commit."""
     confirms_interruptions: bool = True
     """Interrupting a service needs a confirmation too."""
     announces_hazards: bool = True
     """Hazards are announced before the commit, and not only reported with its result."""
     undefine: Sequence[tuple[str, str, str]] = ()
     """The resources to remove, each as its class, key and node."""
+    repeats_removals: bool = False
+    """Halted removals get another attempt. Halted restores always do, once that is confirmed."""
+    _attempts: list[str] = field(default_factory=list)
+    """The halted steps that the last plan has shown with another attempt."""
     _confirmed: Applied | None = None
 
     async def plan(self, operation: Operation) -> Applied:
+        """Return the plan, with another attempt at each halted step that this change may repeat."""
+        planned = await self._call(operation, True, {})
+        actions = ("define", "undefine") if self.repeats_removals else ("define",)
+        rows = planned.node_changes or ()
+        attempts = [row.halted_step for row in rows if row.halted_step and row.next_action in actions]
+        if attempts == self._attempts:
+            return planned
+        self._attempts = attempts
+        operation.warnings.clear()  # The second plan repeats them.
         return await self._call(operation, True, {})
 
     async def commit(self, operation: Operation) -> Applied:
@@ -70,6 +87,11 @@ class SettingsChange:
 
         Raises Unconfirmed if the caller must first `review` and `confirm` the plan.
         """
+        if self._confirmed is None and await has_halted_steps(operation):
+            planned = await self.plan(operation)
+            if attempt_question(planned) and not self.yes:
+                raise Unconfirmed(planned, operation.warnings)
+            operation.warnings.clear()  # The apply repeats the plan's warnings.
         questions = self._questions_to_ask()
         if self._confirmed is not None and self._confirmed.digest:
             result = await self._call(operation, False, {"confirmed": self._confirmed.digest})
@@ -99,7 +121,7 @@ class SettingsChange:
         A *hazard* is a lasting outage that the plan may cause as a side effect. Raises Refused if the plan has hazards
         and `if_safe` is set.
         """
-        questions = [self.describe(planned), further_question]
+        questions = [self.describe(planned), further_question, attempt_question(planned)]
         must_confirm_interruption = "interruption" in self._questions_to_ask() and planned.raises(["interruption"])
         if must_confirm_interruption:
             names = dict.fromkeys(effect.service for effect in planned.effects or () if effect.interrupts)
@@ -138,6 +160,10 @@ class SettingsChange:
     async def _call(self, operation: Operation, plan: bool, conditions: Conditions) -> Applied:
         if self.undefine:
             conditions = {**conditions, "undefine": list(self.undefine)}
+        if self._attempts:
+            conditions = {**conditions, "attempts": self._attempts}
+        if self.if_reversible:
+            conditions = {**conditions, "if_reversible": True}
         if self.if_version is None:
             return await self.send(operation, plan, conditions)
         try:
@@ -163,9 +189,9 @@ def prepare_apply(text: str, file: str, name: str, *, prune: bool, take_over: bo
 
     async def send(operation: Operation, plan: bool, conditions: Conditions) -> Applied:
         arguments = await sources.send(operation)
-        with newer_options(take_over=take_over or None) as options:  # Sent only if set: see DcmCapability.OWNERS.
+        with newer_options(take_over=take_over or None, if_reversible=conditions.get("if_reversible")) as options:
             result = await operation.dcm().cluster_apply(
-                text=text, file=name, plan=plan, prune=prune, **conditions, **arguments, **options
+                text=text, file=name, plan=plan, prune=prune, **arguments, **{**conditions, **options}
             )
         if undefine and result.kept.get("resources"):
             operation.warnings.append("the declarations that the file omits are kept; add --prune to undefine them")
@@ -182,8 +208,8 @@ def prepare_rollback(version: int | None, owner: str | None) -> Send:
 
     async def send(operation: Operation, plan: bool, conditions: Conditions) -> RolledBack:
         nonlocal version
-        with newer_options(owner=owner) as options:  # Sent only if set: see DcmCapability.OWNERS.
-            result = await operation.dcm().cluster_rollback(version=version, plan=plan, **conditions, **options)
+        with newer_options(owner=owner, if_reversible=conditions.get("if_reversible")) as options:
+            result = await operation.dcm().cluster_rollback(version=version, plan=plan, **{**conditions, **options})
         version = result.version  # The call that follows a plan must apply the same version.
         return take_warnings(operation, result)
 
@@ -194,7 +220,8 @@ def prepare_rollback(version: int | None, owner: str | None) -> Send:
 def newer_options(**options: object) -> Iterator[dict[str, Any]]:
     """Yield the options that are not None, as arguments of a call.
 
-    Raise Refused if the daemon rejects them, as it lacks `DcmCapability.OWNERS` or `DcmCapability.VERSION_DUMPS`.
+    Raise Refused if the daemon rejects them, as it lacks `DcmCapability.VERSION_DUMPS`, `DcmCapability.OWNERS` or
+    `DcmCapability.IF_REVERSIBLE`.
     """
     given = {name: value for name, value in options.items() if value is not None}
     try:
@@ -203,7 +230,7 @@ def newer_options(**options: object) -> Iterator[dict[str, Any]]:
         if not given:
             raise
         flags = " or ".join("--" + name.replace("_", "-") for name in given)
-        raise Refused(f"this node runs an older release without {flags}", "use an upgraded node") from None
+        raise Refused(f"this node runs an older release without {flags}", UPGRADE_HINT) from None
 
 
 def take_warnings(operation: Operation, result: WithWarnings) -> WithWarnings:

@@ -1,0 +1,161 @@
+"""Seeded episodes in which databases are deleted and restored, while a client writes to them and calls go wrong.
+
+`make sim MODEL=databases` runs many more.
+"""
+
+import asyncio
+import os
+from functools import partial
+
+import pytest
+from covey.components.management.declared.apply import halted_plan, section
+from covey.components.management.declared.node.class_decisions import reports
+from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
+from covey.components.management.declared.node.execution import change_sender
+from covey.components.management.declared.node.execution.journal import Journal
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.record import Record
+from msgspec.structs import replace
+from support.declared.removals.cluster import connect_plans
+from support.declared.removals.database_world import (
+    CLUSTER_SCOPE,
+    GUARDED,
+    UNTIL_SETTLED,
+    VARIANTS,
+    DatabaseWorld,
+    generate,
+)
+from support.declared.removals.databases import Fault
+from support.declared.removals.node import Clock, connect_nodes
+from support.declared.world import play, shrink
+
+FIRST = int(os.environ.get("COVEY_FIRST", "0"))
+EPISODES = int(os.environ.get("COVEY_EPISODES", 4 * VARIANTS))
+BLOCKS = 1 + EPISODES // 1000
+
+# Parts of a choice, which add up.
+NEW_CONTENT = 4
+WITHOUT_UNDEFINE = 10
+
+
+@pytest.fixture
+def world(monkeypatch):
+    clock = Clock()
+    connect_nodes(monkeypatch, clock)
+    connect_plans(monkeypatch)
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        yield partial(DatabaseWorld, runner, clock)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("block", range(BLOCKS))
+def test_each_promise_holds(block, world):
+    for seed in range(FIRST + block, FIRST + EPISODES, BLOCKS):
+        variant = seed % VARIANTS
+        if play(variant, episode := generate(seed), world):
+            episode = shrink(variant, episode, world)
+            pytest.fail(f"seed {seed}: play({variant}, {episode}, world) breaks {play(variant, episode, world)}")
+
+
+def step(name, choice=0):
+    return (name, choice, UNTIL_SETTLED)
+
+
+def fault(name, kind):
+    return (name, 2 * list(Fault).index(kind), 0)
+
+
+BOTH = step("declare_both")
+DELETED = [BOTH, step("drop")]
+REFUSED_DELETION = fault("break_deletion", Fault.REFUSED)
+HALF_RESTORATION = fault("break_restoration", Fault.HALFWAY)
+
+INCIDENTS = {
+    "a deletion is refused beside an edit": (GUARDED, [BOTH, REFUSED_DELETION, step("edit_and_drop", NEW_CONTENT)]),
+    "a refused deletion is rolled back": (0, [BOTH, REFUSED_DELETION, step("drop"), step("roll_back")]),
+    "a failed restoration is rolled back and declared again": (
+        GUARDED,
+        [BOTH, step("drop"), HALF_RESTORATION, step("declare"), step("roll_back", WITHOUT_UNDEFINE), step("declare")],
+    ),
+    "a restoration times out": (0, [BOTH, step("drop"), fault("break_restoration", Fault.TIMED_OUT), step("declare")]),
+}
+
+
+@pytest.mark.parametrize("scope", [0, CLUSTER_SCOPE])
+@pytest.mark.parametrize("incident", INCIDENTS)
+def test_no_row_is_lost_unmarked(incident, scope, world):
+    variant, episode = INCIDENTS[incident]
+    assert play(variant + scope, episode, world) is None
+
+
+@pytest.mark.parametrize(
+    ("variant", "episode"),
+    [
+        (20, [("pause_soon", 192, 0), step("edit_and_drop", 337)]),
+        (14, [step("declare", 1), step("edit_and_drop", 1), step("declare", 5), step("edit_and_drop", 7)]),
+        (6, [*DELETED, fault("break_restoration", Fault.NO_EFFECT), ("roll_back", 94, 3), step("declare", 14)]),
+        (8, [BOTH, ("crash_soon", 14, 0), step("roll_back", 8), step("delete_by_hand")]),
+        (13, [*DELETED, ("crash_soon", 16, 0), ("break_journal", 8, 0), step("declare", 4), step("roll_back", 2)]),
+        (GUARDED, [*DELETED, fault("break_restoration", Fault.RETRY_HALFWAY), step("declare")]),
+    ],
+    ids=[
+        "a declaration is dropped during its save",
+        "a removal that is confirmed again stays marked",
+        "a restored database does not exist",
+        "a turn fails after a deletion with an unknown outcome",
+        "a node forgets that it has created a database",
+        "a restoration asks for a retry after it has begun",
+    ],
+)
+def test_an_episode_that_once_broke_a_promise(variant, episode, world):
+    assert play(variant, episode, world) is None
+
+
+def returning(value):
+    return lambda *_: value
+
+
+def responding(value):
+    async def respond(*_):
+        return value
+
+    return respond
+
+
+def permit_without_mark(*arguments, permit=halted_plan.HaltedSteps._permit):
+    return replace(permit(*arguments), is_irreversible=False)
+
+
+REFUSED = [BOTH, REFUSED_DELETION, step("drop")]
+HALF_RESTORED = [*DELETED, HALF_RESTORATION, step("declare")]
+LEFT_UNDECLARED = [*HALF_RESTORED, step("roll_back", WITHOUT_UNDEFINE)]
+
+FAULTS = {
+    "a deletion is retried": ((DeclaredClass, "find_halted_step", returning(None)), REFUSED, "attempt"),
+    "a restoration is retried": ((DeclaredClass, "find_halted_step", returning(None)), HALF_RESTORED, "overwritten"),
+    "an attempt is not stored": (
+        (Journal, "save", responding("")),
+        [*DELETED, step("declare"), REFUSED_DELETION, step("drop"), step("restart")],
+        "visible",
+    ),
+    "a further attempt is not marked": ((halted_plan.HaltedSteps, "_permit", permit_without_mark), REFUSED, "attempt"),
+    "no copy is saved": ((PlannedChange, "_needs_removal_copy", returning(False)), DELETED, "lost"),
+    "incomplete data count as restored": ((Record, "is_restoring", False), HALF_RESTORED, "adopted"),
+    "the drift omits a halted step": ((reports, "list_halted", returning([])), LEFT_UNDECLARED, "visible"),
+    "a plan omits a halted step": ((section, "read_halts", responding([])), LEFT_UNDECLARED, "visible"),
+    "a call that never ran is an attempt": (
+        (change_sender, "was_unavailable", returning(False)),
+        [BOTH, fault("break_deletion", Fault.UNAVAILABLE), step("drop")],
+        "unused",
+    ),
+    "a copy is ignored": ((PlannedChange, "copy_request", returning(None)), [*DELETED, step("declare")], "returned"),
+    "a decision is ignored": ((DeclaredClass, "note_verdicts", returning(None)), REFUSED, "progress"),
+}
+
+
+@pytest.mark.parametrize("name", FAULTS)
+def test_a_planted_fault_breaks_its_promise(name, world, monkeypatch):
+    patch, episode, promise = FAULTS[name]
+    assert play(0, episode, world) is None
+    monkeypatch.setattr(*patch)
+    assert play(0, episode, world).args[0] == promise
