@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from ...config.fields.quantity_text import DurationLike
 from ...errors import CoveyError
 from ..transport.ipc import IpcConnection
 from . import client
@@ -18,8 +19,6 @@ from .services.service import current_cause
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
-
-    from ...config.fields.quantity_text import DurationLike
 
 
 def can_prepare(bus: Client) -> bool:

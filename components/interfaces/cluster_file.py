@@ -46,7 +46,12 @@ NOT_REMOVABLE = "its controller cannot remove resources of this class"
 """The `note` of such a release."""
 
 RETURNS_FROM_COPY = "it returns with the data that it had when covey deleted it"
-"""The `note` of a `define` that undoes a deletion."""
+"""The `note` by which a node marks a `define` that undoes a deletion. A planner of 0.8.0 compares this text.
+
+It promises too much, so a plan shows `RESTORED_FROM_COPY` instead.
+"""
+
+RESTORED_FROM_COPY = "it returns from its saved copy, which lacks anything written after the save"
 
 PASSES_OVER_COPY = "irreversible: it is created anew, and not from the copy that covey saved when it deleted it"
 """The `note` of a `define` whose values the deleted resource has never had."""
@@ -80,6 +85,15 @@ class NodeChange(Result, frozen=True):
     """Marks a step after which covey cannot bring some data back: its own, or that of a saved copy."""
     is_correction: Maybe[bool] = UNSET
     """Marks a step for an unchanged declaration of the file. No rollout of the apply includes it."""
+    halted_step: Maybe[str] = UNSET
+    """The id of a deletion or a restore whose one attempt has failed."""
+    next_action: Maybe[Annotated[str, one_of("define", "undefine")]] = UNSET
+    """Present if the apply may permit another attempt. It is the row's `action` if `attempts` has `halted_step`."""
+
+    @property
+    def is_another_attempt(self) -> bool:
+        """Whether the row repeats a halted step."""
+        return self.action == self.next_action
 
 
 class Effect(Result, frozen=True):
@@ -118,6 +132,8 @@ class Conditions(TypedDict, total=False):
     ask: list[Question]
     confirmed: str
     undefine: list[tuple[str, str, str]]
+    attempts: list[str]
+    if_reversible: bool
 
 
 class CancelledRemoval(Result, frozen=True):
@@ -133,8 +149,8 @@ class CancelledRemoval(Result, frozen=True):
 class Applied(Result, frozen=True, kw_only=True):
     """What an apply has changed, or would change. `kept` names the objects that the file omits, by section.
 
-    `current_version` is that of the settings after the call, or 0. A plan's `digest` identifies its changes and
-    interruptions.
+    `current_version` is that of the settings after the call, or 0. A plan's `digest` identifies its changes,
+    interruptions and irreversible steps.
     """
 
     plan: bool
@@ -302,6 +318,8 @@ class ClusterFileMethods(Protocol):
         confirmed: str | None = ...,
         undefine: list[tuple[str, str, str]] | None = ...,
         take_over: bool = ...,
+        attempts: list[str] | None = ...,
+        if_reversible: bool = ...,
     ) -> Applied: ...
     async def cluster_rollback(
         self,
@@ -313,7 +331,10 @@ class ClusterFileMethods(Protocol):
         ask: list[Question] | None = ...,
         confirmed: str | None = ...,
         undefine: list[tuple[str, str, str]] | None = ...,
+        attempts: list[str] | None = ...,
+        if_reversible: bool = ...,
     ) -> RolledBack: ...
+    async def cluster_halted_steps(self) -> list[NodeChange]: ...
     async def cluster_dump(self, *, version: int | None = ..., owner: str | None = ...) -> dict[str, Any]: ...
 
     # history/handlers.py

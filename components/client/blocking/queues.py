@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from datetime import timedelta
 
 from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS
 from ....bus.rpc.services.execution import thread_execution
@@ -64,9 +63,9 @@ class SyncQueue(SyncPart):
         body: object = None,
         *,
         id: str | None = None,
-        delay: float | timedelta = 0.0,
+        delay: DurationLike = 0.0,
         attempts: int = OMITTED_ATTEMPTS,
-        timeout: float | timedelta | None = None,
+        timeout: DurationLike | None = None,
         give_up_after: DurationLike | None = None,
     ) -> SyncJob:
         """Add a job, and return once it is durable."""
@@ -88,10 +87,10 @@ class SyncQueue(SyncPart):
         handler: Callable[..., object],
         *,
         concurrency: int = 1,
-        drain: float = DEFAULT_DRAIN_SECONDS,
+        drain: DurationLike = DEFAULT_DRAIN_SECONDS,
         isolate: bool = False,
         attempts: int | None = None,
-        timeout: float | timedelta | None = None,
+        timeout: DurationLike | None = None,
         on_stuck: Callable[[], object] | None = None,
     ) -> AbstractContextManager[None]:
         """Run jobs in the background for the duration of the context."""

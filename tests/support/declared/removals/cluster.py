@@ -1,7 +1,7 @@
 """A registry in memory, with the real plans and rollouts on it. A plan begins after the file's checks."""
 
+import asyncio
 import itertools
-import math
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -9,26 +9,38 @@ import msgspec
 from covey.bus.messages import Role
 from covey.components.client import features
 from covey.components.client.operations.removals import resources_to_undefine
-from covey.components.interfaces.hold import REMOVALS_KEY
+from covey.components.interfaces.hold import REMOVALS_KEY, VERDICTS_KEY
 from covey.components.interfaces.registry_keys import NODES_PREFIX
-from covey.components.management.declared.apply import node_preview, removal_plan, review, section, selector_plan
+from covey.components.interfaces.rollouts import FAILED_STATES
+from covey.components.management.declared.apply import (
+    halted_plan,
+    node_preview,
+    removal_plan,
+    review,
+    rollout_plan,
+    section,
+    selector_plan,
+)
 from covey.components.management.declared.apply.parsing import as_declarations
 from covey.components.management.declared.model.actors import actor_number, assign_to_actors
 from covey.components.management.declared.model.declaration import GUARD_KEY, SECTION
+from covey.components.management.declared.model.halts import read_verdicts
 from covey.components.management.declared.model.removals import Removals
 from covey.components.management.declared.model.selectors import list_unmatched
 from covey.components.management.declared.rollouts import succession, turns
 from covey.components.management.declared.rollouts.state import Progress, Rollout
 from covey.components.management.declared.rollouts.status import describe_rollout
 from covey.components.management.declared.rollouts.stored import CHANGES_KEY, PROGRESS_KEY, Member, encode_rollout
+from covey.components.management.declared.store import halts, removals
 from covey.components.management.declared.store.leftovers import LEFTOVERS_KEY
 from covey.components.resources.messages import APPLIED_PREFIX
 from covey.components.sections import service, versions
 from covey.components.sections.owners import entry_path
 from covey.components.sections.plan import ClusterFile, Plan, Stored
+from covey.errors import ResourceNotFound
 from msgspec.structs import replace
 
-from support.declared.removals.host import CLASSES
+from support.declared.removals.node import HORIZON_SECONDS, do_nothing
 
 
 class Item(NamedTuple):
@@ -42,23 +54,33 @@ class Item(NamedTuple):
         return SimpleNamespace(**self.value)
 
 
+def _identify(declaration):
+    return declaration.cls, declaration.values["Path"]
+
+
 def connect_plans(monkeypatch):
     """Send the calls that a plan makes over the bus to its `Cluster`, whose nodes have every feature."""
 
-    async def do_nothing(*_, **__):
-        pass
+    async def call_at_once(function, *arguments):
+        return function(*arguments)
 
     async def find_none(*_):
         return set()
 
-    for module in (service, removal_plan, selector_plan):
+    monkeypatch.setattr(asyncio, "to_thread", call_at_once)
+    for module in (service, removal_plan, selector_plan, halted_plan, halts):
         monkeypatch.setattr(module, "read_prefix", Cluster.read_prefix)
     for module in (features, removal_plan, review):
         monkeypatch.setattr(module, "require_feature", do_nothing)
     monkeypatch.setattr(removal_plan, "find_in_flight", find_none)  # That only changes the wording of a warning.
     monkeypatch.setattr(node_preview, "call_peer", lambda cluster, node, **_: cluster.by_number[node])
     monkeypatch.setattr(section, "list_online", lambda cluster, *_: [host.number for host in cluster.online])
-    monkeypatch.setattr(section, "plan_rollout", do_nothing)  # `Cluster.commit` starts it.
+    monkeypatch.setattr(section, "plan_rollout", Cluster.plan_rollout)
+    monkeypatch.setattr(halted_plan, "fetch_actors", Cluster.fetch_actors)
+    monkeypatch.setattr(removals, "find_in_flight", find_none)
+    monkeypatch.setattr(removals, "note_skipped", do_nothing)
+    for module in (halts, removals):
+        monkeypatch.setattr(module, "call_registry", lambda cluster: cluster)
 
 
 class Cluster:
@@ -66,7 +88,7 @@ class Cluster:
 
     is_held = False
 
-    def __init__(self, hosts, clock):
+    def __init__(self, hosts, clock, classes):
         self.hosts = hosts
         self.by_number = {host.number: host for host in hosts}
         self.entries = {}
@@ -75,12 +97,16 @@ class Cluster:
         self.table = self
         self.on_complete = lambda: None
         self._clock = clock
+        self._classes = classes
         self._nodes = [host for host in hosts if not host.is_actor]
-        self._actors = {cls: CLASSES[cls].controller for host in hosts if host.is_actor for cls in host.resources}
+        self._actors = {cls: each.controller for cls, each in classes.items() if each.cluster_scoped}
         self._registry = {}
         self._history = {}
         self._removals = Removals()
         self._rollout = Rollout({}, {}, Progress())
+        self._listed = None
+        self._standstill = None
+        """The last inputs with which the rollout did not move on. Remembering them saves time."""
         self._rollout_numbers = itertools.count(1)
         self._section = section.DeclarationSection(self, self, None, self)
         self._section._directory = self
@@ -98,12 +124,19 @@ class Cluster:
         """The classes that the completed rollout has changed."""
         return {each.cls for name, each in self._rollout.wanted.items() if name in self._rollout.progress.completed}
 
+    def is_removing(self, cls, key):
+        return any(item.resource == (cls, key) for item in self._removals.items)
+
+    def withholds(self, host):
+        """Return whether the rollout has yet to bring some change to a host."""
+        return bool(self._rollout.withheld(host.node))
+
     async def read_prefix(self, prefix):
         if prefix == NODES_PREFIX:
             nodes = [{"name": each.name, "number": each.number, "definition_id": each.node.id} for each in self._nodes]
             return [Item(prefix, node) for node in nodes]
         if prefix == APPLIED_PREFIX:
-            return [Item(prefix, {"node": host.number, "selected": host.selected}) for host in self.hosts]
+            return [Item(prefix, {"node": host.number, **host.applied}) for host in self.hosts]
         if prefix in self._history:
             summary = versions.summarize(versions.Head(), "", "", "", [])
             ((_, content, _),) = versions.append_version(versions.Head(), summary, self._history[prefix], [])
@@ -111,8 +144,18 @@ class Cluster:
         values = encode_rollout(self._rollout) if prefix in (PROGRESS_KEY, CHANGES_KEY) else self._registry
         return [Item(prefix, values[prefix])] if prefix in values else []
 
+    async def txn(self, compare, then):
+        self._registry |= {operation.key: operation.value for operation in then}
+        self._removals = msgspec.convert(self._registry.get(REMOVALS_KEY, {}), Removals)
+        self._rollout = Rollout(self._wanted(), self._rollout.changes, self._rollout.progress)
+        self.distribute()
+        return SimpleNamespace(succeeded=True)
+
+    async def fetch_actors(self):
+        return self._actors
+
     async def fetch_variants(self, cls):
-        return [SimpleNamespace(description=CLASSES[cls])]
+        return [SimpleNamespace(description=self._classes[cls])]
 
     async def require(self, controller, _):
         return actor_number(controller)
@@ -122,18 +165,36 @@ class Cluster:
 
     # --- applies ---
 
-    async def apply(self, listed, undefine, **options):
-        """Plan, confirm and commit as the command does, with `--prune`. Return the plan that the user has seen."""
+    async def apply(self, listed, undefine, on_plan=lambda _: None, asks=True, **options):
+        """Plan, confirm and commit as the command does, with `--prune`. Return the plan that the user has seen.
+
+        `on_plan` gets that plan before any node learns of it.
+        """
+        file, plan, after = await self.plan(listed, undefine, asks, **options)
+        on_plan(plan)
+        if plan.changes or plan.cancelled_removals or plan.must_commit:
+            self.commit(file, plan, after)
+        elif names := plan.unfinished.get(SECTION):
+            await self.retry(names)
+        for host in self.online:
+            await host.declared_start_over()
+        return plan
+
+    async def plan(self, listed, undefine, asks, **options):
+        """Return the file, its plan, and the entries that it leads to. Unless it `asks`, it permits no attempt."""
         file = ClusterFile("", prune=True, role=Role.ADMIN, version=self.version, owners=self.owners, **options)
-        reviewer = review.Review(file, {cls: [each] for cls, each in CLASSES.items()}, _NO_UNITS)
+        no_units = Stored("", [Item(cls, {}) for cls in self._classes])
+        reviewer = review.Review(file, {cls: [each] for cls, each in self._classes.items()}, no_units)
         after = {name: entry for name, entry in self.entries.items() if not file.prunes(SECTION, name)}
         after |= await reviewer.revise(self, listed, self.entries)
-        shown = final = await self._plan(file, reviewer, listed, after)
-        if undefine and (confirmed := resources_to_undefine(shown)):
-            final = await self._plan(replace(file, undefine=sorted(confirmed)), reviewer, listed, after)
-        if final.changes or final.cancelled_removals or final.must_commit:
-            self.commit(file, final, after)
-        return shown
+        plan = await self._plan(file, reviewer, listed, after)
+        if undefine and (confirmed := resources_to_undefine(plan)):
+            file = replace(file, undefine=sorted(confirmed))
+            plan = await self._plan(file, reviewer, listed, after)
+        actions = ("define", "undefine") if undefine else ("define",)
+        if asks and (attempts := [row.halted_step for row in plan.node_changes if row.next_action in actions]):
+            plan = await self._plan(replace(file, attempts=attempts), reviewer, listed, after)
+        return file, plan, after
 
     async def _plan(self, file, reviewer, listed, after):
         plan = Plan(compare={GUARD_KEY: self.version})
@@ -145,6 +206,13 @@ class Cluster:
         await self._section._plan_work(file, plan, reviewer, reviewed)
         return plan
 
+    async def plan_rollout(self, _variants, file, _plan, before, after, update, _actors, left_alone, halted):
+        """Note which failed changes the rollout is to retry. `commit` starts it."""
+        changed = {name for name, each in after.items() if each != before.get(name)}
+        attempted = {row.name for row in halted if row.is_another_attempt}
+        wanted = after | update.after.tombstones()
+        self._listed = rollout_plan._listed_names(file, wanted, changed, left_alone, attempted)
+
     def commit(self, file, plan, after):
         self.version += 1
         self._registry = {key: value for key, value in self._registry.items() if key not in plan.delete} | plan.put
@@ -153,15 +221,20 @@ class Cluster:
         self.owners = {path: file.assign_owner(path, self.owners.get(path)) for path in paths}
         self.entries = after
         self._history[f"{versions.CONTENTS_PREFIX}{self.version}/"] = {SECTION: after}
-        self.start_rollout()
+        self.start_rollout(self._listed)
 
-    def start_rollout(self):
-        """Roll out what has changed, and retry what has failed."""
+    async def retry(self, names=None):
+        """Run `covey cluster rollout retry`, for some declarations or for all."""
+        if self._rollout.parked or (await self.status()).state in FAILED_STATES:
+            self.start_rollout(names)
+
+    def start_rollout(self, listed=None):
+        """Roll out what has changed, and retry what has failed and is `listed`, or all that has."""
         nodes = [host.node for host in self.hosts]
         owners = {name: self.owners[entry_path(SECTION, name)] for name in self.entries}
         start = Progress(f"r{next(self._rollout_numbers)}")
         self._rollout = succession.successor(
-            self._rollout, self._wanted(), nodes, start, services=[], listed=None, owners=owners
+            self._rollout, self._wanted(), nodes, start, _identify, services=[], listed=listed, owners=owners
         )
         self.distribute()
 
@@ -173,25 +246,39 @@ class Cluster:
     def distribute(self):
         token = self.version if LEFTOVERS_KEY in self._registry else None
         unmatched = list_unmatched(self._rollout.wanted.values(), [host.labels for host in self._nodes])
+        common = {"settings_version": self.version, "verdicts": read_verdicts(self._registry.get(VERDICTS_KEY))}
+        tombstones = self._removals.tombstones()
         for host in self.online:
+            host.mirror.tombstones = {
+                name: each.for_node(host.id) for name, each in tombstones.items() if host.id in each.nodes
+            }
             host.mirror.removals = {item.tombstone_name: item for item in self._removals.items}
+            host.mirror.rollout = self._rollout
             assignment = self._rollout.assignment(host.node)
-            host.assign(assignment._replace(finishing_token=token, unmatched=unmatched, settings_version=self.version))
+            host.mirror.declarations = self.entries
+            host.assign(assignment._replace(finishing_token=token, unmatched=unmatched, **common))
 
     async def run(self, rounds):
         """Let the hosts work for some rounds, skipping the time in between. Return whether nothing is left to do."""
         for _ in range(rounds):
             for host in self.online:
                 if host.wake_at <= self._clock():
-                    await host.run()
-                    self._drop_removals(host)
+                    await self._run_host(host)
             if self._advance():
                 continue
             wake_at = min(host.wake_at for host in self.online)
-            if wake_at == math.inf:
+            if wake_at > self._clock.time + HORIZON_SECONDS:
                 return True
             self._clock.time = max(self._clock.time, wake_at)
         return False
+
+    async def _run_host(self, host):
+        await host.run()
+        if host.has_crashed:
+            host.restart()
+            self.distribute()
+        else:
+            await self._drop_removals(host)
 
     def _advance(self):
         """Return whether the rollout has moved on."""
@@ -200,8 +287,12 @@ class Cluster:
             return False
         ages = {turn.id: 0.0 for turn in rollout.progress.turns.values()}
         reports = [host.report for host in self.online if host.report]
-        progress = turns.advance(rollout, [host.node for host in self.hosts], reports, ages, [])
+        nodes = [host.node for host in self.hosts]
+        if (rollout, nodes, reports) == self._standstill:
+            return False
+        progress = turns.advance(rollout, nodes, reports, ages, [])
         if progress == rollout.progress:
+            self._standstill = (rollout, nodes, reports)
             return False
         self._rollout = Rollout(rollout.wanted, rollout.changes, progress)
         self.distribute()
@@ -209,12 +300,14 @@ class Cluster:
             self.on_complete()
         return True
 
-    def _drop_removals(self, host):
+    async def _drop_removals(self, host):
         if names := host.convergence.finished_removals():
-            self._removals = self._removals.without(lambda item, n: n == host.number and item.tombstone_name in names)
-            self._registry[REMOVALS_KEY] = msgspec.to_builtins(self._removals)
-            self._rollout = Rollout(self._wanted(), self._rollout.changes, self._rollout.progress)
-            self.distribute()
+            await removals.drop_removals(self, lambda item, node: node == host.number and item.tombstone_name in names)
 
-
-_NO_UNITS = Stored("", [Item(cls, {}) for cls in CLASSES])
+    async def keep(self, cls, key):
+        """Run `covey resource keep`, and return the hosts on which it has found something to give up."""
+        try:
+            kept = await removals.give_up_removal(self, cls, key, None, lambda _: True)
+        except ResourceNotFound:
+            return []
+        return [host for host in self.hosts if max(host.number, 0) in kept.nodes]

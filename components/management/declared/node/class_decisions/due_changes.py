@@ -27,7 +27,7 @@ from ..state.entries import (
     Work,
 )
 from ..state.record import Record
-from ..state.states import Applying, Changing, Ineffective, Settled, Verifying
+from ..state.states import Applying, Changing, DataStep, Ineffective, Settled, Verifying
 from ..state.transitions import (
     ChangeBegun,
     DifferenceTolerated,
@@ -39,7 +39,7 @@ from ..state.transitions import (
     is_unverified,
 )
 from .comparison import AWAITS_TURN, DRIFT_IS_REPORTED, FAILING_OBSTACLES, MATCHES, assess, unsent_secrets
-from .undo import review_records
+from .undo import APPEARED, review_records
 
 CLASS_GRACE_SECONDS = 3.0
 """How long a new declaration waits for a missing or failing class, whose controller may be about to start."""
@@ -82,6 +82,7 @@ class _Planner:
             self._verify_removal(entry, record)
             if record.has_failed:
                 return "failed", record.describe_failure()
+        self._verify_restoration(entry, record)
         assessment = assess(self._declared, entry, self._observation)
         is_past_step_1 = isinstance(record.state, Applying) and not isinstance(record.state, Changing)
         if is_past_step_1:
@@ -226,13 +227,31 @@ class _Planner:
         has_actions = bool(record.actions or record.change.on_change)
         if has_actions and self._observation.listed_at < record.attempts.observe_at:
             return
-        record.note_not_removed()
-        self._declared.note_copy_outdated(record)
+        message = f"a discovery after the removal shows that it {contradiction}"
+        record.removed = ""
+        record.note_step_result(message)
         if entry.removal_result is None:
             # An earlier run has made the call, which may have restored an original. Only a repetition can tell.
             record.handle(self._now, ChangeBegun((), record.undo, is_new=False))
         else:
-            self._note_ineffective(entry, record, f"a discovery after the removal shows that it {contradiction}")
+            self._note_ineffective(entry, record, message)
+
+    def _verify_restoration(self, entry: Entry, record: Record) -> None:
+        """Halt if a resource is missing after its restoration, or exists although none has succeeded."""
+        declared, observation = self._declared, self._observation
+        if not declared.restores_deleted or entry.declaration.tombstone or record.is_restoring:
+            return
+        if not record.copy_digests or observation.listed_at < entry.declared_at:
+            return
+        exists = not observation.problem and observation.attributes(entry.id) is not None
+        if not record.has_unused_copy and observation.is_gone(entry.id):
+            problem = "a discovery after the restoration shows that it does not exist"
+        elif record.has_unused_copy and exists and record.is_being_defined and declared.has_copy_for(entry):
+            problem = APPEARED
+        else:
+            return
+        assert entry.target is not None
+        record.begin_data_step(self._now, entry.id, DataStep(entry.target.key, problem, is_restoring=True))
 
     def _verify(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
         """Judge a change by the discovery that follows its actions. Return the assessment to act on meanwhile.

@@ -8,9 +8,9 @@ import pytest
 import yaml
 from covey.cli.cluster.node_changes import render_node_changes
 from covey.components.client.operations.removals import mark_undefined, resources_to_undefine
-from covey.components.interfaces.cluster_file import PASSES_OVER_COPY, RETURNS_FROM_COPY, RolledBack
+from covey.components.interfaces.cluster_file import PASSES_OVER_COPY, RESTORED_FROM_COPY, RolledBack
 from covey.components.management.declared.apply import cluster_check, removal_plan
-from covey.components.management.declared.apply.removal_decisions import RemovalDecisions
+from covey.components.management.declared.apply.removal_decisions import SAVED_FIRST, RemovalDecisions
 from covey.components.management.declared.node.class_decisions import undo
 from covey.components.management.declared.node.execution import journal
 from covey.components.management.declared.node.reporting.previews import UNKNOWN_COPIES_WARNING
@@ -127,7 +127,8 @@ def test_a_prune_deletes_any_origin_and_its_rollback_gives_back_what_was_saved(s
     for name in ("found", "new"):
         assert column(pruned, name) == ["delete"] * 3
         assert column(pruned, name, "is_irreversible") == [None, None, True]
-        assert column(undone, name, "note") == ["", RETURNS_FROM_COPY, ""]
+        assert column(pruned, name, "removal_note")[1].startswith(SAVED_FIRST)
+        assert column(undone, name, "note") == ["", RESTORED_FROM_COPY, ""]
         assert site.contents(name) == ["ours"] * 3
         assert site.objects["Account"][name]["mail"] == "unread"
     assert ["Bucket" in each for each in undone["warnings"] if "data is lost" in each] == [True, True]
@@ -176,7 +177,7 @@ def test_a_plan_marks_passing_over_a_copy_and_replacing_it(site, is_released):
     deleted = site.apply({})
     assert column(deleted, "new", "is_irreversible")[1]
     assert column(deleted, "new", "removal_note")[1].endswith("this replaces the copy from an earlier deletion")
-    assert column(declare("second"), "new", "note")[1] == RETURNS_FROM_COPY
+    assert column(declare("second"), "new", "note")[1] == RESTORED_FROM_COPY
     assert column(site.apply({}), "new", "is_irreversible")[1], "the copy may have data that was deleted since"
 
 
@@ -215,8 +216,10 @@ def test_a_plan_marks_a_copy_that_the_node_has_forgotten(site, loss, monkeypatch
     assert column(created, "new", "note")[1] == PASSES_OVER_COPY
 
 
-@pytest.mark.parametrize("loss", ["deleted", "reverted"])
-def test_a_node_keeps_the_copy_from_an_attempt_that_it_has_forgotten(site, loss, monkeypatch):
+@pytest.mark.parametrize(
+    ("loss", "reason"), [("deleted", "never completed its adoption"), ("reverted", "an attempt before its restart")]
+)
+def test_a_node_keeps_the_copy_from_an_attempt_that_it_has_forgotten(site, loss, reason, monkeypatch):
     async def damage(*_):
         site.objects["Account"]["new"].pop("mail", None)
         raise Failed("failed halfway")
@@ -238,7 +241,7 @@ def test_a_node_keeps_the_copy_from_an_attempt_that_it_has_forgotten(site, loss,
     site.node.clock.advance("30s")
     assert site.plugin.copies["new", "removal"]["mail"] == "unread"
     assert "mail" not in site.objects["Account"]["new"]
-    assert "an attempt before its restart" in str(site.node.call("resources", "rollout_status"))
+    assert reason in str(site.node.call("resources", "rollout_status"))
 
 
 async def fail(*_):
@@ -276,7 +279,7 @@ def test_a_deleted_resource_returns_with_its_reported_drift(site):
     for _ in range(2):
         site.apply({})
         assert site.contents("found")[:2] == site.contents("new")[:2] == [None] * 2
-        assert column(site.roll_back(version), "new", "note")[:2] == [RETURNS_FROM_COPY] * 2
+        assert column(site.roll_back(version), "new", "note")[:2] == [RESTORED_FROM_COPY] * 2
         assert site.contents("found")[:2] == site.contents("new")[:2] == ["edited"] * 2
         assert (site.root / "new").stat().st_mode & 0o777 == 0o640
         assert site.node.call("resources", "rollout_status")["state"] == "complete"
@@ -304,7 +307,7 @@ def test_a_repair_does_not_let_a_rollback_delete_what_covey_has_found(site):
     for by_name in site.objects.values():
         by_name.clear()
     site.apply(site.entries("found", "theirs"))
-    assert column(site.roll_back(site.first), "found") == ["restore", "restore", "leave"]
+    assert column(site.roll_back(site.first), "found") == ["restore", "leave", "leave"]
     assert site.contents("found") == ["theirs"] * 3
 
 
@@ -347,16 +350,21 @@ def test_the_journal_of_an_actor_keeps_its_format_until_all_nodes_are_upgraded(s
     with monkeypatch.context() as patch:
         hide_feature(patch, journal, "ResourcesCapability.UNUSED_COPIES")
         assert store("second") == (4, True)
-    assert store("third") == (5, True)
+    with monkeypatch.context() as patch:
+        hide_feature(patch, journal, "ResourcesCapability.SINGLE_ATTEMPTS")
+        assert store("third") == (5, True)
+    assert store("fourth") == (6, True)
 
 
-@pytest.mark.parametrize(("classes", "left"), [(CLASSES[:2], None), (CLASSES[2:], "ours")])
-def test_a_failed_turn_deletes_only_the_restorable_resources_that_it_has_created(site, classes, left):
+@pytest.mark.parametrize(
+    ("classes", "left"), [(CLASSES[:2], [None, "ours", None]), (CLASSES[2:], [None, None, "ours"])]
+)
+def test_a_failed_turn_deletes_only_the_files_that_it_has_created(site, classes, left):
     keys = {"classes": classes, "rollout": {"check": ["false"], "timeout": "2s"}}
     site.apply(site.entries("found", **keys) | site.entries("new", **keys))
     site.node.clock.advance("10s")
     assert site.contents("found") == ["theirs"] * 3
-    assert site.contents("new") == [None, None, left]
+    assert site.contents("new") == left
 
 
 def test_reverting_a_failed_adoption_deletes_only_what_covey_has_created(site):
