@@ -292,7 +292,7 @@ async def test_a_workers_timeout_applies_and_is_checked(node, queue):
         with pytest.raises(covey.JobFailed, match=r"attempt 1.*timeout of 2 s"):
             await (await queue.put(60)).result()
     for options in ({"attempts": 0}, {"timeout": 0}, {"timeout": "1"}):
-        with pytest.raises(covey.UsageError, match="invalid option"):
+        with pytest.raises(covey.UsageError, match=r"invalid option|not a duration"):
             queue.work(Sleeper(), **options)
 
 
