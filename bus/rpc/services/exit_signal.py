@@ -100,18 +100,18 @@ class _ExitAfterDrain:
     """A signal handler that calls the program's own. It postpones only the first exit, so a second signal ends that."""
 
     def __init__(self, handler: SignalHandler) -> None:
-        self.handler = handler
+        self.__wrapped__ = handler
         self._has_postponed = False
         self._task: asyncio.Task[None] | None = None
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         loop = next((loop for loop in _drains.values() if loop.is_running()), None)
         if loop is None:
-            self.handler(number, frame)
+            self.__wrapped__(number, frame)
             return
         uncancelled = [task for task in asyncio.all_tasks(loop) if not task.cancelling()]
         try:
-            self.handler(number, frame)
+            self.__wrapped__(number, frame)
         except SystemExit as request:
             if self._has_postponed or any(other._has_postponed for other in _installed_wrappers().values()):
                 raise
@@ -164,4 +164,4 @@ def draining_before_exit(drain: Drain) -> Iterator[None]:
         _drains.pop(drain, None)
         if not _drains:
             for number, wrapper in _installed_wrappers().items():
-                signal.signal(number, wrapper.handler)
+                signal.signal(number, wrapper.__wrapped__)

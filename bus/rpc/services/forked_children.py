@@ -16,6 +16,8 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
 
+from . import child_signals  # noqa: F401  # Its hooks must be in place wherever a handler runs.
+
 T = TypeVar("T")
 
 before_child_exits: list[Callable[[], None]] = []
