@@ -93,10 +93,15 @@ class _Process:
 
     def reset(self, is_child: bool = True) -> None:
         """Start afresh in a forked child, where another thread may have held the lock."""
-        self.reconnect_lock = threading.RLock()
+        self._reconnect_locks: dict[int, threading.RLock] = {}
         self.open_connections: dict[Connection, tuple[LoopThread, SendQueue]] = {}
         self.is_exiting = False
         self.is_child = is_child
+
+    @property
+    def reconnect_lock(self) -> threading.RLock:
+        """The lock is made on first use, because gunicorn lets gevent replace its class only after the fork."""
+        return self._reconnect_locks.setdefault(os.getpid(), threading.RLock())
 
     def queue_of(self, bus: Connection) -> SendQueue:
         """Return the queue of an open connection."""

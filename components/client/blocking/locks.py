@@ -13,7 +13,7 @@ from typing import Any, Self
 
 from ....errors import ConnectionLost
 from ..locks.client import Held, Lease, Lock
-from .loop_thread import LoopThread
+from .loop_thread import LoopThread, threads_are_greenlets
 from .methods import Forwarded, SyncForm, make_blocking
 
 INTERRUPT = signal.SIGRTMIN + 7
@@ -32,6 +32,8 @@ def _interrupt(*_: object) -> None:
 def _can_interrupt() -> bool:
     """Install the handler, unless this is not the main thread or the program uses the signal itself."""
     if threading.current_thread() is not threading.main_thread():
+        return False
+    if threads_are_greenlets():  # The handler would raise in whichever greenlet was running.
         return False
     if signal.getsignal(INTERRUPT) is signal.SIG_DFL:
         # The handler is never removed, because a late signal would end the process.

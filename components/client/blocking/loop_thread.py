@@ -46,11 +46,25 @@ def _cancel_task_of(coroutine: Coroutine[Any, Any, Any]) -> None:
             task.cancel()
 
 
+def threads_are_greenlets() -> bool:
+    """Return whether gevent has patched this process."""
+    monkey = sys.modules.get("gevent.monkey")
+    return bool(monkey and monkey.is_module_patched("threading"))
+
+
+def _new_loop() -> asyncio.AbstractEventLoop:
+    if threads_are_greenlets():
+        from .gevent_loop import GeventLoop
+
+        return GeventLoop()
+    return asyncio.new_event_loop()
+
+
 class LoopThread:
     """An event loop that runs functions and coroutine functions for other threads."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
+        self._loop = _new_loop()
         self._stopped: asyncio.Future[None] = self._loop.create_future()
         self._lock = threading.RLock()
         self._closed = threading.Event()
