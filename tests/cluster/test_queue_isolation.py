@@ -5,24 +5,28 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
 import signal
 import subprocess
 import sys
 import threading
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 
 import covey
 import psutil
 import pytest
+from covey.bus.codec import encode_item
+from covey.components.client.queues.isolation.runner import Isolation
 from covey.plugins.builtin.tracing.middleware import OpenTelemetry
 from covey.testing import Node, running_cluster
 from opentelemetry import trace
+from support.children import ALL_TERMINATED
 from support.queues import isolated
-from support.waiting import TIMEOUT_SECONDS, block_until
+from support.waiting import TIMEOUT_SECONDS, block_until, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("queue-isolation")]
 
@@ -195,7 +199,7 @@ def test_exceptions_arrive_whole(queue):
 
 
 def test_the_handler_can_fork_use_a_pool_and_leave_a_thread(queue):
-    assert run(queue, "use_processes") == [1, 2, 5]
+    assert run(queue, "use_processes") == [1, 2, *ALL_TERMINATED, 5]
 
 
 def test_a_finished_job_leaves_no_daemon(queue, tmp_path):
@@ -207,6 +211,30 @@ def test_a_timeout_ends_the_process_and_its_daemon(queue, tmp_path):
     with pytest.raises(covey.JobFailed, match="timeout"):
         run(queue, "start_daemon", tmp_path / "pids", True, timeout=2)
     wait_until_gone(*read_pids(tmp_path / "pids")[:2])
+
+
+def test_a_job_that_times_out_cleans_up_and_tells_where_it_hung(node, queue, tmp_path, caplog):
+    """If the dispatcher had reclaimed the job first, its error would have no traceback."""
+    job = queue.put(["hang", tmp_path / "state", "once"], attempts=1, timeout=2)
+    with pytest.raises(covey.JobFailed, match="exceeded its timeout of 2 s"):
+        job.result(TIMEOUT_SECONDS)
+    assert (tmp_path / "state").read_text() == "cleaned up"
+    error = node.call("covey-queue", "job", queue=queue.name, id=job.id)["error"]
+    assert "os.read(os.pipe()[0], 1)" in error["traceback"]
+    assert "os.read(os.pipe()[0], 1)" in caplog.text
+
+
+@pytest.mark.parametrize(("how", "state"), [("twice", "cleaned up"), ("in C", "hanging")])
+async def test_a_handler_that_has_to_be_killed_tells_where_it_hung_too(tmp_path, how, state):
+    path = tmp_path / "state"
+    with closing(Isolation(isolated.handle, 1)) as isolation:
+        attempt = asyncio.create_task(isolation.run(covey.RunningJob("q", "1"), encode_item(["hang", str(path), how])))
+        await wait_until(path.exists)
+        attempt.cancel()
+        with pytest.raises(asyncio.CancelledError) as raised:
+            await attempt
+    assert re.search(r'isolated\.py", line \d+ in hang', str(raised.value.__cause__))
+    assert path.read_text() == state
 
 
 def test_the_worker_outlasts_a_killed_keeper_and_fork_server(queue, tmp_path):
@@ -336,6 +364,19 @@ def test_pipes_input_files_databases_and_threads_cannot_be_shared_either(tmp_pat
     assert not [name for name in ("pipe:[", "/source", "/db", "the thread pool_0") if name not in found]
 
 
+NATIVE_THREAD = """
+import ctypes
+libc = ctypes.CDLL(None); thread = ctypes.c_ulong()
+libc.pthread_create(ctypes.byref(thread), None, libc.pause, None); libc.pthread_setname_np(thread, b"native-pool")
+"""
+
+
+def test_a_thread_that_threading_does_not_list_cannot_be_shared(node, tmp_path):
+    with working_with(node, tmp_path, NATIVE_THREAD, "IMPORTED_BY == os.getpid()") as (queue, log):
+        assert run(queue) is True
+    assert "cannot share the native thread native-pool" in log.read_text()
+
+
 def test_covey_connections_logs_and_output_files_need_no_further_import(node, tmp_path):
     setup = (
         "bus = covey.connect_sync(middleware=[OpenTelemetry()]); bus.call('bus', 'ping'); out = open('out', 'w');"
@@ -358,9 +399,11 @@ def test_files_are_flushed_and_a_failed_flush_fails_the_job(node, tmp_path, more
             run(queue, "/dev/full")
 
 
-def test_numpys_global_generator_is_reseeded(node, tmp_path):
-    with working_with(node, tmp_path, "import numpy.random", "float(numpy.random.random())") as (queue, _):
+def test_numpy_needs_no_further_import_and_its_global_generator_is_reseeded(node, tmp_path):
+    setup = "os.environ['OPENBLAS_NUM_THREADS'] = '2'; import numpy.random"
+    with working_with(node, tmp_path, setup, "float(numpy.random.random())") as (queue, log):
         assert run(queue) != run(queue)
+    assert log.read_text() == ""
 
 
 def test_an_import_that_fails_in_an_attempt_fails_only_that_attempt(node, tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import inspect
 import logging
 import math
@@ -12,11 +13,10 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import suppress
-from functools import partial
-from typing import IO, Any
+from contextlib import contextmanager, suppress
+from typing import IO, Any, NoReturn
 
 from ....bus.rpc.services.execution import CANCELLED_DEADLINE, Execution, thread_execution
 from ....bus.rpc.services.handler_threads import make_harmless
@@ -27,7 +27,7 @@ from ..queues.handler import JobFunction
 from ..queues.isolation.context import flush_spans
 from ..queues.isolation.exceptions import PackedError
 from ..queues.isolation.log_records import ForwardingHandler
-from ..queues.isolation.runner import STOP_SIGNALS
+from ..queues.isolation.runner import INTERRUPT_SIGNAL, STACK_END, JobInterrupted
 from ..queues.results import encode_result
 from .import_state import find_files, flush_files
 
@@ -47,12 +47,12 @@ def run_attempt(
         return
     outcome: bytes | PackedError | None
     try:
-        function = load()
-        _reset_signals_in_forks()
-        logging.root.addHandler(ForwardingHandler(leash))
-        context.restore()
-        _watch_for_cancellation(leash)
-        outcome = _call(function.bind(job, encoded_body))
+        with _interruptible(channel):
+            function = load()
+            logging.root.addHandler(ForwardingHandler(leash))
+            context.restore()
+            _watch_for_cancellation(leash)
+            outcome = _call(function.bind(job, encoded_body))
     except BaseException as error:
         if os.getpid() != pid:
             raise
@@ -65,8 +65,9 @@ def run_attempt(
     except OSError as error:
         if not isinstance(outcome, PackedError):  # A job whose writes are lost has not succeeded.
             outcome = PackedError.pack(error)
+    signal.signal(INTERRUPT_SIGNAL, signal.SIG_DFL)  # Threads that the handler has left get no further time.
     with suppress(ConnectionError):  # The worker has died or given up.
-        channel.sendall(pickle.dumps(outcome))
+        channel.sendall(STACK_END + pickle.dumps(outcome))
         channel.shutdown(socket.SHUT_WR)
 
 
@@ -100,22 +101,24 @@ def _watch_for_cancellation(leash: socket.socket) -> None:
     threading.Thread(target=watch, name="covey-cancellation", daemon=True).start()
 
 
-def _reset_signals_in_forks() -> None:
-    """Let SIGTERM end the processes that the handler forks, as `multiprocessing` expects when it closes a pool.
+@contextmanager
+def _interruptible(channel: socket.socket) -> Iterator[None]:
+    """Let the keeper's signal raise JobInterrupted in the block. It does nothing afterwards.
 
-    The signals are blocked during a fork, because one that arrived before the reset would be ignored.
+    Python runs a signal handler only once C code returns, which may be never. `faulthandler` sends the stack at once.
     """
-    unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, STOP_SIGNALS)
-    ignore = signal.getsignal(signal.SIGTERM)
 
-    def reset() -> None:
-        for number in STOP_SIGNALS:
-            if signal.getsignal(number) is ignore:
-                signal.signal(number, signal.SIG_DFL)
-        unblock()
+    def interrupt(*_: object) -> NoReturn:
+        raise JobInterrupted("the job has timed out or was cancelled")
 
-    block = partial(signal.pthread_sigmask, signal.SIG_BLOCK, STOP_SIGNALS)
-    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
+    signal.signal(INTERRUPT_SIGNAL, interrupt)
+    faulthandler.register(INTERRUPT_SIGNAL, channel.fileno(), all_threads=False, chain=True)
+    signal.siginterrupt(INTERRUPT_SIGNAL, True)  # `faulthandler` has asked the kernel to resume blocked system calls.
+    try:
+        yield
+    finally:
+        faulthandler.unregister(INTERRUPT_SIGNAL)
+        signal.signal(INTERRUPT_SIGNAL, signal.SIG_IGN)
 
 
 def _deliver_output() -> None:

@@ -13,6 +13,7 @@ import io
 import os
 import stat
 import threading
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from logging.handlers import SysLogHandler
@@ -24,6 +25,12 @@ from ..blocking.connection import close_connections
 
 _BUFFERED_TYPES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
+_HARMLESS_THREADS = ("ZMQbg/", "jemalloc_bg_thd")
+"""The names of native threads that a child does not miss: it gets a new ZeroMQ context, and jemalloc needs none."""
+
+THREAD_EXIT_SECONDS = 1.0
+"""How long the kernel may go on listing a thread that has been joined."""
+
 
 class Baseline:
     """The descriptors and threads that this process has before the import."""
@@ -31,6 +38,7 @@ class Baseline:
     def __init__(self) -> None:
         self._targets = {*_list_descriptors().values(), "/dev/urandom"}
         self._threads = set(threading.enumerate())
+        self._native_threads = _list_native_threads()
 
     def find_unshareable(self) -> list[str]:
         """Name what the import has left that attempts cannot share; raises UsageError if it cannot be repeated either.
@@ -54,10 +62,34 @@ class Baseline:
                     unshareable.append(f"{target} (descriptor {descriptor})")
                 elif not flags & os.O_APPEND:
                     overwritten.append(target)
+        if not unshareable:
+            unshareable = [f"the native thread {name}" for name in self._find_lasting_threads()]
         if unshareable and overwritten:
             problem = f"attempts cannot share {unshareable[0]}, and an import by each would overwrite {overwritten[0]}"
             raise UsageError(problem, "open that file for appending, or under the main guard")
         return unshareable
+
+    def _find_lasting_threads(self) -> list[str]:
+        """Name the import's native threads that outlast a fork. A fork-safe pool, like OpenBLAS's, ends first."""
+        if self._name_new_threads():
+            os.waitpid(os.fork() or os._exit(0), 0)
+        deadline = time.monotonic() + THREAD_EXIT_SECONDS
+        while (names := self._name_new_threads()) and time.monotonic() < deadline:
+            time.sleep(0.01)
+        return sorted(names)
+
+    def _name_new_threads(self) -> set[str]:
+        new = {name for thread_id, name in _list_native_threads().items() if thread_id not in self._native_threads}
+        return {name for name in new if not name.startswith(_HARMLESS_THREADS)}
+
+
+def _list_native_threads() -> dict[int, str]:
+    """Return the name of each thread by its id, including those of libraries, which `threading` does not list."""
+    names = {}
+    for task in Path("/proc/self/task").iterdir():
+        with suppress(OSError):  # It has ended meanwhile.
+            names[int(task.name)] = (task / "comm").read_text(errors="replace").strip()
+    return names
 
 
 def _list_descriptors() -> dict[int, str]:

@@ -27,7 +27,7 @@ from ..queues.handler import JobFunction
 from ..queues.isolation.context import find_variables
 from ..queues.isolation.exceptions import PackedError
 from ..queues.isolation.log_records import reset_loggers
-from ..queues.isolation.runner import STOP_SIGNALS, ImportReport, Setup
+from ..queues.isolation.runner import INTERRUPT_SIGNAL, STOP_SIGNALS, ImportReport, Setup
 from .attempt import run_attempt
 from .import_state import Baseline, find_files, flush_files
 
@@ -35,7 +35,10 @@ PR_SET_CHILD_SUBREAPER = 36
 """From linux/prctl.h. Python has no wrapper for it."""
 
 GRACE_SECONDS = 0.5
-"""How long an attempt's process may clean up before it is killed. A drain waits longer than this for its slots."""
+"""How long an attempt's process may take to end by itself, before it is interrupted."""
+
+UNWIND_SECONDS = 0.75
+"""How long it may then clean up, before it is killed. `claims.STOP_SECONDS` must exceed the sum of both."""
 
 REAP_SECONDS = 1.0
 """Seconds between a keeper's checks for orphans that have exited while the attempt goes on."""
@@ -70,6 +73,7 @@ def main() -> None:
         _kill_descendants()
         return
     gc.freeze()  # A collection in a child would write to, and so copy, the pages of all these objects.
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)  # The keepers inherit this mask, but no handler.
     _supervise(_Keeper(partial(run_attempt, load, files), attempts, worker), setup.concurrency)
 
 
@@ -105,7 +109,7 @@ def _respond(channel: socket.socket, report: ImportReport | PackedError) -> None
 
 def _set_signals() -> None:
     def ignore(*_: object) -> None:
-        """Do nothing. Unlike SIG_IGN, a function is not inherited by commands."""
+        """Do nothing. Unlike SIG_IGN, a function is inherited neither by commands nor by forks: see `child_signals`."""
 
     for number in STOP_SIGNALS:
         signal.signal(number, ignore)
@@ -228,7 +232,9 @@ class _Keeper:
         attempt = pidfd_open(process.pid)
         while not _wait_for_end([attempt, self._worker, leash.fileno()], REAP_SECONDS):
             _reap_orphans(process.pid)
-        _wait_for_end([attempt, self._worker], GRACE_SECONDS)
+        if not _wait_for_end([attempt, self._worker], GRACE_SECONDS):
+            os.kill(process.pid, INTERRUPT_SIGNAL)
+            _wait_for_end([attempt, self._worker], UNWIND_SECONDS)
         os.close(attempt)
         process.kill()
         process.join()
@@ -241,4 +247,5 @@ class _Keeper:
     def _enter_attempt(self, channel: socket.socket, leash: socket.socket) -> None:
         self._attempts.close()
         os.close(self._worker)
+        _set_signals()
         self._run(channel, leash)

@@ -26,6 +26,12 @@ log = logging.getLogger(f"{__package__}.worker")  # Programs configure their log
 AFTER_STALL_SECONDS = 1.0
 """How long a timeout that fires late waits for an outcome. An isolated attempt's processes must end within it."""
 
+STOP_SECONDS = 1.5
+"""How long a cancelled handler may clean up before its job is reported or given back.
+
+An isolated one has been killed by then. The rest of `TIMEOUT_GRACE_SECONDS` is left for the report.
+"""
+
 
 class Parked:
     """The job's cancelled handler still runs, and a job takes at most one slot.
@@ -116,6 +122,8 @@ class Claims:
             self.states[claim] = state if isinstance(state, Outcome) else Abandoned()
         elif state is not attempt:
             attempt.context.copy().run(log_late_failure, attempt.job, task)
+        elif attempt.timeout_error:
+            self._report_timeout(claim, attempt)
         elif task.cancelled() and self._is_interrupted():
             self.give_back(claim)  # This reaches a thread. The job is not at fault, so it has no outcome.
         else:
@@ -128,7 +136,15 @@ class Claims:
             self._loop.call_later(AFTER_STALL_SECONDS, self._time_out, claim, attempt, seconds, due_at)
         elif self.states.get(claim) is attempt and not attempt.task.done():
             attempt.cancel()
-            error = Timeout(f"the job exceeded its timeout of {seconds:g} s")
+            attempt.timeout_error = Timeout(f"the job exceeded its timeout of {seconds:g} s")
+            if self._handler.is_isolated:  # Its process soon ends, and tells where it hung.
+                self._loop.call_later(STOP_SECONDS, self._report_timeout, claim, attempt)
+            else:
+                self._report_timeout(claim, attempt)
+
+    def _report_timeout(self, claim: Claim, attempt: Attempt) -> None:
+        if self.states.get(claim) is attempt and (error := attempt.timeout_error):
+            error.__cause__ = attempt.interruption
             self._keep_outcome(claim, attempt.context.copy().run(failure_outcome, claim, attempt.job, error))
 
     def _time_out_parked(self, claim: Claim, job: RunningJob, seconds: float) -> None:

@@ -20,7 +20,7 @@ from ....bus.rpc.services.exit_signal import is_from_signal
 from ....bus.rpc.services.forked_children import await_ending_children
 from ....bus.rpc.services.handler_threads import HandlerThreads, make_harmless
 from ....controllers.api import progress
-from ....errors import UsageError
+from ....errors import Timeout, UsageError
 from ..handler_signature import BodyDecoder, HandlerSignature
 from .results import encode_result
 
@@ -77,6 +77,7 @@ class JobHandler:
     def __init__(self, bus: Client, queue: str, function: Callable[..., Any], concurrency: int, isolate: bool) -> None:
         self._function = JobFunction(function)
         self.is_async = self._function.is_async
+        self.is_isolated = isolate
         self.queue = queue
         self.concurrency = concurrency
         self._isolation: Isolation | None = None
@@ -124,6 +125,9 @@ class Attempt:
         self.job = job
         self.is_overdue = False
         """Whether its timeout has passed during a stall of this process, which gives it a little more time."""
+        self.timeout_error: Timeout | None = None
+        self.interruption: BaseException | None = None
+        """The exception with which an isolated handler has ended after its cancellation."""
         self._handler = handler
         self._execution = Execution(math.inf)
         self._control = progress.Control(report=lambda message, fraction: None)
@@ -135,7 +139,7 @@ class Attempt:
     def cancel(self) -> None:
         """Cancel an async handler. In a plain one, `covey.cancelled` becomes true and further calls raise Timeout.
 
-        An isolated handler is then killed, unless it returns at once.
+        An isolated handler is then interrupted and killed, unless it returns at once.
         """
         if self._control.requested.is_set():
             return
@@ -161,6 +165,9 @@ class Attempt:
         executions[task] = self._execution
         try:
             return await self._handler.call(job, body)
+        except asyncio.CancelledError as cancellation:
+            self.interruption = cancellation.__cause__
+            raise
         finally:
             del executions[task]
             await self._wait_for_thread()

@@ -50,7 +50,8 @@ def failure_outcome(claim: Claim, job: RunningJob, error: BaseException) -> Outc
     else:
         level = logging.WARNING
     subject = f"attempt {job.attempt} of {job.attempts} at the job {job.id} of '{job.queue}'"
-    unexpected = None if isinstance(error, CoveyError) else error
+    shows_where_it_hung = error.__traceback__ is None and error.__cause__ is not None  # As an isolated job's timeout.
+    unexpected = error if shows_where_it_hung or not isinstance(error, CoveyError) else None
     log.log(level, "%s failed: %s", subject, description.message, exc_info=unexpected)
     return Outcome(claim.id, claim.claim, error=description, retry_after=delay, final=is_final)
 

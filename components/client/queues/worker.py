@@ -43,16 +43,13 @@ from ...interfaces.queue import (
     call_queue,
 )
 from .calls import CALL_TIMEOUT_SECONDS, RETRY_SECONDS, repeat_in_outage, start_component_if_missing
-from .claims import Claims
+from .claims import STOP_SECONDS, Claims
 from .handler import JobHandler
 
 log = logging.getLogger(__name__)
 
 START_SECONDS = 10.0
 """How long a new worker waits for an outage to end. After that, it goes on trying in the background."""
-
-CLEANUP_SECONDS = 1.0
-"""How long the handlers that a drain has cancelled may clean up, before other workers get their jobs."""
 
 LEAVE_SECONDS = 3.0
 """How long a worker repeats its last exchange."""
@@ -159,7 +156,7 @@ class Worker:
             log.warning("giving back %d unfinished jobs of the queue '%s'", unfinished, self._queue)
         self._cancel_all()
         # This task may have been cancelled. In Python 3.11.2, a timeout would then raise CancelledError in it.
-        await asyncio.create_task(self._changed.until(lambda: not self._claims.busy_slots, CLEANUP_SECONDS))
+        await asyncio.create_task(self._changed.until(lambda: not self._claims.busy_slots, STOP_SECONDS))
         await self._report_leaving(unfinished)
 
     def _is_drained(self) -> bool:

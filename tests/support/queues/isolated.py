@@ -11,10 +11,13 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
 
 import covey
+
+from support.children import terminate_children
 
 IMPORTED_BY = os.getpid()
 tenant: ContextVar[str] = ContextVar("tenant", default="nobody")
@@ -90,7 +93,7 @@ def use_processes() -> list[int]:
     if not child:
         sys.exit(5)
     threading.Thread(target=time.sleep, args=(600,)).start()
-    return [*results, os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])]
+    return [*results, *terminate_children(), os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])]
 
 
 def start_daemon(path: str, then_hang: bool) -> None:
@@ -99,6 +102,23 @@ def start_daemon(path: str, then_hang: bool) -> None:
     Path(path).write_text(f"{daemon.strip()} {os.getpid()} {os.getppid()}\n")
     while then_hang:
         ctypes.PyDLL(None).sleep(600)
+
+
+def hang(path: str, how: str) -> None:
+    """Hang in Python, or in C code that holds the GIL and never returns. Write to a file in the clean-up."""
+    try:
+        Path(path).write_text("hanging")
+        if how == "in C":
+            mutex = ctypes.create_string_buffer(64)
+            for _ in range(2):
+                ctypes.PyDLL(None).pthread_mutex_lock(mutex)
+        while True:
+            with suppress(Exception):
+                os.read(os.pipe()[0], 1)
+    finally:
+        Path(path).write_text("cleaned up")
+        if how == "twice":
+            time.sleep(600)
 
 
 def wait_for_cancellation(path: str) -> None:

@@ -15,9 +15,11 @@ program may need itself. It also dies of SIGTERM, and its children outlive a wor
 
 For each attempt, the worker passes two sockets to whichever keeper is idle:
 
-- The *channel* carries the request to the attempt's process, and the result or the exception back.
+- The *channel* carries the request to the attempt's process. The response is the stack at which the handler was
+  interrupted, if it was, then `STACK_END`, and then the result or the exception.
 - The *leash* carries log records, and finally the exit code, which the keeper sends once nothing is left running.
-  The worker shuts down its side to end the attempt. `covey.cancelled` then becomes true, and SIGKILL follows shortly.
+  The worker shuts down its side to end the attempt. `covey.cancelled` then becomes true. If the process goes on, the
+  keeper sends `INTERRUPT_SIGNAL`, which raises an exception in the handler, and finally SIGKILL.
 
 Only the worker ends these processes. They ignore SIGTERM and SIGINT, so that a signal to a whole unit drains the jobs.
 """
@@ -48,6 +50,10 @@ log = logging.getLogger(__name__)
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
+INTERRUPT_SIGNAL = signal.SIGRTMIN + 8
+
+STACK_END = b"\0"
+
 SLOW_IMPORT_SECONDS = 10.0
 """How long a fork server may import the handler before the worker logs a warning."""
 
@@ -77,6 +83,10 @@ class ImportReport(msgspec.Struct, frozen=True):
     unshareable: list[str]
 
 
+class JobInterrupted(BaseException):
+    """Raised in an isolated handler that goes on after its timeout or cancellation."""
+
+
 class Isolation:
     """Runs a function's attempts in processes; raises UsageError if another process cannot import the function."""
 
@@ -100,23 +110,28 @@ class Isolation:
             self._server.close()
 
     async def run(self, job: object, encoded_body: bytes) -> msgspec.Raw | None:
-        """Run one attempt, and return its encoded result. Even if cancelled, wait until its processes have ended."""
+        """Run one attempt, and return its encoded result.
+
+        Even if cancelled, wait until its processes have ended. The cancellation's cause then shows where they were.
+        """
         server = await self.start()
         request = pickle.dumps((job, encoded_body, server.ready.result().capture()))
         channel, leash = await server.open_attempt()
         with channel, leash:
             ending = asyncio.create_task(_follow_leash(leash))
+            exchange = asyncio.create_task(_exchange(channel, request))
+            cancellation = None
             try:
-                response = await _exchange(channel, request)
-            finally:
-                leash.shutdown(socket.SHUT_WR)
-                exit_code = await ending
-        try:
-            outcome: bytes | PackedError | None = pickle.loads(response)
-        except (EOFError, pickle.UnpicklingError):
-            raise _describe_crash(exit_code) from None
-        if isinstance(outcome, PackedError):
-            raise outcome.unpack()
+                await asyncio.wait([exchange])  # Unlike a plain `await`, this does not pass a cancellation on.
+            except asyncio.CancelledError as error:
+                cancellation = error
+            leash.shutdown(socket.SHUT_WR)
+            response, exit_code = await asyncio.gather(exchange, ending)
+        outcome = _read_outcome(response, exit_code)
+        if cancellation:
+            raise cancellation from (outcome if isinstance(outcome, BaseException) else None)
+        if isinstance(outcome, BaseException):
+            raise outcome
         return None if outcome is None else msgspec.Raw(outcome)
 
 
@@ -241,6 +256,18 @@ async def _follow_leash(leash: socket.socket) -> int | None:
             handle_record(message)
             await asyncio.sleep(0)  # `sock_recv` need not yield, and a handler may log without a pause.
     return None
+
+
+def _read_outcome(response: bytes, exit_code: int | None) -> bytes | BaseException | None:
+    """Return an attempt's encoded result or its exception."""
+    stack, _, pickled = response.partition(STACK_END)
+    try:
+        outcome: bytes | PackedError | None = pickle.loads(pickled)
+    except (EOFError, pickle.UnpicklingError):
+        if stack:
+            return InternalError(f"the interrupted handler has not returned. {stack.decode(errors='replace').rstrip()}")
+        return _describe_crash(exit_code)
+    return outcome.unpack() if isinstance(outcome, PackedError) else outcome
 
 
 def _describe_crash(exit_code: int | None) -> InternalError:
