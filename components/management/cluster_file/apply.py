@@ -38,7 +38,7 @@ from ...dcm.compare_and_swap import compare_and_swap
 from ...dcm.lifecycle.rpc_context import RpcContext
 from ...dcm.node.cluster_queries import read_hold
 from ...dcm.node_transactions import Transaction
-from ...interfaces.cluster_file import Applied, Change, ContentSource, Origin, Question, RolledBack
+from ...interfaces.cluster_file import Applied, Change, ContentSource, NodeChange, Origin, Question, RolledBack
 from ...interfaces.hold import HELD
 from ...interfaces.resources import call_resources
 from ...registry.settings import MAX_OPERATIONS
@@ -46,6 +46,7 @@ from ...sections import versions
 from ...sections.owners import entry_path, list_affected
 from ...sections.plan import MAX_AUDITED_CHANGES, ClusterFile, Plan, Planner
 from ...sections.service import TIMEOUT_SECONDS
+from ..declared.apply.halted_plan import read_halts
 from ..declared.model.declaration import FILE_CLASS
 from ..declared.store.leftovers import read_leftovers
 from ..declared.store.removals import read_removals
@@ -81,6 +82,7 @@ class _Conditions(NamedTuple):
     if_version: int | None = None
     ask: Sequence[Question] = ()
     confirmed: str | None = None
+    if_reversible: bool = False
 
 
 class ClusterFileHandlers:
@@ -109,6 +111,8 @@ class ClusterFileHandlers:
         undefine: list[tuple[str, str, str]] | None = None,
         sources: dict[str, ContentSource] | None = None,
         take_over: bool = False,
+        attempts: list[str] | None = None,
+        if_reversible: bool = False,
     ) -> Applied:
         """Apply a cluster file in one transaction.
 
@@ -121,17 +125,20 @@ class ClusterFileHandlers:
         `if_version`. `sources` describes the file of each `{source: PATH}`; see `resources.content_stage`.
 
         `undefine` has the class, key and node name of resources that are no longer declared, for their nodes to remove.
+        `attempts` has the `halted_step` of each row of the plan whose `next_action` is to be taken.
+        With `if_reversible`, raises Refused if the plan has an irreversible step.
 
         A file prunes only the entries of its `owner`, and changes those of another only with `take_over`. With
         `sections`, a file without an owner may change any entry, which keeps its owner.
         """
-        conditions = _Conditions(if_version, ask or (), confirmed)
+        conditions = _Conditions(if_version, ask or (), confirmed, if_reversible)
         cluster_file = ClusterFile(
             text,
             file,
             prune,
             sources=sources or {},
             undefine=undefine or [],
+            attempts=attempts or [],
             take_over=take_over,
             is_single_command=sections is not None,
         )
@@ -149,6 +156,8 @@ class ClusterFileHandlers:
         ask: list[Question] | None = None,
         confirmed: str | None = None,
         undefine: list[tuple[str, str, str]] | None = None,
+        attempts: list[str] | None = None,
+        if_reversible: bool = False,
     ) -> RolledBack:
         """Apply a whole version, deleting the settings that it lacks. Returns and raises like `cluster_apply`.
 
@@ -172,8 +181,8 @@ class ClusterFileHandlers:
         current = await self._history.current()
         rollback = Rollback(version, wanted, current, owner, summaries)
         is_repeated = version == finishable and not rollback.sections
-        if is_repeated or await self._has_later_removals(version, owner):
-            rollback.include("resources")  # Its planner adds, cancels or lists removals, even without a change.
+        if is_repeated or await self._has_later_removals(version, owner) or await read_halts(self._bus):
+            rollback.include("resources")  # Its planner deals with removals and halted steps, even without a change.
         if missing := sorted(rollback.sections.keys() - (await self._planners.read_settings(0)).keys()):
             message = f"version {version} changes the section '{missing[0]}', and no component of this node serves it"
             raise Refused(message, "see `covey plugin ls`, or use another node")
@@ -186,10 +195,11 @@ class ClusterFileHandlers:
             rollback_to=version,
             is_repeated=is_repeated,
             undefine=undefine or [],
+            attempts=attempts or [],
             owner=owner,
             restored_owners=wanted.owners,
         )
-        conditions = _Conditions(if_version, ask or (), confirmed)
+        conditions = _Conditions(if_version, ask or (), confirmed, if_reversible)
         try:
             applied = await self.apply(request, file, conditions, plan=plan)
         except InvalidFile as error:
@@ -204,6 +214,11 @@ class ClusterFileHandlers:
         skipped = await self._warn_of_skipped_files(version, owner, known_paths)
         applied = msgspec.structs.replace(applied, warnings=[*rollback.warnings, *(applied.warnings or ()), *skipped])
         return RolledBack(**msgspec.structs.asdict(applied), version=version)
+
+    @verb(Role.OPERATOR)
+    async def cluster_halted_steps(self) -> list[NodeChange]:
+        """Return a row, as in a plan, for each deletion or restore of a resource that awaits a decision."""
+        return [halt.as_row() for halt in await read_halts(self._bus)]
 
     @verb(Role.OPERATOR)
     async def cluster_dump(self, *, version: int | None = None, owner: str | None = None) -> dict[str, Any]:
@@ -245,9 +260,11 @@ class ClusterFileHandlers:
             planners = await self._planners.find(sections, file.text)
             version = await self._read_version(conditions)
             planned = await self._plan_file(msgspec.structs.replace(file, version=version), planners)
+            if conditions.if_reversible:
+                _require_reversible(planned, file)
             if request.role < planned.role:
                 planned.warnings.append(f"applying these changes requires the role {planned.role.name.lower()}")
-            result = _apply_result(planned, None, version, plan=True)
+            result = _apply_result(planned, file, None, version, plan=True)
             return msgspec.structs.replace(result, changes=await show_contents(self._bus, result.changes))
         if file.rollback_to is None:
             audited = self._rpc.audited(
@@ -385,6 +402,8 @@ class ClusterFileHandlers:
         if combined.changes and await read_hold(self._bus) is not None:
             combined.warnings.append(f"changes of declared resources and failover services wait: {HELD}")
             combined.effects = []
+        if "resources" not in present and not file.is_single_command:  # Otherwise that section's planner adds them.
+            combined.node_changes += await self.cluster_halted_steps()
         await plan_endings(self._bus, self._history, file, combined)
         writes = len(combined.put) + len(combined.delete)
         if combined.owners.after != combined.owners.before:
@@ -412,13 +431,15 @@ class ClusterFileHandlers:
             version = await self._read_version(conditions)
             plan = await self._plan_file(msgspec.structs.replace(file, version=version), planners)
             record.update(_audit_details(plan))
+            if conditions.if_reversible:  # Even an apply that writes nothing may resume a pending removal.
+                _require_reversible(plan, file)
             if not (plan.all_changes or plan.cancelled_removals or plan.must_commit):
                 return None, plan
             _require_role(request, plan)
-            if conditions.confirmed is not None and conditions.confirmed != _digest(plan):
+            if conditions.confirmed is not None and conditions.confirmed != _digest(plan, file):
                 message = "the changes or their effects are no longer those that were confirmed; nothing was changed"
                 raise ChangedMeanwhile(message, "run the command again to see the new ones")
-            must_ask = _apply_result(plan, None, version, plan=False).raises(conditions.ask)
+            must_ask = _apply_result(plan, file, None, version, plan=False).raises(conditions.ask)
             if must_ask:
                 record.update(count=0, changes=[], asked=True)
                 return None, plan
@@ -447,7 +468,7 @@ class ClusterFileHandlers:
         )
         if revision is not None:
             record["revision"] = revision
-        return plan, _apply_result(plan, revision, version, plan=must_ask)
+        return plan, _apply_result(plan, file, revision, version, plan=must_ask)
 
     async def _roll_out(self, plan: Plan, planners: list[Planner]) -> None:
         """Tell the planners of their committed changes, and add their warnings to the plan."""
@@ -474,10 +495,12 @@ def _file_paths(content: versions.Content) -> set[str]:
 
 
 def _audit_details(plan: Plan) -> dict[str, Any]:
-    """Describe a plan for the audit log. Cancellations come first, since the history has no record of them."""
+    """Describe a plan for the audit log. Cancellations and attempts come first, since the history omits them."""
     changes = [
         f"cancel the removal of {each.cls} {each.key} (resources/{each.name})" for each in plan.cancelled_removals
     ]
+    attempts = [row for row in plan.node_changes if row.is_another_attempt]
+    changes += [f"try again to {row.action} {row.cls} {row.key} on {row.nodes[0]}" for row in attempts]
     changes += [f"{change.action} {change.section}/{change.name}" for change in plan.all_changes]
     details: dict[str, Any] = {"count": len(changes), "changes": changes[:MAX_AUDITED_CHANGES]}
     if plan.owner:
@@ -495,10 +518,31 @@ def _require_role(request: Request, plan: Plan) -> None:
         steps.append(f"apply the changes of {', '.join(plan.privileged)}")
     if resources := [f"{each.cls} {each.key}" for each in plan.cancelled_removals]:
         steps.append(f"cancel the removal of {format_some(resources)}")
+    if attempts := [f"{row.cls} {row.key}" for row in plan.node_changes if row.is_another_attempt]:
+        steps.append(f"confirm another attempt for {format_some(attempts)}")
     if not steps:
         steps.append("finish the rollback")
     message = f"these changes require the role {plan.role.name.lower()}; nothing was changed"
     raise Denied(message, f"an admin must {' and '.join(steps)}")
+
+
+def _require_reversible(plan: Plan, file: ClusterFile) -> None:
+    if steps := _list_irreversible(plan, file):
+        message = f"the plan has irreversible steps for {format_some(steps)}; nothing was changed"
+        raise Refused(message, "to see them, use --plan instead of --if-reversible")
+
+
+def _list_irreversible(plan: Plan, file: ClusterFile) -> list[str]:
+    """Name the resources for which a plan has an irreversible step, each with its node."""
+    confirmed = set(file.undefine)
+    steps = {
+        f"{row.cls} {row.key} on {node}"
+        for row in plan.node_changes
+        for node in row.nodes
+        # The mark of a released resource is about its removal, which happens only if it is confirmed.
+        if row.is_irreversible and (row.action != "release" or (row.cls, row.key, node) in confirmed)
+    }
+    return sorted(steps)
 
 
 def without_duplicates(findings: list[Finding]) -> list[Finding]:
@@ -509,16 +553,18 @@ def without_duplicates(findings: list[Finding]) -> list[Finding]:
     return sort_findings(first.values())
 
 
-def _digest(plan: Plan) -> str:
-    """Identify what a user confirms: the changes with the values that they replace, interruptions and cancellations."""
+def _digest(plan: Plan, file: ClusterFile) -> str:
+    """Identify what a user confirms: the changes with the values that they replace, and what they entail."""
     changes = sorted(plan.all_changes, key=lambda change: (change.section, change.name))
     interruptions = [effect for effect in plan.effects if effect.interrupts]
-    # A removal is in flight during each of its retries, which must not make a confirmed cancellation fail.
+    # A call may begin or end while the user is asked, which must not make a confirmed cancellation fail.
     cancelled = [msgspec.structs.replace(each, is_in_flight=msgspec.UNSET) for each in plan.cancelled_removals]
-    return hashlib.sha256(msgspec.json.encode([changes, interruptions, cancelled], order="sorted")).hexdigest()
+    halted = sorted(row.halted_step for row in plan.node_changes if row.halted_step)  # They alter what a removal loses.
+    confirmed = [changes, interruptions, cancelled, halted, _list_irreversible(plan, file)]
+    return hashlib.sha256(msgspec.json.encode(confirmed, order="sorted")).hexdigest()
 
 
-def _apply_result(planned: Plan, revision: int | None, version: int, *, plan: bool) -> Applied:
+def _apply_result(planned: Plan, file: ClusterFile, revision: int | None, version: int, *, plan: bool) -> Applied:
     return Applied(
         plan=plan,
         changed=bool(planned.all_changes),
@@ -530,7 +576,7 @@ def _apply_result(planned: Plan, revision: int | None, version: int, *, plan: bo
         effects=planned.effects,
         current_version=version,
         unfinished={section: names for section, names in planned.unfinished.items() if names},
-        digest=_digest(planned) if plan else msgspec.UNSET,
+        digest=_digest(planned, file) if plan else msgspec.UNSET,
         owner=planned.owner or msgspec.UNSET,
         cancelled_removals=planned.cancelled_removals or msgspec.UNSET,
         owners=list_affected(planned.all_changes) or msgspec.UNSET,

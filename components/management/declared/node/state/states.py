@@ -62,7 +62,7 @@ class SetBack(_Stored, frozen=True, tag="set_back"):
 
 
 class Undefine(_Stored, frozen=True, tag="undefine"):
-    """Undoes the creation of a resource. Only a restorable class has this. 0.7.0 has recorded no `key`."""
+    """Undoes the creation of a file. Up to 0.8.0, any restorable class had this. 0.7.0 has recorded no `key`."""
 
     key: dict[str, Any] = {}
 
@@ -94,6 +94,25 @@ class Failure(_Stored, frozen=True):
 
     message: str
     turn: str = ""
+
+
+UNKNOWN_OUTCOME = "the outcome of its attempt is unknown"
+"""The `problem` of a data step from before its call until the controller responds."""
+
+
+class DataStep(_Stored, frozen=True):
+    """The last attempt to delete or restore the resource with this `key`, if its class holds data.
+
+    `removal` names the tombstone whose attempt it has used. A step with a `problem` is *halted* once its call has
+    ended, as `model/halts.py` explains. One without is a removal that has succeeded, or else a restoration that its
+    controller has postponed, and which must therefore have left nothing behind.
+    """
+
+    key: dict[str, Any]
+    problem: str
+    removal: str = ""
+    is_restoring: bool = False
+    id: str = ""
 
 
 class Settled(_Stored, frozen=True, tag="settled"):
