@@ -115,6 +115,12 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "event": 'Code == "doctor.jobs_failed"',
         "summary": "A queue has jobs that have failed and will not be tried again.",
     },
+    "jobs-failing": {
+        "class": "Finding",
+        "event": 'Code == "doctor.jobs_failing"',
+        "for": 35.0,  # This takes two readings, so that a brief outage of a database does not raise it.
+        "summary": "A queue has jobs that keep failing, and are still being retried.",
+    },
     "jobs-stalled": {
         "class": "Finding",
         "event": 'Code == "doctor.jobs_stalled"',

@@ -112,17 +112,19 @@ async def warn_of_restored_jobs(session: Session) -> None:
 
 
 async def list_jobs(
-    session: Session, queue: str, state: State | None, limit: int, *, newest_first: bool = False
+    session: Session, queue: str, state: State | None, limit: int, *, newest_first: bool = False, failing: bool = False
 ) -> JobList:
     """Return the first jobs, and warn if there are more."""
-    call = partial(call_queue(session).jobs, queue=queue, state=state, limit=limit)
+    options = {name: True for name, is_set in (("newest_first", newest_first), ("failing", failing)) if is_set}
+    call = call_queue(session).jobs(queue=queue, state=state, limit=limit, **options)
     try:
-        listing = await _result_if_queues_used(session, call(newest_first=True) if newest_first else call())
+        listing = await _result_if_queues_used(session, call)
     except BadArguments:
-        if not newest_first:
+        if not options:
             raise
-        # One of the two nodes lacks `DcmCapability.QUEUE_FORMAT_2`.
-        raise Refused("--newest needs this node and the registry's primary upgraded", "omit it") from None
+        # One of the two nodes lacks `DcmCapability.QUEUE_FORMAT_2`, or for `failing` runs 0.8.0 or earlier.
+        flag = "--failing" if failing else "--newest"
+        raise Refused(f"{flag} needs this node and the registry's primary upgraded", "omit it") from None
     if listing is None:
         return JobList(jobs=[], total=0)
     if 0 < len(listing.jobs) < listing.total:
@@ -140,7 +142,7 @@ async def fetch_job(session: Session, queue: str, job_id: str) -> JobDetails:
     return await _await_job_call(session, call_queue(session).job(queue=queue, id=job_id))
 
 
-async def list_completions(settings: Settings, queue: str | None, state: State | None) -> list[str]:
+async def list_completions(settings: Settings, queue: str | None, for_retry: bool) -> list[str]:
     """Return the names of the queues, or the ids in `queue`. After an error there are none."""
     with suppress(CoveyError, TimeoutError, OSError):
         async with (
@@ -149,9 +151,12 @@ async def list_completions(settings: Settings, queue: str | None, state: State |
         ):
             if queue is None:
                 return [each.name for each in await list_queues(session)]
-            listing = await list_jobs(session, queue, state, MAX_JOBS_PER_CALL)
+            jobs = (await list_jobs(session, queue, "failed" if for_retry else None, MAX_JOBS_PER_CALL)).jobs
+            if for_retry:
+                delayed = await list_jobs(session, queue, "delayed", MAX_JOBS_PER_CALL)
+                jobs += [job for job in delayed.jobs if job.error]
             # Anybody who adds a job chooses its id, and bash inserts a completion without quotes.
-            return [job.id for job in listing.jobs if shlex.quote(job.id) == job.id]
+            return [job.id for job in jobs if shlex.quote(job.id) == job.id]
     return []
 
 
@@ -226,20 +231,21 @@ async def publish_durably(session: Session, topic: str, body: Any, given_id: str
             session.warnings.append("no queue has subscribed to this topic, so the event was not stored")
 
 
-async def retry_jobs(session: Session, queue: str, job_id: str | None) -> Changed:
-    """Retry one job, or all that have failed."""
+async def retry_jobs(session: Session, queue: str, job_id: str | None, failing: bool) -> Changed:
+    """Retry one job, or all that have failed, or with `failing` the delayed ones that keep failing."""
     if job_id is not None:
         return await _await_job_call(session, call_queue(session).retry(queue=queue, id=job_id))
-    selection = await select_jobs(session, queue, "failed")
-    return await _change_in_batches(session, "retried", selection, partial(call_queue(session).retry, queue=queue))
+    selection = await select_jobs(session, queue, "delayed" if failing else "failed", failing)
+    retry = partial(call_queue(session).retry, queue=queue)
+    return await _change_in_batches(session, "retried", selection, partial(retry, failing=True) if failing else retry)
 
 
-async def select_jobs(session: Session, queue: str, state: State | None) -> Selection:
+async def select_jobs(session: Session, queue: str, state: State | None, failing: bool = False) -> Selection:
     """Count the jobs in `state` without fetching them.
 
     The result's `cutoff` marks this moment, so that a change can spare jobs that are added or reach `state` afterwards.
     """
-    listing = await list_jobs(session, queue, state, limit=0)
+    listing = await list_jobs(session, queue, state, limit=0, failing=failing)
     return Selection(queue, listing.total, listing.cutoff, session.bus.node.cluster_id)
 
 

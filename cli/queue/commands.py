@@ -74,31 +74,34 @@ def _complete(context: click.Context, parameter: click.Parameter, prefix: str) -
     from .calls import list_completions
 
     queue = context.params["queue"] if parameter.name == "job_id" else None
-    state: State | None = "failed" if context.command is retry else None
-    names = asyncio.run(list_completions(context.find_object(Settings) or Settings(), queue, state))
+    names = asyncio.run(
+        list_completions(context.find_object(Settings) or Settings(), queue, for_retry=context.command is retry)
+    )
     return [name for name in names if name.startswith(prefix)]
 
 
 @command.subcommand("ls", examples=["covey queue ls", "covey queue ls thumbnails --failed --newest"])
 @click.argument("queue", required=False, callback=_check_name, shell_complete=_complete)
 @_state_flags("List")
+@click.option("--failing", is_flag=True, help="List the jobs that keep failing, and are still being retried.")
 @click.option("--limit", type=click.IntRange(1, 1000), default=50, metavar="N", help="List N jobs (default: 50).")
 @click.option("--newest", is_flag=True, help="List the jobs whose state changed last first.")
-def ls(queue: str | None, limit: int, newest: bool, **flags: bool) -> int:
+def ls(queue: str | None, failing: bool, limit: int, newest: bool, **flags: bool) -> int:
     """List the queues, or the jobs of QUEUE.
 
-    OLDEST is how long a queue's next job has been ready, and TOPICS are its subscriptions. Jobs are listed by state,
-    oldest first.
+    OLDEST is how long a queue's next job has been ready, FAILING counts the jobs that keep failing, and TOPICS are its
+    subscriptions. Jobs are listed by state, oldest first, with their last errors.
     """
     from .calls import list_jobs, list_queues
 
     state = _chosen_state(flags)
     if queue is not None:
         return run_query(
-            lambda session: list_jobs(session, queue, state, limit, newest_first=newest), views.render_jobs
+            lambda session: list_jobs(session, queue, state, limit, newest_first=newest, failing=failing),
+            views.render_jobs,
         )
-    if state or newest:
-        raise click.UsageError(f"--{state or 'newest'} needs a QUEUE")
+    if state or newest or failing:
+        raise click.UsageError(f"--{state or ('newest' if newest else 'failing')} needs a QUEUE")
     return run_query(list_queues, views.render_queues)
 
 
@@ -151,14 +154,18 @@ def put(queue: str, body: str | None, as_json: bool, job_id: str | None, **optio
 @click.argument("queue", callback=_check_name, shell_complete=_complete)
 @click.argument("job_id", metavar="[ID]", required=False, shell_complete=_complete)
 @click.option("--failed", is_flag=True, help="Retry all failed jobs.")
-def retry(queue: str, job_id: str | None, failed: bool) -> int:
-    """Make failed jobs ready again, and reset their attempt counts."""
+@click.option("--failing", is_flag=True, help="Retry all delayed jobs that keep failing.")
+def retry(queue: str, job_id: str | None, failed: bool, failing: bool) -> int:
+    """Run jobs again now, after an error.
+
+    A failed job gets all its attempts back. A job that waits for its next attempt only skips the delay.
+    """
     from .calls import retry_jobs
 
-    if (job_id is not None) == failed:
-        raise click.UsageError("pass either the ID of a job or --failed")
+    if [job_id is not None, failed, failing].count(True) != 1:
+        raise click.UsageError("pass either the ID of a job, --failed or --failing")
     return run_query(
-        lambda session: retry_jobs(session, queue, job_id),
+        lambda session: retry_jobs(session, queue, job_id, failing),
         lambda data: [f"retrying {views.format_job_count(data.count)}"],
     )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypedDict
 
-from ...config.utilities.control_characters import one_line
+from ...config.utilities.control_characters import indented_lines, one_line
 from ...config.utilities.display_units import format_duration, format_quantity
 from ...config.utilities.timestamps import format_time
 from ..core.output import Block, Fields, Table, to_json, to_plain
@@ -30,11 +30,14 @@ def render_queues(queues: list[QueueStats]) -> list[Block]:
     def row(queue: QueueStats) -> tuple[object, ...]:
         counts = (queue.ready, queue.delayed, queue.running, queue.failed, queue.done)
         oldest = format_duration(round(queue.oldest_seconds, 1)) if queue.ready else None
+        failing = [queue.failing or 0] if has_failing else []
         topics = [one_line(" ".join(queue.topics or ())) or None] if has_topics else []
-        return queue.name, *counts, oldest, queue.workers, format_quantity(queue.bytes, "By"), *topics
+        return queue.name, *counts, *failing, oldest, queue.workers, format_quantity(queue.bytes, "By"), *topics
 
     has_topics = any(queue.topics for queue in queues)
-    columns = ("queue", "ready", "delayed", "running", "failed", "done", "oldest", "workers", "size")
+    has_failing = any(queue.failing for queue in queues)
+    counts = ("ready", "delayed", "running", "failed", "done", *(["failing"] if has_failing else []))
+    columns = ("queue", *counts, "oldest", "workers", "size")
     return [Table((*columns, "topics") if has_topics else columns, [row(queue) for queue in queues], "no queues")]
 
 
@@ -71,7 +74,7 @@ def render_job(job: JobDetails) -> list[Block]:
         fields["result"] = "(dropped)"
     blocks: list[Block] = [Fields([(name, value) for name, value in fields.items() if value is not None])]
     if job.error and job.error.traceback:
-        blocks += ["", *map(one_line, job.error.traceback.splitlines())]
+        blocks += ["", *indented_lines(job.error.traceback)]
     return blocks
 
 

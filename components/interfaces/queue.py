@@ -210,7 +210,8 @@ class QueueStats(Result, frozen=True):
     `stalled_seconds` is for how much of that time no job has started. The totals count the jobs that have become done
     or failed. They start from 0 with each dispatcher, and after the queue has not been listed.
 
-    `topics` has the queue's subscriptions, if there are any.
+    `topics` has the queue's subscriptions, if there are any. `failing` counts the ready, delayed and running jobs that
+    have used three or more attempts, and whose last error was not `Retry`.
     """
 
     name: str
@@ -226,6 +227,7 @@ class QueueStats(Result, frozen=True):
     completed_total: Maybe[int] = msgspec.UNSET
     failed_total: Maybe[int] = msgspec.UNSET
     topics: Maybe[list[str]] = msgspec.UNSET
+    failing: Maybe[int] = msgspec.UNSET
 
 
 class Stats(Result, frozen=True):
@@ -309,9 +311,12 @@ class QueueMethods(Protocol):
         """Wait up to `wait` seconds for a job to be done or failed, then return it in any state. Raises JobNotFound."""
 
     async def jobs(
-        self, *, queue: str, state: State | None = ..., limit: int = ..., newest_first: bool = ...
+        self, *, queue: str, state: State | None = ..., limit: int = ..., newest_first: bool = ..., failing: bool = ...
     ) -> JobList:
-        """List a queue's jobs. `newest_first` orders them by their last change of state instead."""
+        """List a queue's jobs. `newest_first` orders them by their last change of state instead.
+
+        With `failing`, list only the jobs that `QueueStats.failing` counts.
+        """
 
     async def stats(self) -> Stats:
         """Count the jobs and workers of each queue."""
@@ -319,10 +324,13 @@ class QueueMethods(Protocol):
     async def findings(self) -> list[Finding]:
         """Return the findings for `covey doctor`."""
 
-    async def retry(self, *, queue: str, id: str | None = ..., cutoff: Cutoff | None = ...) -> Changed:
-        """Make the failed job `id` ready again, with all of its attempts. Raises JobNotFound or Refused.
+    async def retry(
+        self, *, queue: str, id: str | None = ..., cutoff: Cutoff | None = ..., failing: bool = ...
+    ) -> Changed:
+        """Give the failed job `id` all its attempts again, or end its delay after an error.
 
-        Without `id`, retry the oldest failed jobs.
+        Without `id`, retry the oldest failed jobs, or with `failing` the delayed ones that keep failing. Raises
+        JobNotFound or Refused.
         """
 
     async def remove(

@@ -6,6 +6,11 @@ def one_line(text: str) -> str:
     return text if text.isprintable() else escape_controls(text).replace("\n", "\\n").replace("\t", "\\t")
 
 
+def indented_lines(text: str) -> list[str]:
+    """Return the lines of a text such as a traceback, indented so that none can pass for a record or a field."""
+    return [f"    {escape_controls(line)}" for line in text.splitlines()]
+
+
 def escape_controls(text: str) -> str:
     """Show control characters as escapes, except line breaks and tabs."""
     return "".join(c if c in "\n\t" or c.isprintable() else escape_sequence(ord(c)) for c in text)

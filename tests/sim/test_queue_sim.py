@@ -13,6 +13,7 @@ from covey.bus.virtual_clock import VirtualClockLoop
 from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, NewJob, Outcome
 from covey.plugins.builtin.queue import storage
 from covey.plugins.builtin.queue.dispatcher import Dispatcher
+from covey.plugins.builtin.queue.findings import check_queues
 from covey.plugins.builtin.queue.machine import QueueMachine
 from covey.plugins.builtin.queue.records import Publication, Submission
 
@@ -211,6 +212,50 @@ def test_each_queue_handles_each_acknowledged_event_once(seed, queues):
     assert {handled[job_id] for job_id in world.acknowledged} == {queues}
     if queues == 3:  # Even an event that was not acknowledged is in all queues or in none.
         assert set(handled.values()) == {queues}
+
+
+class BuggyWorld(World):
+    """Until their handlers are fixed, the jobs of one queue raise KeyError, and those of another ask for a retry."""
+
+    ERRORS = (("buggy", JobError(covey.InternalError.code, "KeyError")), ("patient", JobError(covey.Retry.code, "")))
+    is_fixed = False
+
+    async def work(self, queue, error):
+        await self.request(lambda machine: machine.put(Submission.pack(NewJob(queue, "a", attempts=153))))
+        sequence = count(1)
+        outcomes = []
+        while True:
+            response = await self.request(lambda machine: machine.exchange(queue, "w", next(sequence), (), outcomes, 1))
+            outcomes[:] = [Outcome(job.id, job.claim, error=None if self.is_fixed else error) for job in response.jobs]
+            await asyncio.sleep(1)
+
+    async def list_findings(self):
+        return [(finding.code, finding.subject) for finding in check_queues(await self.request(QueueMachine.stats))]
+
+    async def run(self):
+        async with asyncio.timeout(600), asyncio.TaskGroup() as tasks:
+            background = [tasks.create_task(self.dispatch(node)) for node in range(2)]
+            background += [tasks.create_task(self.work(queue, error)) for queue, error in self.ERRORS]
+            fixed_at = asyncio.get_running_loop().time() + 100
+            await asyncio.sleep(25)  # The alert takes up to 65 s more.
+            while asyncio.get_running_loop().time() < fixed_at:
+                assert await self.list_findings() == [("doctor.jobs_failing", "buggy")]
+                await asyncio.sleep(1)
+            self.is_fixed = True
+            await self.request(lambda machine: machine.retry("buggy", None, failing=True))
+            async with asyncio.timeout(15):  # The job's delay would last longer.
+                while await self.list_findings():  # noqa: ASYNC110
+                    await asyncio.sleep(1)
+            assert await self.request(lambda machine: machine.find("buggy", "a").state) == "done"
+            for task in background:
+                task.cancel()
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_failing_job_is_reported_without_a_gap_until_a_retry_succeeds(seed, monkeypatch):
+    monkeypatch.setattr(covey, "now", lambda: datetime.fromtimestamp(asyncio.get_running_loop().time(), UTC))
+    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
+        runner.run(BuggyWorld(seed, loss=0.05).run())
 
 
 def test_a_flood_in_one_queue_does_not_delay_another():

@@ -14,6 +14,8 @@ FINDINGS = {
     "has subscribed to. No queue got it. Publish it with `durable=True`.",
     "doctor.jobs_failed": "A queue has jobs that will not be tried again. They are kept until you retry or remove "
     "them. See `covey queue ls QUEUE --failed`.",
+    "doctor.jobs_failing": "A queue has jobs that are still being retried after three or more attempts, and whose last "
+    "error was not `covey.Retry`. See `covey queue ls QUEUE --failing`.",
     "doctor.jobs_stalled": "A queue has workers and ready jobs, but no job has started for two minutes. See "
     "`covey queue ls QUEUE --running`.",
     "doctor.jobs_waiting": "A queue has no worker, and a job that has been ready for over a minute. Start a worker, or "

@@ -28,11 +28,14 @@ MAX_STALLED_SECONDS = 120.0
 
 
 def check_queues(stats: Stats) -> list[covey.Finding]:
-    """Report limits that are nearly reached, failed jobs, and jobs that wait without a worker or in vain."""
+    """Report limits that are nearly reached, failed and failing jobs, and jobs that wait in vain."""
     findings = _check_limits(stats)
     failed = {queue.name: queue.failed for queue in stats.queues if queue.failed}
     hint = "see `covey queue ls {queue} --failed`, then retry or remove them"
     findings += _report_jobs("doctor.jobs_failed", "jobs have failed", failed, hint)
+    failing = {queue.name: queue.failing for queue in stats.queues if queue.failing}
+    hint = "see `covey queue ls {queue} --failing`, correct the cause, then retry them"
+    findings += _report_jobs("doctor.jobs_failing", "jobs keep failing", failing, hint)
     if stats.held:  # The cluster is on hold after a restore, so no job can start. Another check reports that.
         return findings
     waiting = {queue.name: queue.ready for queue in stats.queues if _is_unattended(queue, stats.limit_bytes)}

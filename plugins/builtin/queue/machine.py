@@ -419,18 +419,28 @@ class QueueMachine:
 
     # --- operators ---
 
-    def retry(self, queue: str, job_id: str | None, cutoff: Cutoff | None = None) -> Changed:
-        """Make one failed job, or else the oldest ones, ready again, and reset their attempt counts."""
+    def retry(self, queue: str, job_id: str | None, cutoff: Cutoff | None = None, failing: bool = False) -> Changed:
+        """Make one job ready again, or else the oldest failed ones, or with `failing` the delayed that keep failing.
+
+        A failed job gets all its attempts back. A delayed one keeps its count and its error, so that it is reported
+        until it has succeeded.
+        """
+        state: State = "delayed" if failing else "failed"
         if job_id is not None:
             record = self.find(queue, job_id)
             if record is UNDECODABLE:
                 raise covey.Refused(f"the job {job_id!r} cannot be decoded", "remove it")
-            if record.state != "failed":
-                raise covey.Refused(f"the job {job_id!r} is {record.state}", "only a failed job can be retried")
-        keys, total = self._select(queue, job_id, "failed", MAX_JOBS_PER_CALL, cutoff)
+            state = record.state
+            if state not in ("delayed", "failed") or record.error is None:
+                hint = "only a job that has failed, or is delayed after an error, can be retried"
+                raise covey.Refused(f"the job {job_id!r} is {state}", hint)
+        keys, total = self._select(queue, job_id, state, MAX_JOBS_PER_CALL, cutoff, failing)
         decoded = [key for key in keys if self.table.jobs[key] is not UNDECODABLE]
         for key in decoded:
-            self.table.move(key, replace(self.table.jobs[key], attempt=0, error=None, lost_claims=()), "ready")
+            record = self.table.jobs[key]
+            if state == "failed":
+                record = replace(record, attempt=0, error=None, lost_claims=())
+            self.table.move(key, record, "ready")
         only_undecodable_remain = len(decoded) < len(keys)  # They rank last.
         return Changed(len(decoded), 0 if only_undecodable_remain else total - len(keys))
 
@@ -442,7 +452,13 @@ class QueueMachine:
         return Changed(len(keys), total - len(keys))
 
     def _select(
-        self, queue: str, job_id: str | None, state: State | None, limit: int, cutoff: Cutoff | None = None
+        self,
+        queue: str,
+        job_id: str | None,
+        state: State | None,
+        limit: int,
+        cutoff: Cutoff | None = None,
+        failing: bool = False,
     ) -> tuple[list[JobKey], int]:
         """Return the first jobs that match, and how many do regardless of `cutoff`. None matches any id or state."""
         states = (state,) if state else STATES
@@ -462,7 +478,7 @@ class QueueMachine:
                 return False
             return record.number <= cutoff.number  # Jobs are numbered in the order of their creation.
 
-        by_state = self.table.queues.get(queue, Queue()).by_state
+        by_state = self.table.rankings(queue, failing)
         keys: list[JobKey] = []
         for each in states:
             keys += [(queue, found) for found in by_state[each].first(limit - len(keys), accepts=precedes_cutoff)]
@@ -492,17 +508,20 @@ class QueueMachine:
         sole_jobs = [next(iter(each.deadlines)) for each in index.workers.values() if len(each.deadlines) == 1]
         return any(self.table.jobs[queue, each].runs_alone for each in (*index.by_state["ready"].first(1), *sole_jobs))
 
-    def list_jobs(self, queue: str, state: State | None, limit: int, newest_first: bool = False) -> JobList:
+    def list_jobs(
+        self, queue: str, state: State | None, limit: int, newest_first: bool = False, failing: bool = False
+    ) -> JobList:
         """Return up to `limit` jobs of a queue, ordered by state and then oldest first. None matches any `state`.
 
-        With `newest_first`, they are ordered by their last change of state instead.
+        With `newest_first`, they are ordered by their last change of state instead. `failing` omits the jobs that do
+        not keep failing.
 
         The result's `Cutoff` marks the moment of this listing. A client can pass it to `retry` or `remove`, so that
         jobs which arrive after the listing are not affected.
         """
-        keys, total = self._select(queue, job_id=None, state=state, limit=limit)
+        keys, total = self._select(queue, job_id=None, state=state, limit=limit, failing=failing)
         if newest_first and total:
-            rankings = [self.table.queues[queue].by_state[each] for each in STATES if state in (None, each)]
+            rankings = [self.table.rankings(queue, failing)[each] for each in STATES if state in (None, each)]
             matching = ((queue, job_id) for ranking in rankings for job_id in ranking)
             keys = heapq.nlargest(
                 limit, matching, key=lambda key: (self.table.jobs[key].since, self.table.jobs[key].number)
@@ -532,6 +551,7 @@ class QueueMachine:
                     completed_total=queue.completed_total,
                     failed_total=queue.failed_total,
                     topics=topics or UNSET,
+                    failing=sum(map(len, queue.failing.values())),
                 )
                 rows.append(row)
         return Stats(rows, self.table.bytes, self._limit_bytes, self.is_held)

@@ -34,6 +34,7 @@ NEWEST_FORMAT = 2
 """The version of the stored records. `Record.in_format_1` shows what it has added."""
 
 LOSSES_BEFORE_RUNNING_ALONE = 2
+ATTEMPTS_BEFORE_FAILING = 3
 
 READABLE_ID_CHARACTERS = 100
 """How much of an event's id begins the id of its jobs. With the digest, that is still an `Identifier`."""
@@ -148,6 +149,15 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     def runs_alone(self) -> bool:
         """Whether the job is suspected of stopping its workers, so that it must not share one with other jobs."""
         return len(self.lost_claims) >= LOSSES_BEFORE_RUNNING_ALONE
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the job will be tried again after several attempts, of which the last did not end with `Retry`."""
+        if self.error is None or self.state in ("done", "failed"):
+            return False
+        is_retry = self.error.code == covey.Retry.code or f"covey:{covey.Retry.code}" in (self.error.classes or ())
+        ended_attempts = self.attempt - 1 if self.state == "running" else self.attempt
+        return ended_attempts >= ATTEMPTS_BEFORE_FAILING and not is_retry
 
     def with_defaults(self, defaults: JobDefaults) -> Record:
         """Return the job with a worker's values for the options that its producer has omitted."""

@@ -246,11 +246,14 @@ class QueueService:
         state: State | None = None,
         limit: Count = 100,
         newest_first: bool = False,
+        failing: bool = False,
     ) -> JobList:
         """List a queue's jobs, by state and then oldest first, or else by their last change of state."""
         query: dict[str, Any] = {"queue": queue, "state": state, "limit": limit}
         if newest_first:  # A 0.7.0 dispatcher refuses the argument.
             query["newest_first"] = True
+        if failing:  # A 0.8.0 dispatcher refuses the argument.
+            query["failing"] = True
         return await self._execute(request, "jobs", query, JobList, lambda machine: machine.list_jobs(**query))
 
     @covey.verb()
@@ -278,11 +281,16 @@ class QueueService:
         queue: QueueName,
         id: Identifier | None = None,
         cutoff: Cutoff | None = None,
+        failing: bool = False,
     ) -> Changed:
-        """Make a failed job ready again, or else the oldest ones."""
+        """Make a job ready again after an error, or else the oldest that have failed or keep `failing`."""
         await self._require_grant(request, queue)
-        target = {"queue": queue, "id": id, "cutoff": cutoff}
-        return await self._execute(request, "retry", target, Changed, lambda machine: machine.retry(queue, id, cutoff))
+        target: dict[str, Any] = {"queue": queue, "id": id, "cutoff": cutoff}
+        if failing:  # A 0.8.0 dispatcher refuses the argument.
+            target["failing"] = True
+        return await self._execute(
+            request, "retry", target, Changed, lambda machine: machine.retry(queue, id, cutoff, failing)
+        )
 
     @covey.verb()
     async def remove(

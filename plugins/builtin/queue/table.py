@@ -39,6 +39,8 @@ class Queue:
     """The index of one queue. It exists only while the queue has jobs, workers or subscriptions."""
 
     by_state: dict[State, Ranking] = field(default_factory=lambda: {state: Ranking() for state in STATES})
+    failing: defaultdict[State, Ranking] = field(default_factory=lambda: defaultdict(Ranking))
+    """The part of `by_state` whose jobs keep failing."""
     workers: dict[str, Worker] = field(default_factory=dict)
     bytes: int = 0
     last_start: float = 0.0
@@ -88,6 +90,8 @@ class JobTable:
         queue = self.queues[name]
         self.jobs[key] = record
         queue.by_state[record.state].add(job_id, record.rank)
+        if record.is_failing:
+            queue.failing[record.state].add(job_id, record.rank)
         self._add_bytes(queue, record.count_bytes(key))
         if record is not UNDECODABLE:
             self.last_number = max(self.last_number, record.number)
@@ -96,6 +100,11 @@ class JobTable:
             lease.sequence = max(lease.sequence, record.claim)
             lease.deadlines[job_id] = self.uptime + (record.timeout or math.inf) + TIMEOUT_GRACE_SECONDS
             lease.is_shared = len(lease.deadlines) > 1
+
+    def rankings(self, name: str, only_failing: bool) -> dict[State, Ranking]:
+        """Return a queue's jobs by state, or only those that keep failing."""
+        queue = self.queues.get(name, Queue())
+        return queue.failing if only_failing else queue.by_state
 
     def jobs_beside(self, worker: str) -> list[JobKey]:
         """Return the running jobs of the other workers in a worker's process."""
@@ -134,6 +143,8 @@ class JobTable:
         queue = self.queues[name]
         record = self.jobs.pop(key)
         queue.by_state[record.state].remove(job_id)
+        if record.is_failing:
+            queue.failing[record.state].remove(job_id)
         self._add_bytes(queue, -record.count_bytes(key))
         if record.state == "running":
             del queue.workers[record.worker].deadlines[job_id]

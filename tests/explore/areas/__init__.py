@@ -10,6 +10,7 @@ from .commands import Commands
 from .declared import Declared
 from .edits import Edits
 from .events import Events
+from .failing_jobs import FailingJobs
 from .faults import Faults
 from .files import Files
 from .floods import Floods
@@ -76,6 +77,7 @@ AREAS = (
     Locks,
     OneUseNames,
     Queues,
+    FailingJobs,
     Apps,
     Clocks,
     SlowStops,

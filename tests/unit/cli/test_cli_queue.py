@@ -63,7 +63,34 @@ def test_ls_shows_subscriptions_and_one_command_ends_them(bus: Any, covey: Any) 
 
 def test_show_ends_with_the_traceback(bus: Any, covey: Any) -> None:
     bus.responses[SERVICE, "job"]["error"]["traceback"] = "Traceback:\n  File x\nKeyError: \x1b[2J\n"
-    assert covey("queue", "show", "mail", "a").stdout.endswith("\nTraceback:\n  File x\nKeyError: \\x1b[2J\n")
+    assert covey("queue", "show", "mail", "a").stdout.endswith(
+        "\n    Traceback:\n      File x\n    KeyError: \\x1b[2J\n"
+    )
+
+
+@pytest.mark.parametrize("words", [["ls", "mail"], ["show", "mail", "a"]], ids=" ".join)
+def test_a_jobs_text_stays_text(bus: Any, covey: Any, words: list[str]) -> None:
+    text = "a\x1b[2J\x9b2J\rforged\nforged\u2028forged"
+    job = failed_job("a", text)
+    job["error"] |= {"code": text, "traceback": text}
+    bus.responses[SERVICE, "jobs"] = {"jobs": [job], "total": 1}
+    bus.responses[SERVICE, "job"] = job | {"body": text, "headers": {"h": text}, "result": None, "topic": text}
+    output = covey("queue", *words).stdout
+    assert "forged" in output
+    assert all(line.isprintable() and not line.startswith("forged") for line in output.split("\n"))
+
+
+def test_failing_jobs_are_counted_listed_and_retried(bus: Any, covey: Any) -> None:
+    assert "FAILING" not in covey("queue", "ls").stdout
+    bus.responses[SERVICE, "stats"] = stats(queue_stats("mail") | {"failing": 7})
+    headings, row = map(str.split, covey("queue", "ls").stdout.splitlines())
+    assert row[headings.index("FAILING")] == "7"
+    covey("queue", "ls", "mail", "--failing")
+    covey("queue", "retry", "mail", "--failing")
+    assert [(call["state"], call["failing"]) for call in sent(bus, "jobs")] == [(None, True), ("delayed", True)]
+    assert sent(bus, "retry")[0]["failing"]
+    bus.responses[SERVICE, "jobs"] = Mock(side_effect=BadArguments("unknown argument"))
+    assert "--failing needs this node and" in covey("queue", "retry", "mail", "--failing").stderr
 
 
 def test_ls_names_the_worker_of_a_running_job(bus: Any, covey: Any) -> None:
@@ -203,13 +230,16 @@ def test_an_interrupted_removal_reports_its_progress(bus: Any, covey: Any) -> No
     assert result.exit_code == NoQuorum.exit_code and "removed at least 1,000 jobs" in result.stderr
 
 
-@pytest.mark.parametrize(("line", "word"), [("covey queue ls m", "mail"), ("covey queue retry mail ", "a")])
+@pytest.mark.parametrize(("line", "words"), [("covey queue ls m", "mail"), ("covey queue retry mail ", "a again")])
 def test_completion_offers_queues_and_ids_that_need_no_quotes(
-    covey: Any, monkeypatch: Any, line: str, word: str
+    bus: Any, covey: Any, monkeypatch: Any, line: str, words: str
 ) -> None:
     monkeypatch.setattr(calls, "COMPLETION_TIMEOUT_SECONDS", 60)
+    delayed = [failed_job("again"), failed_job("planned") | {"error": None}]
+    jobs = {"failed": [failed_job("a"), failed_job("$(b)")], "delayed": delayed}
+    bus.responses[SERVICE, "jobs"] = lambda state, **_: {"jobs": jobs[state], "total": 2}
     variables = {"_COVEY_COMPLETE": "bash_complete", "COMP_WORDS": line, "COMP_CWORD": str(line.count(" "))}
-    assert covey(env=variables).stdout.split() == [f"plain,{word}"]
+    assert covey(env=variables).stdout.split() == [f"plain,{word}" for word in words.split()]
 
 
 def test_a_plugins_command_has_precedence_except_in_the_web_api(covey: Any, monkeypatch: Any) -> None:

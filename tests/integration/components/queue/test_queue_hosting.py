@@ -196,6 +196,37 @@ def test_jobs_behind_those_that_wait_for_them_raise_an_alert(node: HostedNode) -
     assert not firing(node)
 
 
+def test_a_handler_with_a_bug_raises_an_alert_until_a_retry_succeeds(node: HostedNode) -> None:
+    addresses: dict[str, str] = {}
+
+    async def look_up(name: str) -> str:
+        return addresses[name]
+
+    async def postpone(_body: None) -> None:
+        raise covey.Retry("not yet")
+
+    async def list_alerts() -> list[tuple[str, str]]:
+        rows = await node.bus.call("resources", "condition_ls", built_in=True)
+        return [(row["name"], alert["key"]["Name"]) for row in rows for alert in row["fired"]]
+
+    async def main() -> None:
+        mail, patient = node.bus.queue("mail"), node.bus.queue("patient")
+        async with mail.work(look_up, attempts=153), patient.work(postpone, attempts=153):
+            job = await mail.put("ann")
+            await patient.put()
+            await asyncio.sleep(90)
+            assert await list_alerts() == [("jobs-failing", "doctor.jobs_failing/mail")]
+            [listed] = (await call_queue(node.bus).jobs(queue="mail", failing=True)).jobs
+            assert listed.error and listed.error.message.startswith("KeyError: 'ann'")
+            addresses["ann"] = "ann@example.org"
+            assert (await call_queue(node.bus).retry(queue="mail", failing=True)).count == 1
+            assert await job.result(timeout=20) == "ann@example.org"
+            await asyncio.sleep(35)
+            assert not await list_alerts()
+
+    node.run(main())
+
+
 def test_format_2_waits_for_the_last_node(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     def put(job_id: str) -> tuple[int, bool]:
         node.run(node.bus.queue("mail").put(id=job_id))

@@ -420,3 +420,64 @@ def test_a_cutoff_spares_a_job_that_has_failed_since():
     machine.table.now += 1
     machine.tick(LEASE_SECONDS)
     assert machine.retry("q", None, cutoff) == machine.remove("q", None, "failed", cutoff) == Changed(0, 1)
+
+
+def fail_repeatedly(machine, times, error=ERROR):
+    """Let all jobs fail, and leave them delayed."""
+    for number in range(times):
+        machine.table.now += 1000
+        machine.tick(0)
+        jobs = machine.exchange("q", "w", 2 * number + 1, take=100).jobs
+        machine.exchange("q", "w", 2 * number + 2, outcomes=[Outcome(job.id, job.claim, error=error) for job in jobs])
+
+
+def count_failing(machine):
+    return machine.stats().queues[0].failing
+
+
+@pytest.mark.parametrize(
+    ("times", "error", "expected"),
+    [
+        (2, ERROR, 0),
+        (3, ERROR, 1),
+        (3, JobError(covey.Timeout.code, "too slow"), 1),
+        (3, JobError(covey.Retry.code, "later"), 0),
+        (3, JobError("shop.busy", "later", type("Busy", (covey.Retry,), {}).class_names), 0),
+        (5, ERROR, 0),
+    ],
+)
+def test_a_job_is_failing_from_its_third_error_to_its_last_unless_it_asks_for_a_retry(times, error, expected):
+    machine = QueueMachine()
+    put(machine)
+    fail_repeatedly(machine, times, error)
+    assert count_failing(machine) == count_failing(restart(machine)) == expected
+
+
+def test_a_retried_job_runs_at_once_and_is_failing_until_it_is_done():
+    machine = QueueMachine()
+    put(machine)
+    fail_repeatedly(machine, 3)
+    assert machine.retry("q", "a") == Changed(1, 0)
+    assert (status(machine), count_failing(machine)) == (("ready", 3), 1)
+    assert take(machine, sequence=7) == ["a"]
+    assert count_failing(machine) == 1
+    with pytest.raises(covey.Refused, match="is running"):
+        machine.retry("q", "a")
+    machine.exchange("q", "w", 8, outcomes=[Outcome("a", 7)])
+    assert count_failing(machine) == 0
+
+
+def test_failing_jobs_are_listed_and_retried_apart_from_other_delayed_ones(monkeypatch):
+    monkeypatch.setattr(rules, "MAX_JOBS_PER_CALL", 2)
+    machine = QueueMachine()
+    for job_id in "abc":
+        put(machine, job_id)
+    fail_repeatedly(machine, 3)
+    put(machine, "planned", delay=1)
+    for newest_first in (False, True):
+        listing = machine.list_jobs("q", None, 10, newest_first, failing=True)
+        assert {job.id: job.error for job in listing.jobs} == dict.fromkeys("abc", ERROR)
+    assert [machine.retry("q", None, listing.cutoff, failing=True) for _ in range(2)] == [Changed(2, 1), Changed(1, 0)]
+    with pytest.raises(covey.Refused, match="is delayed"):
+        machine.retry("q", "planned")
+    assert take(machine, sequence=7) == ["a", "b", "c"]

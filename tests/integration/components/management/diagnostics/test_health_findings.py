@@ -110,6 +110,7 @@ def test_the_built_in_conditions_test_only_codes_of_the_brief_report() -> None:
         "events_not_durable",
         "fence_device",
         "jobs_failed",
+        "jobs_failing",
         "jobs_stalled",
         "jobs_waiting",
         "queues_down",
