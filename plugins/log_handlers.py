@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Iterable
+import threading
+from collections.abc import Callable, Iterable
 from typing import Literal
 
 OWN_LOGGERS = ("covey", "stdout", "stderr")
@@ -16,6 +17,8 @@ OWN_LOGGERS = ("covey", "stdout", "stderr")
 
 TRACEBACK = "covey_traceback"
 """The key in a record's `extra` for a traceback that is already formatted."""
+
+_NOT_EXTRA = frozenset({*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "asctime", "message", TRACEBACK})
 
 Level = Literal["debug", "info", "warning", "error", "default"]
 
@@ -29,6 +32,33 @@ def install(*handlers: logging.Handler) -> None:
     logging.basicConfig(handlers=handlers, force=True)
     _installed[:] = handlers
     set_node_level(_node_level)
+
+
+def read_extra(record: logging.LogRecord) -> dict[str, object]:
+    """Return the attributes that `extra=` or a filter has added to a record."""
+    return {name: value for name, value in vars(record).items() if name not in _NOT_EXTRA}
+
+
+def encode_or_explain(encode: Callable[[logging.LogRecord], bytes], record: logging.LogRecord) -> bytes:
+    """Encode a record, or else a warning about it. `handleError` would print the current exception's text raw."""
+    try:
+        return encode(record)
+    except Exception as error:  # The message does not match its arguments, or one of them cannot be printed.
+        template = f" {record.msg!r}" if isinstance(record.msg, str) else ""
+        message = f"cannot format the line{template} from {record.pathname}:{record.lineno}: {error!r}"
+        return encode(logging.LogRecord(__name__, logging.WARNING, __file__, 0, message, None, None))
+
+
+def log_thread_exceptions() -> None:
+    """Log the exceptions that end threads, unless the program has a hook for them. Python would print them raw."""
+
+    def log_exception(failure: threading.ExceptHookArgs) -> None:
+        if failure.exc_type is not SystemExit:
+            name = threading.current_thread().name
+            logging.getLogger("threading").error("the thread %s has failed", name, exc_info=failure.exc_value)
+
+    if threading.excepthook is threading.__excepthook__:
+        threading.excepthook = log_exception
 
 
 def node_level() -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ...config.utilities.control_characters import one_line
+from ...config.utilities.control_characters import indented_lines, one_line
 from .output import Block
 
 if TYPE_CHECKING:
@@ -24,4 +24,4 @@ def format_entry(entry: LogLine) -> str:
 
 def traceback_lines(entry: LogLine) -> list[str]:
     """Return the lines of an entry's traceback, indented."""
-    return [f"    {one_line(line)}" for line in (entry.trace or "").splitlines()]
+    return indented_lines(entry.trace or "")

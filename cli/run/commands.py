@@ -82,6 +82,7 @@ def _set_up_log(process: str, level: str, log_format: str) -> None:
     from ...plugins import log_handlers
 
     log_handlers.set_node_level(level)
+    log_handlers.log_thread_exceptions()
     if log_format == "json":
         console.switch_to_json(process)
     else:

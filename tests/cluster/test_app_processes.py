@@ -178,6 +178,60 @@ def test_failures_of_the_start_are_explained(node: Node, program: Program, tmp_p
         assert message in program.log
 
 
+QUOTING_HANDLERS = """
+import logging
+
+def fail(text):
+    raise ValueError(text)
+
+def quote(kind, text):
+    thread = threading.Thread(target=fail, args=[text], name=kind)
+    thread.start()
+    thread.join()
+    logging.getLogger("shop").info("quoting", extra={"kind": kind})
+    fail(f"{text} of the {kind}")
+
+@app.method
+def method(text):
+    quote("method", text)
+
+@app.event("text")
+def event(text):
+    quote("event", text)
+
+@app.job("plain", attempts=1)
+def job(text):
+    quote("job", text)
+
+@app.job("isolated", attempts=1, isolate=True)
+def isolated(text):
+    quote("isolated job", text)
+"""
+
+
+@pytest.mark.parametrize("log_format", ["text", "json"])
+def test_text_that_handlers_quote_stays_text_in_the_log(node: Node, program: Program, log_format: str) -> None:
+    text = "\x1b[2J\x9b2J\rforged\nforged"
+    kinds = {"method", "event", "job", "isolated job"}
+    program.write(QUOTING_HANDLERS)
+    program.start(node, "shop:app", "--log-format", log_format)
+    program.wait_for_log("is ready")
+    with covey.connect_sync(node.state) as bus:
+        bus.publish("text", text)
+        for queue in ("plain", "isolated"):
+            bus.queue(queue).put(text)
+        with pytest.raises(covey.InternalError):
+            bus.call("shop", "method", text=text)
+    for kind in kinds:
+        program.wait_for_log(f"forged of the {kind}")
+        program.wait_for_log(f"the thread {kind} has failed")
+    lines = (program.directory / "log").read_bytes().decode().removesuffix("\n").split("\n")
+    assert all(line.isprintable() and not line.startswith("forged") for line in lines)
+    assert program.log.count("Traceback (most recent call last)") == 2 * len(kinds)
+    if log_format == "json":
+        assert {entry["extra"]["kind"] for entry in map(json.loads, lines) if "extra" in entry} == kinds
+
+
 def test_a_node_that_has_never_used_a_queue_is_cleared(node: Node) -> None:
     with covey.connect_sync(node.state) as bus:
         bus.registry.put("/app/key", 1)

@@ -44,17 +44,15 @@ class ConsoleLog(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write a record."""
-        try:
-            line = self.encode(record)
-        except Exception:  # The message does not match its arguments, or one of them cannot be printed.
-            self.handleError(record)
-            return
         with suppress(OSError):  # The reader has gone.
-            self.write(line)
+            self.write(log_handlers.encode_or_explain(self.encode, record))
 
     def encode(self, record: logging.LogRecord) -> bytes:
         """Return a record in the console's format."""
-        text = encode_record(record, self._process).decode() if is_json() else self._text_formatter.format(record)
+        if is_json():
+            text = encode_record(record, self._process, with_extra=True).decode()
+        else:
+            text = self._text_formatter.format(record)
         if self._is_journal:
             text = journal.with_priority(text, record.levelno)
         return f"{text}\n".encode(errors="backslashreplace")

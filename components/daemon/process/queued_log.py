@@ -12,6 +12,8 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
+from ....plugins.log_handlers import encode_or_explain
+
 MAX_QUEUED_BYTES = 4 * 1024 * 1024
 """Further lines are dropped and counted until the destination accepts some."""
 
@@ -40,10 +42,7 @@ class QueuedLog(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Queue a line, or drop it if the queue is full."""
-        try:
-            line = self._encode(record)
-        except Exception as error:  # The message does not match its arguments, or one of them cannot be printed.
-            line = self._encode_warning(f"cannot format the line from {record.pathname}:{record.lineno}: {error!r}")
+        line = encode_or_explain(self._encode, record)
         if self._is_forked():
             self._try_write(line)
             return

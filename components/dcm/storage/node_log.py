@@ -7,6 +7,7 @@ new inode. Write errors are ignored, since standard error receives the same line
 from __future__ import annotations
 
 import fcntl
+import json
 import logging
 import os
 import stat
@@ -20,9 +21,10 @@ from typing import Any, BinaryIO
 import msgspec
 
 from ....bus.rpc.services.service import current_cause
+from ....config.utilities.control_characters import escape_controls, indented_lines
 from ....config.utilities.known_secrets import scrub
 from ....config.utilities.timestamps import format_time
-from ....plugins.log_handlers import TRACEBACK
+from ....plugins.log_handlers import TRACEBACK, read_extra
 from ... import SERVICE_PACKAGES
 from .store import make_directory
 
@@ -32,7 +34,7 @@ MAX_FILE_BYTES = 2 * 1024 * 1024
 ROTATED_FILES = 3
 
 MAX_TEXT_LENGTH = 8000
-"""Maximum characters of a message or traceback."""
+"""Maximum characters of a message, a traceback or a value in `extra`."""
 
 MAX_RESPONSE_BYTES = 1024 * 1024
 """Maximum bytes of lines per response."""
@@ -47,19 +49,23 @@ _LINE_START = b'{"at":"'
 
 
 class ScrubbingFormatter(logging.Formatter):
-    """Removes known secrets from formatted records."""
+    """Removes known secrets from formatted records, and keeps users' text from acting on a terminal or a log reader."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Format a record with its traceback."""
+        """Format a record with its traceback. Only its first line is not indented."""
         text = super().format(record)
         if trace := getattr(record, TRACEBACK, ""):
             text += f"\n{trace}"
-        return scrub(text)
+        first, _, rest = scrub(text).partition("\n")
+        return "\n".join([escape_controls(first), *indented_lines(rest)])
 
 
-def encode_record(record: logging.LogRecord, process: str) -> bytes:
-    """Encode a log record as a JSON object. `cause` is the trace id of the request being handled, if any."""
-    entry = {
+def encode_record(record: logging.LogRecord, process: str, *, with_extra: bool = False) -> bytes:
+    """Encode a log record as a JSON object. `cause` is the trace id of the request being handled, if any.
+
+    The node log has no `extra`, because its readers accept only strings.
+    """
+    entry: dict[str, object] = {
         "at": format_time(record.created),
         # The process "node" is the supervisor or a whole inline node, so only the logger tells the component.
         "component": _component_name(record.name) if process == "node" else process,
@@ -69,12 +75,27 @@ def encode_record(record: logging.LogRecord, process: str) -> bytes:
     }
     if cause := current_cause.get():
         entry["cause"] = cause
-    traceback_text = getattr(record, TRACEBACK, "")  # A caller may supply one that is already formatted.
+    traceback_text = getattr(record, TRACEBACK, record.exc_text)  # Another process may have formatted it.
     if record.exc_info and record.exc_info[0]:
         traceback_text = "".join(traceback.format_exception(*record.exc_info))
     if traceback_text:
         entry["trace"] = _sanitize(traceback_text)[-MAX_TEXT_LENGTH:]
-    return msgspec.json.encode(entry)
+    if with_extra and (extra := read_extra(record)):
+        entry["extra"] = {_sanitize(str(name)): _to_json_value(value) for name, value in extra.items()}
+    text = msgspec.json.encode(entry).decode()
+    if not text.isprintable():  # JSON allows some characters that terminals obey, or that readers take for line breaks.
+        text = "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in text)
+    return text.encode()
+
+
+def _to_json_value(value: object) -> object:
+    """Return a value without known secrets. What JSON cannot encode, or is too long, becomes text."""
+    with suppress(Exception):  # A program's object can raise anything.
+        text = _sanitize(json.dumps(value, default=str, ensure_ascii=False, allow_nan=False))
+        return msgspec.json.decode(text[:MAX_TEXT_LENGTH])
+    with suppress(Exception):
+        return _sanitize(str(value))[:MAX_TEXT_LENGTH]
+    return "(no text)"
 
 
 class LogFile(logging.Handler):

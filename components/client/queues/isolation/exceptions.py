@@ -48,7 +48,7 @@ def pack_value(value: object, depth: int = 0) -> Any:
         pickled = pickle.dumps(value)
     except Exception:
         pickled = b""
-    return _PackedValue(pickled, _text_of(value))
+    return _PackedValue(pickled, text_of(value))
 
 
 def unpack_value(packed: Any) -> Any:
@@ -58,7 +58,8 @@ def unpack_value(packed: Any) -> Any:
     return packed.load() if isinstance(packed, _PackedValue) else packed
 
 
-def _text_of(value: object) -> str:
+def text_of(value: object) -> str:
+    """Return a value's text without known secrets, even if its `__str__` fails."""
     try:
         return scrub(str(value))  # The handler may have registered secrets that the worker does not know.
     except Exception:
@@ -96,13 +97,13 @@ class PackedError(msgspec.Struct, frozen=True, kw_only=True):
 
         attributes = dict(vars(error))
         if isinstance(error, CoveyError):
-            attributes |= {"message": _text_of(error.message), "hint": _text_of(error.hint or "")}
+            attributes |= {"message": text_of(error.message), "hint": text_of(error.hint or "")}
         if isinstance(error, CoveyError) and "<locals>" in type(error).__qualname__:  # The worker will use a base.
             attributes |= {"code": error.code, "class_names": error.class_names}
         members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
         return cls(
             name=type(error).__name__,
-            text=_text_of(error),
+            text=text_of(error),
             whole=pack_value(error),
             classes=[pack_value(base) for base in type(error).__mro__ if issubclass(base, BaseException)],
             arguments=[pack_value(argument) for argument in error.args],
@@ -149,4 +150,4 @@ class PackedError(msgspec.Struct, frozen=True, kw_only=True):
         return error
 
     def _has_same_text(self, error: BaseException) -> bool:
-        return _text_of(error) == scrub(self.text)
+        return text_of(error) == scrub(self.text)
