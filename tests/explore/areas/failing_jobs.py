@@ -30,8 +30,8 @@ class FailingJobs(Area):
         is_fixed = False
 
         async def handle(_body: None) -> None:
-            if not is_fixed:
-                raise covey.Retry("not yet") if asks_for_retry else KeyError("address")
+            if not is_fixed:  # Another exception would log a traceback, which `Nodes` takes for a crash.
+                raise covey.Retry("not yet") if asks_for_retry else covey.NotFound("no address")
 
         problems = {}
         queue = world.buses[node].queue(QUEUE)

@@ -29,7 +29,7 @@ THREADS_PER_SERVICE = len(NODES) + 1
 SPARE_DESCRIPTORS = 300
 """Four nodes in one process open about 220 more once their traffic and probes use both networks."""
 
-_TRACEBACK = re.compile(r"Traceback \(most recent call last\):\n(?: .*\n)*(.*)")
+_TRACEBACK = re.compile(r"( *)Traceback \(most recent call last\):\n(?:\1 .*\n)* *(.*)")
 
 
 class Nodes(Area):
@@ -64,7 +64,7 @@ class Nodes(Area):
             self._usage, self._initial_services = self._measure_usage(), self._count_services()
         for path in self.world.site.logs():
             with suppress(FileNotFoundError):
-                for error in _TRACEBACK.findall(path.read_text(errors="replace")):
+                for _indentation, error in _TRACEBACK.findall(path.read_text(errors="replace")):
                     if not error.endswith(UNREACHABLE):
                         self.world.report(f"crash/{error.partition(':')[0]}", f"{path.name}: {error}")
 
