@@ -327,4 +327,7 @@ async def test_errors_are_logged_with_a_separate_traceback_and_failures_only_onc
     failure, bug = read_log(tmp_path / "log", bool, 10)["lines"]
     assert failure["message"] == "controller gpu: no driver" and "trace" not in failure
     assert "\n" not in bug["message"] and "raise self.response\n" in bug["trace"]
-    assert ScrubbingFormatter().format(caplog.records[-1]) == f"{bug['message']}\n{bug['trace']}"
+    assert ScrubbingFormatter().format(caplog.records[-1]).split("\n    ") == [
+        bug["message"],
+        *bug["trace"].splitlines(),
+    ]
