@@ -176,6 +176,10 @@ class DcmCapability:
     """The daemon restarts on request, and has the methods `restart_check` and `daemon_id`."""
     HOST_CLAIMS = Capability("0.8.0")
     """`verdict` takes `claim`, and a member records the stranded hosts that call it."""
+    IF_REVERSIBLE = Capability("0.9.0")
+    """An apply takes `if_reversible`."""
+    HALTED_STEPS = Capability("0.9.0")
+    """The method `cluster_halted_steps`. An apply takes `attempts`."""
 
 
 class ResourcesCapability:
@@ -202,6 +206,8 @@ class ResourcesCapability:
     """The node follows `management/declared/model/removal_table.py`, and reads format 4 of an actor's journal."""
     UNUSED_COPIES = Feature("0.8.0", "rollouts.5")
     """The node knows which saved copies it has not restored, and reads format 5 of an actor's journal."""
+    SINGLE_ATTEMPTS = Feature("0.9.0", "rollouts.6")
+    """The node halts after a failed deletion or restoration of data, and reads format 6 of an actor's journal."""
     PROTECTION = Feature("0.8.0", "protect")
     """A declaration can have `protect`."""
     CLASS_FORMAT_5 = Feature("0.6.0", "descriptions.5")

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from .....bus.rpc.client import Client
 from .....errors import ChangedMeanwhile
@@ -19,7 +20,7 @@ from ....client.registry.mirror import RegistryMirror
 from ....client.registry.watch import RegistryBatch, RegistryWatch
 from ....interfaces import failover
 from ....interfaces.catch_up import CAUGHT_UP_PREFIX, PREREQUISITES_PREFIX, CaughtUp, Prerequisites
-from ....interfaces.hold import HOLD_KEY, REMOVALS_KEY
+from ....interfaces.hold import HOLD_KEY, REMOVALS_KEY, VERDICTS_KEY
 from ....interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
 from ....interfaces.registry_keys import NODES_PREFIX
 from ....resources.messages import APPLIED_PREFIX
@@ -28,6 +29,7 @@ from ....sections.versions import HEAD_KEY, Head
 from ..model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
 from ..model.assignment import Assignment, Outcome, Turn
 from ..model.declaration import GUARD_KEY, PREFIX, Declaration
+from ..model.halts import read_verdicts
 from ..model.linked_secrets import with_shared_rollouts
 from ..model.removals import Removal, Removals
 from ..model.selectors import list_unmatched
@@ -39,7 +41,7 @@ FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, ACTORS_PREF
 """The keys whose revisions show whether the copy is current, besides the node's definition with its labels.
 
 `GUARD_KEY` stands for all declarations, since each apply that changes one rewrites it. It is unrelated to guarded
-changes.
+changes. `REMOVALS_KEY` is also a prefix of `VERDICTS_KEY`.
 """
 
 MAX_MESSAGE_LENGTH = 1000
@@ -180,7 +182,11 @@ class DeclarationMirror:
         self._unmatched = self._list_unmatched()
         version = self._history.values.get("", Head()).newest or None
         return assignment._replace(
-            owners=owners | removal_owners, finishing_token=token, unmatched=self._unmatched, settings_version=version
+            owners=owners | removal_owners,
+            finishing_token=token,
+            unmatched=self._unmatched,
+            settings_version=version,
+            verdicts=read_verdicts(self._fencing.values.get(VERDICTS_KEY)),
         )
 
     def _list_unmatched(self) -> tuple[Declaration, ...]:
@@ -228,9 +234,12 @@ class DeclarationMirror:
             self._definitions.apply(batch)
             self._caught_up.apply(batch)
             self._prerequisites.apply(batch)
+            written = self.applied
             if self._applied.apply(batch):
                 self.applied = self._applied.values.get("", Applied())  # The key is the whole prefix, which leaves "".
-            if self._update_rollout(batch):
+            # A new assignment discards a running save, so a node's own note that it is copying must not cause one.
+            has_other_applied = replace(self.applied, is_copying=written.is_copying) != written
+            if self._update_rollout(batch) or has_other_applied:
                 await on_change(is_first)
             is_first = False
             self.settled = True
@@ -254,7 +263,7 @@ class DeclarationMirror:
         """
         async with self._save_lock:
             if (applied := current()) != self.applied:
-                value = {"node": self._node, **msgspec.structs.asdict(applied)}
+                value = {"node": self._node, **msgspec.to_builtins(applied)}
                 put = Operation("put", self._applied_key, value)
                 if not (await call_registry(self._bus).txn(compare=self.guards, then=(put,))).succeeded:
                     raise ChangedMeanwhile("this node is no longer the actor")
@@ -268,7 +277,8 @@ class DeclarationMirror:
         """Bring `rollout` up to date. Return False if the batch is only a step that concerns other nodes' turns."""
         self.rollout_changed.set()
         progress = decode_progress(self._fencing.values.get(PROGRESS_KEY))
-        keys = {change.key for change in batch.changes if not change.key.startswith(self._caught_up_key)}
+        own_keys = (self._applied_key, self._caught_up_key)
+        keys = {change.key for change in batch.changes if not change.key.startswith(own_keys)}
         has_new_declarations = any(key.startswith((PREFIX, ACTORS_PREFIX)) for key in keys)
         has_new_apply = GUARD_KEY in keys  # Each apply that changes a declaration rewrites this key.
         has_new_changes = CHANGES_KEY in keys or REMOVALS_KEY in keys
