@@ -11,6 +11,7 @@ from .databases import Databases
 from .declared import Declared
 from .edits import Edits
 from .events import Events
+from .failing_jobs import FailingJobs
 from .faults import Faults
 from .files import Files
 from .floods import Floods
@@ -78,6 +79,7 @@ AREAS = (
     Locks,
     OneUseNames,
     Queues,
+    FailingJobs,
     Apps,
     Clocks,
     SlowStops,
