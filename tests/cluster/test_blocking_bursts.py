@@ -218,12 +218,14 @@ def test_a_burst_raises_the_same_errors(
         assert describe(bus) == describe(peer)
 
 
-def test_a_topic_that_cannot_be_encoded_does_not_enter_the_queue(bus: covey.SyncConnection) -> None:
+def test_a_topic_can_be_of_a_subclass_of_str(bus: covey.SyncConnection, peer: covey.SyncConnection, topic: str) -> None:
     class Topic(str):
         __slots__ = ()
 
-    with pytest.raises(covey.UsageError, match="subclass"):
-        bus.publish(Topic("warm.up"), 1)
+    with peer.subscribe(topic) as events:
+        with held(bus):
+            bus.publish(Topic(topic), 1)
+        assert events.get(PATIENCE).body == 1
 
 
 def test_the_connections_thread_cannot_queue(bus: covey.SyncConnection) -> None:

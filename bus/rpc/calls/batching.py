@@ -300,10 +300,6 @@ class Outbox:
         self._validate_names(message.destination, message.topic, message.cluster)
         if message.cause:
             _checked_text_size(message.topic, message.cause)
-        try:
-            codec.encode((message.destination, message.topic, message.cause))
-        except TypeError:
-            raise UsageError("a name or a cause must be a str, not an instance of a subclass") from None
 
     def send_in_order(self, messages: Iterable[OneWay]) -> None:
         """Send checked messages now, even if the connection is full. Only neighbours share a batch."""

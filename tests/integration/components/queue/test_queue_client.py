@@ -291,8 +291,8 @@ async def test_a_workers_timeout_applies_and_is_checked(node, queue):
     async with queue.work(Sleeper(), attempts=1, timeout=timedelta(seconds=2)):
         with pytest.raises(covey.JobFailed, match=r"attempt 1.*timeout of 2 s"):
             await (await queue.put(60)).result()
-    for options in ({"attempts": 0}, {"timeout": 0}, {"timeout": "1"}):
-        with pytest.raises(covey.UsageError, match=r"invalid option|not a duration"):
+    for options in ({"attempts": 0}, {"timeout": 0}, {"timeout": "0s"}, {"timeout": [1]}):
+        with pytest.raises(covey.UsageError, match="invalid option"):
             queue.work(Sleeper(), **options)
 
 

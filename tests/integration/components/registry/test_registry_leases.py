@@ -201,7 +201,7 @@ async def test_a_lock_and_its_queue_survive_the_loss_of_the_primary(folder: Path
 
 @pytest.mark.parametrize(
     "arguments",
-    [{"name": ""}, {"name": "a\n"}, {"name": "x" * 257}, {"ttl": 0.5}, {"ttl": "10s"}, {"margin": 7}, {"wait": -1}],
+    [{"name": ""}, {"name": "a\n"}, {"name": "x" * 257}, {"ttl": 0.5}, {"ttl": "1ms"}, {"margin": 7}, {"wait": -1}],
     ids=str,
 )
 def test_bad_arguments_are_refused_before_any_request(arguments: dict[str, Any]) -> None:
