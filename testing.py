@@ -675,7 +675,7 @@ if find_spec("pytest"):
 
     @pytest.fixture
     def apps(_node_of_apps: Node, monkeypatch: pytest.MonkeyPatch) -> Iterator[Apps]:
-        """Runs apps on a real node that the tests share. Its queues and the keys under /app/ are emptied after each."""
+        """Runs apps on a real node that the tests share. After each, it removes jobs, events and the keys in /app/."""
         monkeypatch.setenv("COVEY_STATE", str(_node_of_apps.state))
         with connect_sync() as bus:
             started = Apps(bus)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from datetime import timedelta, tzinfo
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import covey
 
@@ -26,9 +26,15 @@ class App:
     `lifespan(app)` returns an async context manager, which is entered before the first handler runs and left after the
     last. `middleware` is that of `covey.connect`.
 
+    While the app runs, `app.context` is what the lifespan has yielded, and `app.bus` is the asyncio connection, which
+    the lifespan can already use. If one process runs the app twice at once, they belong to the later run.
+
     The decorators return the function unchanged. A plain function runs on a thread, and may block. A parameter `bus`
     gets a `Connection` in an async function, and a `SyncConnection` in a plain one.
     """
+
+    bus: covey.Connection
+    context: Any
 
     def __init__(
         self,
@@ -40,9 +46,21 @@ class App:
         if isinstance(middleware, str) or not isinstance(middleware, Iterable):
             raise covey.UsageError("`middleware` must be a list", "put it in square brackets")
         self.name = name
-        self._lifespan = partial(lifespan or nullcontext, self)
+        self._lifespan = partial(lifespan, self) if lifespan else nullcontext
         self._middleware = list(middleware)
         self._handlers = Handlers()
+        self._copies: list[Copy] = []
+
+    if not TYPE_CHECKING:  # A type checker would accept any attribute.
+
+        def __getattr__(self, name: str) -> Any:
+            """Find `bus` and `context`. Unlike a property, this lets a program or a test assign them."""
+            if name not in ("bus", "context"):
+                raise AttributeError(f"'{type(self).__name__}' object has no attribute '{name}'")
+            for copy in reversed(self._copies):
+                if name in copy.exposed:
+                    return copy.exposed[name]
+            raise AttributeError(f"`app.{name}` exists only while the app runs, and not in an isolated job")
 
     def method(self, function: Function) -> Function:
         """Serve a function as the method of its name. `covey.verb` can give it another role than operator."""
@@ -107,7 +125,7 @@ class App:
 
         If the app can no longer work, the block is cancelled, and the reason is raised once the app has stopped.
         """
-        return Copy(self.name, self._handlers, self._lifespan, self._middleware).running(state, cluster)
+        return Copy(self.name, self._handlers, self._lifespan, self._middleware).running(state, cluster, self._copies)
 
     def asgi_lifespan(self, web: object) -> AbstractAsyncContextManager[dict[str, covey.Connection]]:
         """Run the app in a web server, as in `FastAPI(lifespan=app.asgi_lifespan)`. Requests get `state.bus`.

@@ -79,6 +79,8 @@ class Copy:
         self.name = name
         self.handlers = handlers
         self.readers: list[EventReader] = []
+        self.exposed: dict[str, Any] = {}
+        """The values of `App.bus` and `App.context`, each from the moment that it exists."""
         self._lifespan = lifespan
         self._middleware = middleware
         self._stack = AsyncExitStack()
@@ -88,8 +90,10 @@ class Copy:
         """While the program's block runs, the timeout with which a failure cancels it."""
 
     @asynccontextmanager
-    async def running(self, state: State, cluster: str | None) -> AsyncIterator[covey.Connection]:
-        """Run for the duration of the context. A failure cancels the block, and is raised after the stop."""
+    async def running(self, state: State, cluster: str | None, copies: list[Copy]) -> AsyncIterator[covey.Connection]:
+        """Run for the duration of the context, as one of `copies`. A failure cancels the block, and is then raised."""
+        copies.append(self)
+        self._stack.callback(copies.remove, self)
         try:
             try:
                 await self._start(state, cluster)
@@ -120,6 +124,8 @@ class Copy:
     # --- starting -------------------------------------------------------------------------------------------
 
     async def _start(self, state: State, cluster: str | None) -> None:
+        if not self.handlers.functions():
+            log.warning("the app '%s' has no handlers; import the modules that define them before it starts", self.name)
         threads = self._stack.enter_context(closing(covey.HandlerThreads(self.name, THREAD_COUNT)))
         await self._connect(state, cluster, threads)
         bus = self.connections.asyncio
@@ -166,6 +172,9 @@ class Copy:
     async def _connect(self, state: State, cluster: str | None, threads: covey.HandlerThreads) -> None:
         options: dict[str, Any] = {"cluster": cluster, "middleware": self._middleware, "wait_for_ready": True}
         bus = await self._stack.enter_async_context(covey.connect(state, **options))
+        self.exposed["bus"] = bus
+        if not all(isinstance(each, str) for each in self._middleware):  # A name gives each connection its own object.
+            options["loop"] = asyncio.get_running_loop()
         blocking = None
         if any(map(needs_blocking_connection, self.handlers.functions())):
             # This may wait for the node without a limit. Unlike asyncio's threads, these do not delay an exit.
@@ -178,7 +187,7 @@ class Copy:
         if not isinstance(lifespan, AbstractAsyncContextManager):
             raise covey.UsageError("`lifespan` must return an async context manager", "use @asynccontextmanager")
         stack = AsyncExitStack()
-        await stack.enter_async_context(lifespan)
+        self.exposed["context"] = await stack.enter_async_context(lifespan)
         self._stack.push_async_callback(self._leave_lifespan, stack)
 
     async def _subscribe(self, topic: str, handler: BodyHandler, threads: covey.HandlerThreads) -> EventReader:

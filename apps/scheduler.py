@@ -101,6 +101,7 @@ class Scheduler:
         if schedule:
             if self._next_slot is None:
                 await self._find_next_slot(schedule, now, [_slot_of(job) for job in planned.values()])
+                log.info("the next run of '%s' is at %s", self._plan.name, _format_slot(schedule.slot_after(now)))
             await self._add_passed_slot(schedule, now, any(_slot_of(job) > now for job in planned.values()))
             slot = self._next_slot = schedule.slot_after(now)
             if not planned.pop(self._job_id(slot), None) and slot - now <= MAX_DELAY_SECONDS:

@@ -107,7 +107,7 @@ class Apps:
     async def _start_with_check(self, app: covey.App) -> None:
         await self._start(app)
         copy = next(each for each in reversed(running_copies) if each.name == app.name)
-        if any(plan.topics for plan in copy.handlers.queues.values()):
+        if any(set(plan.topics) - {"*"} for plan in copy.handlers.queues.values()):
             await self._start(_make_durability_check(copy))
 
     async def _start(self, app: covey.App) -> None:
@@ -134,7 +134,7 @@ class Apps:
 
 
 def clear_node(bus: covey.SyncConnection) -> None:
-    """Remove what a test's apps have stored: jobs, the subscriptions of queues, and the keys under /app/."""
+    """Remove what a test's apps have stored: jobs, subscriptions, retained events, and the keys under /app/."""
     try:
         queues = bus.call(QUEUE_SERVICE, "stats")["queues"]
     except covey.NoService:  # The component starts only when a queue is first used.
@@ -145,3 +145,4 @@ def clear_node(bus: covey.SyncConnection) -> None:
         while bus.call(QUEUE_SERVICE, "remove", queue=queue["name"])["remaining"]:
             pass
     bus.registry.delete_prefix("/app/")
+    bus.call("bus", "drop_retained")

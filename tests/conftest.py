@@ -31,7 +31,7 @@ TESTS = Path(__file__).parent
 MEMORY = Path("/dev/shm")
 MIN_FREE_MEMORY_BYTES = 2 * 2**30
 
-SYSTEM_DIRECTORIES = [TESTS / name for name in ("cluster", "ha", "netns", "web")]
+SYSTEM_DIRECTORIES = [TESTS / name for name in ("cluster", "ha", "libraries", "netns", "web")]
 SUITES = ("fast", "system", "extended", "long")
 """CI runs the first two, and `make release-check` the third.
 
@@ -44,7 +44,10 @@ SUITE_MARKERS = {"fast": ("smoke",), "extended": ("extended",), "system": ("syst
 SYSTEM_FILE_MARKER = re.compile(r"^pytestmark = .*mark\.(slow|system)\b", re.MULTILINE)
 """Moves a whole file, which the fast suite then does not import."""
 
-SYSTEM_LIBRARIES = {"aiohttp", "cryptography", "mypy", "numpy", "playwright", "redis", "textual", "watchfiles"}
+SYSTEM_LIBRARIES = {
+    "aiohttp", "cryptography", "django", "gevent", "mypy", "numpy", "playwright", "redis", "sqlalchemy", "textual",
+    "watchfiles",
+}  # fmt: skip
 """The libraries that `make test` does not install."""
 
 LAST_START = {"ha": 0.3, "netns": 0.7, "cluster": 0.85}

@@ -91,6 +91,14 @@ class BrokerService:
                 events.append({**metadata, "body": msgspec.Raw(bytes(item))})
         return events
 
+    @verb(Role.ADMIN)
+    def drop_retained(self) -> None:
+        """Forget the retained events of this node's programs. The fixture `apps` calls this after each test."""
+        router = self._broker.router
+        for key, event in list(router.fanout.retained.events.items()):
+            if not router.directory.is_reserved_topic(event.envelope.topic):
+                router.fanout.retained.discard(key)
+
     @verb()
     def links(self, *, peer: int = 0) -> list[LinkLoad]:
         """Return the round trip, loss, throughput, queue and topics of the links with a node, or with each one."""

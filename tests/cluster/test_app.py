@@ -373,6 +373,87 @@ def test_middleware_wraps_every_handler_once(apps: Apps) -> None:
     assert log == ["call ran", "call left", "job ran", "job left", "event ran", "event failed"]
 
 
+def test_middleware_runs_on_one_event_loop(apps: Apps) -> None:
+    loops = {}
+
+    class Loops(covey.Middleware):
+        @asynccontextmanager
+        async def outgoing(self, message: covey.Message) -> AsyncIterator[None]:
+            loops[message.topic] = asyncio.get_running_loop()
+            yield
+
+        incoming = outgoing
+
+    app = covey.App("loops", middleware=[Loops()])
+    connections = []
+
+    @app.method
+    def relay(bus: covey.SyncConnection) -> None:
+        connections.append(bus)
+        with bus.lock("loops"), bus.subscribe("loops.event") as events:
+            bus.publish("loops.event", 1)
+            assert events.get(TIMEOUT_SECONDS).body == 1
+        assert bus.queue("loops").put(2).result(TIMEOUT_SECONDS) == 2
+
+    app.job("loops")(lambda body: body)
+    apps.start(app)
+    apps.bus.call("loops", "relay")
+    assert {"loops.relay", "loops.event", "loops"} <= set(loops)
+    assert len(set(loops.values())) == 1
+    apps.stop()
+    with pytest.raises(covey.ConnectionLost):
+        connections[0].call("bus", "ping")
+
+
+async def test_the_context_and_the_connection_exist_while_the_app_runs(apps: Apps) -> None:
+    seen = []
+
+    @asynccontextmanager
+    async def lifespan(app: covey.App) -> AsyncIterator[list[str]]:
+        await app.bus.registry.put("/app/state", "open")
+        yield ["pool"]
+        seen.append((app.context, (await app.bus.registry.get("/app/state")).value))
+
+    app = covey.App("context", lifespan=lifespan)
+
+    @app.method
+    def read() -> list[str]:
+        return app.context
+
+    async with app.running() as bus:
+        assert app.bus is bus
+        assert await bus.call("context", "read") == ["pool"]
+    assert seen == [(["pool"], "open")]
+    for name in ("bus", "context"):
+        with pytest.raises(AttributeError, match="only while the app runs"):
+            getattr(app, name)
+
+
+async def test_an_app_without_handlers_warns_and_keeps_assigned_attributes(
+    apps: Apps, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = covey.App("empty")
+    app.bus = "the program's own"
+    async with app.running():
+        assert (app.bus, app.context) == ("the program's own", None)
+    assert "the app 'empty' has no handlers" in caplog.text
+
+
+def test_the_next_slot_is_logged_once(apps: Apps, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "covey.apps")
+    apps.start(scheduled([], cron="0 0 1 1 *", timezone="Asia/Tokyo"))
+    apps.stop()
+    [line] = [text for text in caplog.messages if "the next run" in text]
+    assert line.endswith("-12-31T15:00:00+00:00")
+
+
+@pytest.mark.parametrize("repetition", range(2))
+def test_no_event_is_retained_from_an_earlier_test(apps: Apps, repetition: int) -> None:
+    with apps.bus.subscribe("earlier.event") as events:
+        apps.bus.publish("earlier.event", repetition)
+        assert not events.get(TIMEOUT_SECONDS).welcome
+
+
 def test_bad_events_harm_only_themselves(apps: Apps, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "HANDLER_SECONDS", 0.2)
     app = covey.App("reader")

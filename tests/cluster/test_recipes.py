@@ -5,54 +5,24 @@ from __future__ import annotations
 import re
 import signal
 import sqlite3
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
 
 import covey
 import pytest
 from covey.testing import Cluster, Node
-from support.manual import ROOT
+from support.recipes import COVEY_RUN, read_recipe, running
 from support.waiting import TIMEOUT_SECONDS, block_until
 
 pytestmark = pytest.mark.cluster
 
 UVICORN = ("uvicorn", "recipe:web", "--uds", "web.sock")
-COVEY_RUN = ("covey.cli", "run", "recipe:app")
 
 
 @pytest.fixture
 def node(cluster: Callable[..., Cluster]) -> Node:
     return cluster(1)[1]
-
-
-def read_recipe(name: str) -> str:
-    page = (ROOT / "docs/develop/recipes.md").read_text()
-    [code] = re.findall(rf"^cat > {name} <<'END'\n(.*?)^END$", page, re.MULTILINE | re.DOTALL)
-    return code
-
-
-@contextmanager
-def running(
-    code: str, command: tuple[str, ...], node: Node, directory: Path, until: str
-) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a module, and wait for a text in its output, which goes to the file `log`."""
-    (directory / "recipe.py").write_text(code)
-    log = directory / "log"
-    arguments = [sys.executable, "-m", *command]
-    with (
-        log.open("wb") as output,
-        subprocess.Popen(arguments, cwd=directory, env=node.environment, stdout=output, stderr=output) as process,
-    ):
-        try:
-            block_until(lambda: until in log.read_text() or process.poll() is not None)
-            assert process.poll() is None
-            yield process
-        finally:
-            process.kill()
-            print(log.read_text())
 
 
 def test_uvicorn_exits_with_an_error_when_its_app_fails(node: Node, tmp_path: Path) -> None:

@@ -64,6 +64,12 @@ suite_queue() {
     python bench/checks/queue_backlog.py
 }
 
+## Handlers of each kind with Django, SQLAlchemy, polars, scikit-learn and other libraries (PostgreSQL; minutes)
+suite_libraries() {
+    python -m pip install --quiet --disable-pip-version-check polars scikit-learn
+    pytest -v --tb=short tests/libraries/test_*.py
+}
+
 ## Upgrades under load from each release, and the examples of their manuals (the git history; WORKERS=, OPTIONS=)
 suite_upgrade() {
     install_releases $RELEASES

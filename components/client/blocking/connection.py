@@ -38,7 +38,7 @@ from ..registry.api import Registry
 from ..resources import Resources
 from .iterators import SyncGroup, SyncGroupEvents, SyncSubscription
 from .locks import SyncLease, SyncLock
-from .loop_thread import LoopThread
+from .loop_thread import LoopThread, SharedLoop
 from .methods import Forwarded, SyncForm, SyncPart, make_blocking, make_iterating
 from .queues import SyncQueue, logging_loss_in_method
 from .send_queue import SendQueue
@@ -390,10 +390,10 @@ class SyncConnection(SyncForm, BlockingCaller):
         loop.close()
 
 
-def _open(bus: Connection) -> tuple[LoopThread, Connection]:
-    """Start a thread, and open a client on it. The client stays open while the returned loop is referred to."""
+def _open(bus: Connection, shared: asyncio.AbstractEventLoop | None = None) -> tuple[LoopThread, Connection]:
+    """Open a client on a new thread, or on a shared loop. It stays open while the returned loop is referred to."""
     check_hosted_node(bus, None)
-    loop = LoopThread()
+    loop = SharedLoop(shared) if shared else LoopThread()
     try:
         loop.run(bus.open)
     except BaseException:
@@ -422,9 +422,14 @@ def connect_sync(
     cluster: str | None = None,
     middleware: Iterable[Middleware | str] = (),
     wait_for_ready: bool = False,
+    loop: asyncio.AbstractEventLoop | None = None,
 ) -> SyncConnection:
     """Connect like `covey.connect`, but with blocking methods; raises NoDaemon.
 
     The connection stays open until `close`, the end of its `with` block, or until it is garbage-collected.
+
+    It runs on a thread of its own. To share `middleware` with an asyncio connection, pass that connection's `loop`
+    instead. Only other threads can then use the connection, and they must close it before the loop ends.
     """
-    return SyncConnection(*_open(make_connection(state, name, read_only, cluster, middleware, wait_for_ready)))
+    bus = make_connection(state, name, read_only, cluster, middleware, wait_for_ready)
+    return SyncConnection(*_open(bus, loop))

@@ -64,14 +64,17 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 class LoopThread:
     """An event loop that runs functions and coroutine functions for other threads."""
 
-    def __init__(self) -> None:
-        self._loop = _new_loop()
+    def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        self._loop = loop or _new_loop()
         self._stopped: asyncio.Future[None] = self._loop.create_future()
         self._lock = threading.RLock()
         self._closed = threading.Event()
         self._pid = os.getpid()
         self._running: set[Job] = set()
         self._finalizing: asyncio.Task[None] | None = None
+        self._start()
+
+    def _start(self) -> None:
         self._thread = threading.Thread(target=self._main, name="covey-bus", daemon=True)
         self._thread.start()
 
@@ -82,8 +85,11 @@ class LoopThread:
                     runner.get_loop().run_until_complete(self._stopped)
                 except (SystemExit, KeyboardInterrupt) as error:  # The task that raised it has failed with it.
                     log.warning("%r cannot end the program from the connection's thread", error)
-            for job in self._running:  # The runner cancels only tasks.
-                job.cancel()
+            self._cancel_jobs()  # The runner cancels only tasks.
+
+    def _cancel_jobs(self) -> None:
+        for job in self._running:
+            job.cancel()
 
     @property
     def is_inherited(self) -> bool:
@@ -220,6 +226,23 @@ class LoopThread:
 
         if not self.is_closed:
             self.call_soon(start)
+
+
+class SharedLoop(LoopThread):
+    """A loop that one of the program's own threads runs, and that outlasts the connection."""
+
+    def _start(self) -> None:
+        self._stopped.add_done_callback(lambda _: self._cancel_jobs())
+
+    @property
+    def is_current(self) -> bool:
+        try:
+            return asyncio.get_running_loop() is self._loop
+        except RuntimeError:
+            return False
+
+    def join(self, timeout: float | None = None) -> None:
+        """Return at once, since the thread does not end."""
 
 
 class ClosableIterator(Protocol[T_co]):
