@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from ...config.fields.quantity_text import DurationLike
 from ...errors import CoveyError
 from ..transport.ipc import IpcConnection
 from . import client
@@ -57,10 +58,17 @@ def prepare_send(
 
 
 def prepare_publish(
-    bus: Client, topic: str, body: Any, *, cause: str = "", durable: bool = False, id: str | None = None
+    bus: Client,
+    topic: str,
+    body: Any,
+    *,
+    cause: str = "",
+    durable: bool = False,
+    id: str | None = None,
+    give_up_after: DurationLike | None = None,
 ) -> OneWay | None:
     """Return the message of `Client.publish`, or raise its error. Return None if it would do more than send one."""
-    if durable or id is not None:
+    if durable or id is not None or give_up_after is not None:
         return None
     try:
         item = encode_body(topic, body)

@@ -7,11 +7,11 @@ import os
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from datetime import UTC, datetime
-from functools import partial
+from datetime import UTC, datetime, timedelta
+from functools import partial, wraps
 from typing import Any
 
 import covey
@@ -20,6 +20,7 @@ from covey.apps import copy, events, scheduler, unhandled
 from covey.apps.jobs import QueuePlan
 from covey.apps.schedule import make_schedule
 from covey.testing import Apps, _node_of_apps, apps, wait_until_idle  # noqa: F401
+from pydantic import Field, HttpUrl, PositiveInt
 from support.waiting import TIMEOUT_SECONDS, block_until, wait_until
 
 # ruff: noqa: F811  # The tests' parameters name the imported fixture.
@@ -73,6 +74,115 @@ def test_a_chain_of_plain_and_async_handlers_is_waited_for(apps: Apps, repetitio
         apps.bus.call("shop", "order", item="tea", bus=1)
 
 
+def test_pydantic_validates_calls_events_and_jobs(apps: Apps) -> None:
+    app = covey.App("typed")
+    seen = []
+
+    @app.method
+    def visit(request: HttpUrl, count: int = Field(default=1, gt=0)) -> HttpUrl:
+        seen.append(count)
+        return request
+
+    @app.event("counted")
+    async def counted(count: PositiveInt) -> None:
+        seen.append(count)
+
+    @app.job("counts")
+    def count(count: int = Field(gt=0)) -> None:
+        seen.append(count)
+
+    apps.start(app)
+    assert apps.bus.call("typed", "visit", request="https://shop.example") == "https://shop.example/"
+    with pytest.raises(covey.BadArguments, match="greater than 0"):
+        apps.bus.call("typed", "visit", request="https://shop.example", count=-5)
+    apps.bus.publish("counted", -5)
+    with pytest.raises(AssertionError, match="greater than 0"):
+        apps.wait_until_idle()
+    apps.bus.publish("counted", 2)
+    apps.bus.queue("counts").put(3).result(TIMEOUT_SECONDS)
+    apps.wait_until_idle()
+    with pytest.raises(covey.JobFailed, match="greater than 0"):
+        apps.bus.queue("counts").put(-5).result(TIMEOUT_SECONDS)
+    assert sorted(seen) == [1, 2, 3]
+
+
+def decorate(function: Any, finish: Any = lambda coroutine: coroutine) -> Any:
+    """Wrap an async function in a plain one, which returns what `finish` makes of the coroutine."""
+    return wraps(function)(lambda *arguments, **keywords: finish(function(*arguments, **keywords)))
+
+
+def test_an_async_handler_under_a_plain_decorator_gets_the_asyncio_connection(apps: Apps) -> None:
+    """A decorator that runs the coroutine itself keeps working, and its handler can ask for the blocking connection."""
+    app = covey.App("decorated")
+    seen = []
+
+    @decorate
+    async def handle(kind: str, bus: covey.Connection) -> None:
+        await bus.call("bus", "ping")
+        seen.append(kind)
+
+    @app.method
+    @partial(decorate, finish=asyncio.run)
+    async def own_loop(bus: covey.SyncConnection) -> str:
+        return type(bus).__name__
+
+    app.job("decorated")(app.event("decorated")(app.method(handle)))
+    apps.start(app)
+    apps.bus.call("decorated", "handle", kind="call")
+    apps.bus.publish("decorated", "event")
+    apps.bus.queue("decorated").put("job")
+    apps.wait_until_idle()
+    assert sorted(seen) == ["call", "event", "job"]
+    assert apps.bus.call("decorated", "own_loop") == "SyncConnection"
+
+
+def test_a_cancelled_async_job_under_a_plain_decorator_can_clean_up_through_the_bus(apps: Apps) -> None:
+    app = covey.App("cleaner")
+    started = threading.Event()
+    cleaned = threading.Event()
+
+    @app.job("cleaner", drain=0)
+    @decorate
+    async def wait(body: None, bus: covey.Connection) -> None:
+        try:
+            started.set()
+            await asyncio.Event().wait()
+        finally:
+            await bus.call("bus", "ping")
+            cleaned.set()
+
+    apps.start(app)
+    apps.bus.queue("cleaner").put()
+    assert started.wait(TIMEOUT_SECONDS)
+    apps.stop()
+    assert cleaned.is_set()
+
+
+@pytest.mark.parametrize("minute", ["1m", timedelta(minutes=1)])
+def test_a_duration_can_be_a_text_or_a_timedelta(apps: Apps, minute: Any) -> None:
+    bus = apps.bus
+    assert bus.registry.put("/app/a", 1, timeout=minute) > 0
+    with bus.serve("timed", {"budget": lambda request: request.budget}, drain=minute):
+        bus.wait_for_service("timed", timeout=minute)
+        assert 50 < bus.call("timed", "budget", timeout=minute) <= 60
+        (budget,) = bus.call_all("timed", "budget", timeout=minute).values()
+        assert 30 < budget <= 60
+    with bus.serve("timed", {"count": lambda: (yield 1)}), bus.stream("timed", "count", timeout=minute) as items:
+        assert list(items) == [1]
+    with bus.subscribe("timed") as events:
+        bus.publish("timed", 1)
+        assert events.get(minute).body == 1
+    with bus.lease(minute, margin="1s") as lease, bus.lock("timed", minute, wait=minute, margin="1s") as lock:
+        assert lease.ttl == lock.lease.ttl == 60
+        lock.sleep("1ms")
+    queue = bus.queue("timed")
+    with queue.work(lambda body: -body, timeout=minute, drain=minute):
+        assert queue.put(-1, delay=minute).state() == "delayed"
+        assert queue.put(-2, timeout=minute).result(minute) == 2
+    with pytest.raises(covey.UsageError, match="'30' is not a duration"):
+        bus.call("bus", "ping", timeout="30")
+
+
 def test_generator_methods_stream_side_by_side(apps: Apps) -> None:
     app = covey.App("source")
     barrier = threading.Barrier(2)
@@ -93,6 +203,122 @@ def test_generator_methods_stream_side_by_side(apps: Apps) -> None:
         assert (list(one), list(two)) == ([0, 1], [0, 1, 2])
     with apps.bus.stream("source", "awaiting", count=7) as items:
         assert list(items) == [7]
+
+
+async def test_a_stream_relays_events_while_its_app_stops(apps: Apps) -> None:
+    app = covey.App("chat")
+    lines: asyncio.Queue[str] = asyncio.Queue()
+    ready, stop = asyncio.Event(), asyncio.Event()
+    app.event("chat.line")(lines.put)
+
+    @app.method
+    async def follow() -> AsyncIterator[str]:
+        while (line := await lines.get()) != "bye":
+            yield line
+
+    async def run() -> None:
+        async with app.running():
+            ready.set()
+            await stop.wait()
+
+    async with asyncio.timeout(TIMEOUT_SECONDS), asyncio.TaskGroup() as tasks, covey.connect() as bus:
+        tasks.create_task(run())
+        await ready.wait()
+        async with bus.stream("chat", "follow") as stream:
+            stop.set()
+            with pytest.raises(covey.NoService):
+                while True:
+                    await bus.call("chat", "ping")
+            await bus.publish("chat.line", "still here")
+            await bus.publish("chat.line", "bye")
+            assert [line async for line in stream] == ["still here"]
+
+
+async def test_events_that_precede_a_stop_can_still_call_the_app(apps: Apps) -> None:
+    app = covey.App("counter")
+    counted = []
+
+    @app.method
+    async def count(number: int) -> None:
+        counted.append(number)
+
+    @app.event("tick")
+    async def tick(number: int, bus: covey.Connection) -> None:
+        await bus.call("counter", "count", number=number, timeout=TIMEOUT_SECONDS)
+
+    async with app.running() as bus:
+        for number in range(20):
+            await bus.publish("tick", number)
+        await wait_until(lambda: counted)
+    assert counted == list(range(20))
+
+
+@pytest.mark.parametrize("how", ["timeout", "cancellation", "disconnection"])
+async def test_a_plain_method_stores_events_and_jobs_after_its_caller_has_given_up(
+    apps: Apps, caplog: pytest.LogCaptureFixture, how: str
+) -> None:
+    app = covey.App("shop")
+    started = threading.Event()
+    seen = []
+
+    @app.event("order.placed", queue="audit")
+    @app.job("mail")
+    async def record(body: str) -> None:
+        seen.append(body)
+
+    @app.method
+    def order(bus: covey.SyncConnection) -> None:
+        started.set()
+        with suppress(covey.Timeout), bus.subscribe("nothing") as nothing:
+            nothing.get()  # This ends when the caller gives up.
+        bus.publish("order.placed", "event", durable=True, id="a")
+        bus.queue("mail").put("job", id="a")
+        with suppress(covey.TooLarge):
+            bus.queue("mail").put(bytes(10**6), id="large")
+        bus.publish("order.placed", bytes(10**6), durable=True, id="large")
+
+    async with app.running():
+        async with covey.connect() as caller:
+            # A request outlives a caller that disconnects, until its timeout.
+            while not started.is_set():  # On a busy host, a request can time out before it starts.
+                call = asyncio.create_task(caller.call("shop", "order", timeout=None if how == "cancellation" else 0.3))
+                await wait_until(lambda call=call: started.is_set() or call.done())
+            if how == "cancellation":
+                call.cancel()
+            if how != "disconnection":
+                await asyncio.wait([call])
+        await asyncio.gather(call, return_exceptions=True)
+        await wait_until(lambda: "an event of 'order.placed' was not stored" in caplog.text)
+        assert "an event of 'order.placed' was not stored (id large)" in caplog.text
+        assert "a job for 'mail' was not stored (id large)" in caplog.text
+        await wait_until(lambda: sorted(seen) == ["event", "job"])
+
+
+def test_a_cancelled_plain_job_can_neither_put_nor_publish(apps: Apps) -> None:
+    errors = []
+
+    def late(body: None) -> None:
+        covey.cancelled(wait=TIMEOUT_SECONDS)
+        for store in (apps.bus.queue("mail").put, partial(apps.bus.publish, "t", 1, durable=True)):
+            try:
+                store()
+            except covey.CoveyError as error:
+                errors.append(type(error))
+
+    with apps.bus.queue("slow").work(late, timeout=0.3, attempts=1000):
+        apps.bus.queue("slow").put()
+        block_until(lambda: len(errors) >= 2)
+    assert set(errors) == {covey.Timeout}
+    assert jobs(apps.bus, "mail") == []
+
+
+def test_a_blocking_connection_passes_give_up_after_on(apps: Apps) -> None:
+    for store in (apps.bus.queue("q").put, partial(apps.bus.publish, "t", 1, durable=True)):
+        store(give_up_after="1m")
+        with pytest.raises(covey.UsageError, match="positive duration"):
+            store(give_up_after=0)
+    with pytest.raises(covey.UsageError, match="only a durable event"):
+        apps.bus.publish("t", 1, give_up_after=1)
 
 
 def test_plain_methods_block_side_by_side_and_keep_their_role(apps: Apps) -> None:
@@ -145,6 +371,87 @@ def test_middleware_wraps_every_handler_once(apps: Apps) -> None:
     with pytest.raises(AssertionError, match="ValueError"):
         apps.wait_until_idle()
     assert log == ["call ran", "call left", "job ran", "job left", "event ran", "event failed"]
+
+
+def test_middleware_runs_on_one_event_loop(apps: Apps) -> None:
+    loops = {}
+
+    class Loops(covey.Middleware):
+        @asynccontextmanager
+        async def outgoing(self, message: covey.Message) -> AsyncIterator[None]:
+            loops[message.topic] = asyncio.get_running_loop()
+            yield
+
+        incoming = outgoing
+
+    app = covey.App("loops", middleware=[Loops()])
+    connections = []
+
+    @app.method
+    def relay(bus: covey.SyncConnection) -> None:
+        connections.append(bus)
+        with bus.lock("loops"), bus.subscribe("loops.event") as events:
+            bus.publish("loops.event", 1)
+            assert events.get(TIMEOUT_SECONDS).body == 1
+        assert bus.queue("loops").put(2).result(TIMEOUT_SECONDS) == 2
+
+    app.job("loops")(lambda body: body)
+    apps.start(app)
+    apps.bus.call("loops", "relay")
+    assert {"loops.relay", "loops.event", "loops"} <= set(loops)
+    assert len(set(loops.values())) == 1
+    apps.stop()
+    with pytest.raises(covey.ConnectionLost):
+        connections[0].call("bus", "ping")
+
+
+async def test_the_context_and_the_connection_exist_while_the_app_runs(apps: Apps) -> None:
+    seen = []
+
+    @asynccontextmanager
+    async def lifespan(app: covey.App) -> AsyncIterator[list[str]]:
+        await app.bus.registry.put("/app/state", "open")
+        yield ["pool"]
+        seen.append((app.context, (await app.bus.registry.get("/app/state")).value))
+
+    app = covey.App("context", lifespan=lifespan)
+
+    @app.method
+    def read() -> list[str]:
+        return app.context
+
+    async with app.running() as bus:
+        assert app.bus is bus
+        assert await bus.call("context", "read") == ["pool"]
+    assert seen == [(["pool"], "open")]
+    for name in ("bus", "context"):
+        with pytest.raises(AttributeError, match="only while the app runs"):
+            getattr(app, name)
+
+
+async def test_an_app_without_handlers_warns_and_keeps_assigned_attributes(
+    apps: Apps, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = covey.App("empty")
+    app.bus = "the program's own"
+    async with app.running():
+        assert (app.bus, app.context) == ("the program's own", None)
+    assert "the app 'empty' has no handlers" in caplog.text
+
+
+def test_the_next_slot_is_logged_once(apps: Apps, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "covey.apps")
+    apps.start(scheduled([], cron="0 0 1 1 *", timezone="Asia/Tokyo"))
+    apps.stop()
+    [line] = [text for text in caplog.messages if "the next run" in text]
+    assert line.endswith("-12-31T15:00:00+00:00")
+
+
+@pytest.mark.parametrize("repetition", range(2))
+def test_no_event_is_retained_from_an_earlier_test(apps: Apps, repetition: int) -> None:
+    with apps.bus.subscribe("earlier.event") as events:
+        apps.bus.publish("earlier.event", repetition)
+        assert not events.get(TIMEOUT_SECONDS).welcome
 
 
 def test_bad_events_harm_only_themselves(apps: Apps, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,15 +31,16 @@ from ....bus.rpc.services.handler_threads import HandlerThreads
 from ....bus.rpc.services.service import Offloaded, Service, Sharing, check_concurrency
 from ....bus.rpc.streams.reader import Stream
 from ....bus.rpc.typed.interface import BlockingCaller
+from ....config.fields.quantity_text import DurationLike
 from ....errors import ConnectionLost, CoveyError, Overloaded
 from ..connection import Connection, check_hosted_node, make_connection
 from ..registry.api import Registry
 from ..resources import Resources
 from .iterators import SyncGroup, SyncGroupEvents, SyncSubscription
 from .locks import SyncLease, SyncLock
-from .loop_thread import LoopThread
+from .loop_thread import LoopThread, SharedLoop
 from .methods import Forwarded, SyncForm, SyncPart, make_blocking, make_iterating
-from .queues import SyncQueue
+from .queues import SyncQueue, logging_loss_in_method
 from .send_queue import SendQueue
 from .streams import SyncStream
 
@@ -93,10 +94,15 @@ class _Process:
 
     def reset(self, is_child: bool = True) -> None:
         """Start afresh in a forked child, where another thread may have held the lock."""
-        self.reconnect_lock = threading.RLock()
+        self._reconnect_locks: dict[int, threading.RLock] = {}
         self.open_connections: dict[Connection, tuple[LoopThread, SendQueue]] = {}
         self.is_exiting = False
         self.is_child = is_child
+
+    @property
+    def reconnect_lock(self) -> threading.RLock:
+        """The lock is made on first use, because gunicorn lets gevent replace its class only after the fork."""
+        return self._reconnect_locks.setdefault(os.getpid(), threading.RLock())
 
     def queue_of(self, bus: Connection) -> SendQueue:
         """Return the queue of an open connection."""
@@ -174,6 +180,10 @@ def _make_sending(
         message = prepare(bus, *arguments, **keywords) if queue.admits_next() else None
         if message is not None:
             queue.put(message)
+        elif method is Connection.publish and keywords.get("durable"):
+            topic = arguments[0] if arguments else keywords.get("topic")
+            with logging_loss_in_method(f"an event of '{topic}'"):
+                loop.run(bus.publish, *arguments, **keywords)
         else:
             loop.run(getattr(bus, method.__name__), *arguments, **keywords)
         if _process.is_exiting:  # An exit hook is sending after `deliver_before_exit`.
@@ -314,7 +324,7 @@ class SyncConnection(SyncForm, BlockingCaller):
         *,
         shared: Sharing = False,
         concurrency: int | None = None,
-        drain: float | None = None,
+        drain: DurationLike | None = None,
     ) -> Iterator[Service]:
         """Provide a service for the duration of the context. Its plain handlers run on `concurrency` threads."""
         check_concurrency(concurrency)
@@ -339,10 +349,10 @@ class SyncConnection(SyncForm, BlockingCaller):
 
     def lease(
         self,
-        ttl: float = 10.0,
+        ttl: DurationLike = 10.0,
         *,
         interrupt: bool = True,
-        margin: float | None = None,
+        margin: DurationLike | None = None,
         on_renew: Callable[[float], object] | None = None,
         lease: str | None = None,
     ) -> SyncLease:
@@ -352,12 +362,12 @@ class SyncConnection(SyncForm, BlockingCaller):
     def lock(
         self,
         name: str,
-        ttl: float = 10.0,
+        ttl: DurationLike = 10.0,
         *,
         interrupt: bool = True,
         value: Any = None,
-        wait: bool | float = True,
-        margin: float | None = None,
+        wait: bool | DurationLike = True,
+        margin: DurationLike | None = None,
         on_renew: Callable[[float], object] | None = None,
         lease: str | None = None,
     ) -> SyncLock:
@@ -380,10 +390,10 @@ class SyncConnection(SyncForm, BlockingCaller):
         loop.close()
 
 
-def _open(bus: Connection) -> tuple[LoopThread, Connection]:
-    """Start a thread, and open a client on it. The client stays open while the returned loop is referred to."""
+def _open(bus: Connection, shared: asyncio.AbstractEventLoop | None = None) -> tuple[LoopThread, Connection]:
+    """Open a client on a new thread, or on a shared loop. It stays open while the returned loop is referred to."""
     check_hosted_node(bus, None)
-    loop = LoopThread()
+    loop = SharedLoop(shared) if shared else LoopThread()
     try:
         loop.run(bus.open)
     except BaseException:
@@ -412,9 +422,14 @@ def connect_sync(
     cluster: str | None = None,
     middleware: Iterable[Middleware | str] = (),
     wait_for_ready: bool = False,
+    loop: asyncio.AbstractEventLoop | None = None,
 ) -> SyncConnection:
     """Connect like `covey.connect`, but with blocking methods; raises NoDaemon.
 
     The connection stays open until `close`, the end of its `with` block, or until it is garbage-collected.
+
+    It runs on a thread of its own. To share `middleware` with an asyncio connection, pass that connection's `loop`
+    instead. Only other threads can then use the connection, and they must close it before the loop ends.
     """
-    return SyncConnection(*_open(make_connection(state, name, read_only, cluster, middleware, wait_for_ready)))
+    bus = make_connection(state, name, read_only, cluster, middleware, wait_for_ready)
+    return SyncConnection(*_open(bus, loop))
