@@ -255,6 +255,15 @@ async def _read_section(section: Section | type[Section], file: ClusterFile) -> 
     return await asyncio.to_thread(Sections, file.text, file.name, {section.name: section.entry}, context=context)
 
 
+async def locate_problems(file: ClusterFile, problems: Sequence[Problem]) -> list[Finding]:
+    """Return the problems of a valid file as findings, which have their positions in it."""
+    from ...config.cluster_file import Sections
+
+    if not problems:
+        return []
+    return await asyncio.to_thread(lambda: Sections(file.text, file.name, {}).findings(problems))
+
+
 def check_without_cluster(section: type[Section], file: ClusterFile) -> list[Finding]:
     """Return the findings of a section's model and of its `check_file`."""
     from ...config.cluster_file import Sections

@@ -28,7 +28,7 @@ from ...interfaces.cluster_file import Change, Effect
 from ...interfaces.dcm import call_dcm
 from ...interfaces.failover import FailoverCapability
 from ...sections.plan import GUARDS, ClusterFile, Plan, PlannedClass
-from ...sections.section import Section, SectionPlanner
+from ...sections.section import Section, SectionPlanner, locate_problems
 from ...sections.service import read_stored
 from .controller_settings import SWITCH_WAIT_SECONDS, ControllerSettingsHandlers, NodeTrial, call_trials, digest_of
 from .declared_units import read_planned
@@ -176,8 +176,6 @@ async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) ->
 
     The services are read from the registry, since the file may lack their section and this node their component.
     """
-    from ....config.cluster_file import Sections
-
     if not plan.classes and not plan.removed_classes:
         return []
     problems = []
@@ -193,9 +191,7 @@ async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) ->
                 message = f"the failover service {name} uses the class {cls}, which would stop working: "
                 hint = "correct the class, or install what it needs on that node first"
                 problems.append(Problem((SECTION,), "cluster.in_use", message + planned.unreadable, hint, at_key=True))
-    if not problems:
-        return []
-    return await asyncio.to_thread(lambda: Sections(file.text, file.name, {}).findings(problems))
+    return await locate_problems(file, problems)
 
 
 def _needed_features(changes: Sequence[Change]) -> Iterator[tuple[str, str]]:

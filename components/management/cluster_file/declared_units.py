@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
@@ -13,6 +12,7 @@ from ....controllers.schema.key_notation import UNIT_CLASS, to_key_text
 from ...interfaces import failover
 from ...resources.rpc.failover_rules import LIFECYCLE_ACTIONS, controls_unit
 from ...sections.plan import GUARDS, ClusterFile, Plan
+from ...sections.section import locate_problems
 from ...sections.service import read_stored, revision_of
 from ..declared.model.declaration import GUARD_KEY, PREFIX, SECTION
 
@@ -23,16 +23,12 @@ INTERRUPTING_ACTIONS = ("Restart", "Stop")
 
 async def check_declared_units(bus: Client, file: ClusterFile, plan: Plan) -> list[Finding]:
     """Return the errors in the plan of a whole file. Each node checks the aliases, which only it knows."""
-    from ....config.cluster_file import Sections
-
     declared, defined = _written(plan, PREFIX), _written(plan, failover.SERVICES)
     if not (any(_declared_units(declared)) or any(_failover_units(defined)) or any(_own_unit_actions(declared))):
         return []
     services = await read_planned(bus, plan, failover.SERVICES, GUARDS + "failover")
     problems = find_unit_problems(await read_planned(bus, plan, PREFIX, GUARD_KEY), services, declared, defined)
-    if not problems:
-        return []
-    return await asyncio.to_thread(lambda: Sections(file.text, file.name, {}).findings(problems))
+    return await locate_problems(file, problems)
 
 
 async def warn_of_refused_actions(bus: Client, plan: Plan) -> list[str]:

@@ -5,7 +5,6 @@ The planners only limit their pruning, through `ClusterFile.prunes`. Everything 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Iterator
 
 from ....bus.messages import Role
@@ -19,6 +18,7 @@ from ...client.features import require_feature
 from ...sections import versions
 from ...sections.owners import Owners, entry_path, list_affected
 from ...sections.plan import GUARDS, ClusterFile, OwnersUpdate, Plan
+from ...sections.section import locate_problems
 from ...sections.service import read_stored
 from ...sections.versions import Content, Settings
 from .history.recorder import SettingsHistory
@@ -29,8 +29,6 @@ async def plan_owners(
     bus: Client, history: SettingsHistory, file: ClusterFile, sections: Collection[str], plan: Plan
 ) -> list[Finding]:
     """Add the owners to the valid plan of a file that has these sections. Return the errors."""
-    from ....config.cluster_file import Sections
-
     plan.owners = OwnersUpdate(file.owners, file.owners)
     if not (file.owner or file.owners or file.restored_owners):
         return []
@@ -57,9 +55,7 @@ async def plan_owners(
     await _warn_of_former_owners(history, file, plan)
     if marked and after.owners:
         problems += await _check_nodes(bus, plan)
-    if not problems:
-        return []
-    return await asyncio.to_thread(lambda: Sections(file.text, file.name, {}).findings(problems))
+    return await locate_problems(file, problems)
 
 
 def _list_paths(settings: Settings, sections: Collection[str], plan: Plan) -> list[str]:

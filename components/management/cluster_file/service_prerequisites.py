@@ -32,6 +32,7 @@ from ...interfaces.label_states import LABEL_PREFIXES, read_label_states
 from ...interfaces.registry_keys import NODES_PREFIX
 from ...sections.owners import OWNERS_KEY, entry_path
 from ...sections.plan import GUARDS, ClusterFile, Plan
+from ...sections.section import locate_problems
 from ...sections.service import read_stored, revision_of
 from ..declared.model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
 from ..declared.model.declaration import GUARD_KEY, PREFIX, SECTION, Declaration
@@ -46,8 +47,6 @@ Lacking = Mapping[str, set[str]]
 
 async def plan_prerequisites(bus: Client, file: ClusterFile, plan: Plan) -> list[Finding]:
     """Add the prerequisites, warnings and hazards to the plan of a whole file, and return the errors."""
-    from ....config.cluster_file import Sections
-
     names = {change.name for change in plan.changes if change.section == "failover"}
     if any(change.section == SECTION for change in plan.changes):  # These may replace what a newcomer waits for.
         names.update((await read_stored(bus, PREREQUISITES_PREFIX)).values)
@@ -60,9 +59,7 @@ async def plan_prerequisites(bus: Client, file: ClusterFile, plan: Plan) -> list
     planner = _Planner(plan, values, offline)
     for name in sorted(names):
         await asyncio.to_thread(planner.plan_service, name)
-    if not planner.problems:
-        return []
-    return await asyncio.to_thread(lambda: Sections(file.text, file.name, {}).findings(planner.problems))
+    return await locate_problems(file, planner.problems)
 
 
 async def plan_prerequisites_after_hold(bus: Client, due: Collection[NodeChange]) -> dict[str, Any]:
