@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 
 from msgspec.structs import asdict
 
+from ....bus.rpc.calls.fan_out import call_each, without_errors
 from ....config.utilities.suggestions import format_some
 from ....controllers.runtime.interface import ControllerMethods, RunningOperation, call_controller
 from ....errors import Busy, CoveyError
@@ -78,14 +78,7 @@ class ControllerProcesses:
         wait: float = 0.0,
     ) -> Operations:
         """Call a method of each controller. Those that are down or hung are omitted, so that they can be stopped."""
-        responses = {}
-
-        async def call(name: str) -> None:
-            with suppress(CoveyError):
-                responses[name] = await request(self.methods_of(name, wait))
-
-        await asyncio.gather(*map(call, names))
-        return responses
+        return without_errors(await call_each(names, lambda name: request(self.methods_of(name, wait))))
 
     async def announce(self, name: str) -> None:
         """Tell the Resource Manager whether it may expect a controller."""

@@ -11,6 +11,7 @@ import logging
 from typing import Protocol
 
 from ....bus.messages import Role
+from ....bus.rpc.calls.fan_out import call_each, without_errors
 from ....bus.rpc.services.service import Request, verb
 from ....config.utilities.timestamps import format_time
 from ....errors import CoveyError, Denied, NodeOnline, Refused
@@ -184,15 +185,12 @@ class TrustHandlers:
 
         async def probe(target: str) -> str:
             dcm = call_dcm(self._local_node.bus, node=target, timeout=PEER_TIMEOUT_SECONDS)
-            try:
-                response = await dcm.whereabouts(cluster_id=cluster_id)
-            except CoveyError:
-                return ""
+            response = await dcm.whereabouts(cluster_id=cluster_id)
             # A target has the form HOST:PORT#KEY, and the public key would only clutter the message.
             return target.partition("#")[0] if (response.cluster_id, response.state) == (cluster_id, "online") else ""
 
         _, targets = await self._load_peers(cluster_id)
-        return next(filter(None, await asyncio.gather(*map(probe, targets))), "")
+        return next(filter(None, without_errors(await call_each(targets, probe)).values()), "")
 
     async def _load_peers(self, cluster_id: str) -> tuple[NodeDefinition | None, list[str]]:
         """Return this node's definition in a cluster and the others' join endpoints, or (None, []) if unreadable."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -13,6 +12,7 @@ import msgspec
 
 from ....bus.codec import DECODE_ERRORS
 from ....bus.machine import Message
+from ....bus.rpc.calls.fan_out import call_each, without_errors
 from ....bus.rpc.client import Client
 from ....bus.rpc.typed.interface import CallOptions, ping
 from ....bus.transport.trust import MAX_REVOKED_KEYS
@@ -269,13 +269,10 @@ async def find_running_clone(
     """
 
     async def probe(target: str) -> str:
-        try:
-            local = await call_dcm(bus, node=target, timeout=timeout).local()
-        except CoveyError:
-            return ""
+        local = await call_dcm(bus, node=target, timeout=timeout).local()
         same = (local.cluster_id, local.node) == (cluster_id, node.number)
         return target.partition("#")[0] if same and local.boot_id not in ("", boot_id) else ""
 
     candidates = [target for target in peer_endpoints(node) if target.partition("#")[0] not in own_endpoints]
-    endpoints = await asyncio.gather(*(probe(target) for target in candidates))
+    endpoints = without_errors(await call_each(candidates, probe)).values()
     return next((endpoint for endpoint in endpoints if endpoint), "")

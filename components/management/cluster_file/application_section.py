@@ -253,13 +253,13 @@ class ApplicationPlanner(SectionPlanner):
     async def applied(self, changes: list[Change]) -> list[str]:
         """Wait until the online nodes enforce the changes, and report those that may not."""
 
-        async def catch_up(number: int, name: str) -> list[str]:
-            try:
-                await call_dcm(self._bus, node=number, timeout=CATCH_UP_TIMEOUT_SECONDS).applications_catch_up()
-            except CoveyError as error:
-                return [f"{name} may still enforce the previous applications: {error.message}"]
-            return []
-
         online, nodes = await _online_nodes(self._local_node), self._local_node.nodes
-        results = await asyncio.gather(*(catch_up(number, nodes[number].name) for number in online if number in nodes))
-        return list(itertools.chain(*results))
+        names = {number: nodes[number].name for number in online if number in nodes}
+        outcomes = await call_each(
+            names, lambda node: call_dcm(self._bus, node=node, timeout=CATCH_UP_TIMEOUT_SECONDS).applications_catch_up()
+        )
+        return [
+            f"{names[number]} may still enforce the previous applications: {outcome.message}"
+            for number, outcome in outcomes.items()
+            if isinstance(outcome, CoveyError)
+        ]

@@ -97,11 +97,11 @@ class ClusterQueries:
         defined, warnings = await self.nodes()
         without_class = set(self.variants.table.reported_nodes) - set(self.variants.nodes(cls))
         queried = [node for node in defined if node not in without_class and of_node in (None, node)]
-        responses = await asyncio.gather(*(self._select_on_node(node, cls, select, fresh) for node in queried))
+        responses = await call_each(queried, lambda node: self._select_on_node(node, cls, select, fresh))
         rows: list[Row] = []
         stored_only = {node for node in defined if node not in queried and of_node in (None, node)}
         older_release = set()
-        for node, response in zip(queried, responses, strict=True):
+        for node, response in responses.items():
             name = self.names[node]
             if isinstance(response, BadExpression) and isinstance(compiled.get(node), Predicate):
                 older_release.add(node)  # It fits the node's class, so its release lacks the syntax.
@@ -140,7 +140,7 @@ class ClusterQueries:
         with suppress(CoveyError):
             node = await self.actors.require(self.variants.table.controller_with_actor(cls))
             response = await self._select_on_node(node, cls, select, fresh)
-            if isinstance(response, LocalSelection) and not response.undiscovered:
+            if not response.undiscovered:
                 warnings = [f"node {self.names[node]}: {reason}" for reason in response.reasons]
                 return RowListing(response.items, warnings + await self._annotate_rows(cls, response.items))
         items, warnings = await self._read_class(cls)
@@ -240,16 +240,13 @@ class ClusterQueries:
         except NoVerb:  # Without `ResourcesCapability.DEADLINES`, resources have no timeouts of their own.
             return self._settings.read_deadline
 
-    async def _select_on_node(self, node: int, cls: str, select: str, fresh: bool) -> LocalSelection | CoveyError:
-        try:
-            wait = await self._fetch_deadline(node, cls, ()) if fresh else 0.0
-            if node == self._node:
-                result: LocalSelection = await self._runner.request(SelectLocal(cls, select, fresh, wait))
-                return result
-            peer = call_peer(self._bus, node=node, timeout=wait + self._settings.peer_deadline)
-            return await peer.select_local(cls=cls, select=select, fresh=fresh, wait=wait)
-        except CoveyError as error:
-            return error
+    async def _select_on_node(self, node: int, cls: str, select: str, fresh: bool) -> LocalSelection:
+        wait = await self._fetch_deadline(node, cls, ()) if fresh else 0.0
+        if node == self._node:
+            result: LocalSelection = await self._runner.request(SelectLocal(cls, select, fresh, wait))
+            return result
+        peer = call_peer(self._bus, node=node, timeout=wait + self._settings.peer_deadline)
+        return await peer.select_local(cls=cls, select=select, fresh=fresh, wait=wait)
 
     async def _read_class(self, cls: str) -> tuple[list[RegistryEntry], list[str]]:
         """Return the stored resources of a class on defined nodes, and a warning if they may be old."""
@@ -301,9 +298,9 @@ class ClusterQueries:
     async def _add_dynamic(self, cls: str, rows: list[Row], fresh: bool, ids: tuple[str, ...]) -> list[str]:
         """Add the dynamic attributes to the rows, and return a warning for each node that did not supply them."""
         nodes = sorted({row.node for row in rows if not row.gone})
-        responses = await asyncio.gather(*(self._fetch_values(node, cls, fresh, ids, len(rows)) for node in nodes))
+        responses = await call_each(nodes, lambda node: self._fetch_values(node, cls, fresh, ids, len(rows)))
         warnings = []
-        for node, response in zip(nodes, responses, strict=True):
+        for node, response in responses.items():
             name = self.names[node]
             if isinstance(response, CoveyError):
                 warnings.append(f"node {name}: persistent attributes only: {await self._explain(node, response)}")
@@ -321,17 +318,14 @@ class ClusterQueries:
 
     async def _fetch_values(
         self, node: int, cls: str, fresh: bool, ids: tuple[str, ...], count: int
-    ) -> list[DynamicValues] | CoveyError:
-        try:
-            wait = await self._fetch_deadline(node, cls, ids) if fresh else 0.0
-            if node == self._node:
-                values: list[DynamicValues] = await self._runner.request(ReadLocal(cls, ids, fresh, wait))
-                return values
-            timeout = wait + self._settings.peer_deadline + count * SECONDS_PER_ROW
-            peer = call_peer(self._bus, node=node, timeout=timeout)
-            return await peer.read_local(cls=cls, ids=ids, fresh=fresh, wait=wait)
-        except CoveyError as error:
-            return error
+    ) -> list[DynamicValues]:
+        wait = await self._fetch_deadline(node, cls, ids) if fresh else 0.0
+        if node == self._node:
+            values: list[DynamicValues] = await self._runner.request(ReadLocal(cls, ids, fresh, wait))
+            return values
+        timeout = wait + self._settings.peer_deadline + count * SECONDS_PER_ROW
+        peer = call_peer(self._bus, node=node, timeout=timeout)
+        return await peer.read_local(cls=cls, ids=ids, fresh=fresh, wait=wait)
 
     async def _annotate_rows(self, cls: str, rows: list[Row]) -> list[str]:
         """Mark the rows that are orphaned or whose class differs between nodes, and return warnings."""

@@ -12,6 +12,7 @@ from msgspec import UNSET
 from msgspec.structs import asdict
 
 from .....bus.messages import Role
+from .....bus.rpc.calls.fan_out import call_each, without_errors
 from .....bus.rpc.services.service import verb
 from .....bus.rpc.typed.interface import Interface
 from .....errors import CoveyError, NoVerb
@@ -82,15 +83,8 @@ class DriftHandlers:
 
     async def _find_other_clusters(self, numbers: Collection[int]) -> dict[int, str]:
         """Return the cluster of each of these nodes that is known to be in another one."""
-        found = {}
-
-        async def locate(number: int) -> None:
-            with suppress(CoveyError):
-                if cluster := await self._other_clusters.node_other_cluster(number=number):
-                    found[number] = cluster
-
-        await asyncio.gather(*map(locate, numbers))
-        return dict(sorted(found.items()))
+        outcomes = await call_each(sorted(numbers), lambda node: self._other_clusters.node_other_cluster(number=node))
+        return {number: cluster for number, cluster in without_errors(outcomes).items() if cluster}
 
     async def findings(
         self, numbers: Collection[int], with_resources: Collection[int], brief: bool

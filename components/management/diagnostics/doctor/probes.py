@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import resource
 import shutil
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from itertools import compress
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from .....bus.rpc.calls.fan_out import call_each, without_errors
 from .....bus.rpc.client import Client
 from .....bus.rpc.typed.interface import ping
 from .....bus.server.interface import call_broker
 from .....config.host import interfaces
-from .....errors import CoveyError, LocalDamaged
+from .....errors import LocalDamaged
 from ....dcm.membership import preflight_probes
 from ....dcm.network.path_mtu import measure_path_mtu
 from ....dcm.settings import PROBE_TIMEOUT_SECONDS
@@ -45,16 +44,10 @@ async def probe_path(bus: Client, node: int, target: str, mtu: int) -> ProbeResu
 async def find_linked_nodes(bus: Client, report: NodeReport) -> tuple[int, ...]:
     """Return the nodes that failed every probe, but respond over the link that the bus ordinarily uses."""
 
-    async def responds(node: int) -> bool:
-        try:
-            await ping(bus, "bus", node=node, timeout=PROBE_TIMEOUT_SECONDS)
-        except CoveyError:
-            return False
-        return True
-
     reached = {probe.node for probe in report.probes if not probe.problem}
     failed = sorted({probe.node for probe in report.probes} - reached)
-    return tuple(compress(failed, await asyncio.gather(*map(responds, failed))))
+    outcomes = await call_each(failed, lambda node: ping(bus, "bus", node=node, timeout=PROBE_TIMEOUT_SECONDS))
+    return tuple(without_errors(outcomes))
 
 
 def check_stopped_node(state_dir: Path) -> list[Finding]:
