@@ -13,6 +13,7 @@ from ...components.client.operations.operation import NOT_IN_CLUSTER_HINT
 from ...components.client.operations.waiting import poll_until
 from ...errors import CoveyError, NoVerb
 from ..core.command_types import CommandGroup
+from ..core.file_arguments import input_name, read_text
 from ..core.hazards import count_down, if_safe_option
 from ..core.imports import permanent_imports
 from ..core.options import Converter
@@ -22,9 +23,9 @@ from ..core.waiting import confirm_subject, ignored_wait_option, should_wait, wa
 from ..registry.commands import render_registry_status
 from . import check, drift, history, resume, rollout, secret
 from .balance import parse_local_time, run_balance
-from .confirmation import if_reversible_option, if_version_option
+from .confirmation import create_change, if_reversible_option, if_version_option
 from .node_changes import undefine_option
-from .settings_file import apply_file, dump_file
+from .settings_file import dump_file, run_change
 
 if TYPE_CHECKING:
     from ...components.interfaces.health import ClusterStatus, NodeStatus
@@ -359,7 +360,15 @@ def apply(
 
     On a terminal, it asks before it interrupts a running service. In a script or with -o json, it warns and proceeds.
     """
-    return apply_file(file, plan, prune, undefine, yes, if_version, wait, if_safe, if_reversible, take_over)
+    with permanent_imports():
+        from ...components.client.operations.questions import deletion_question
+        from ...components.client.operations.settings_change import prepare_apply
+
+    send = prepare_apply(read_text(file), file, input_name(file), prune=prune, take_over=take_over, undefine=undefine)
+    change = create_change(
+        send, ["deletion"] if prune else [], deletion_question, yes, if_version, if_safe, if_reversible
+    )
+    return run_change(change, plan, undefine, wait)
 
 
 @command.subcommand(

@@ -11,44 +11,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ...errors import UsageError
-from ..core.file_arguments import input_name, read_text
-from ..core.imports import permanent_imports
 from ..core.output import Block
 from ..core.session import Session, run_query
-from .confirmation import create_change, effects_table, run_confirmed
+from .confirmation import effects_table, run_confirmed
 from .node_changes import apply_and_undefine, render_node_changes
 from .rollout import render_rollout_outcome, run_with_rollout
 
 if TYPE_CHECKING:
     from ...components.client.operations.settings_change import SettingsChange
-    from ...components.interfaces.cluster_file import Applied, Change, Question
+    from ...components.interfaces.cluster_file import Applied, Change
 
 
 TIMEOUT_SECONDS = 60.0
 _UNSET = object()
-
-
-def apply_file(
-    file: str,
-    plan: bool,
-    prune: bool,
-    undefine: bool,
-    yes: bool,
-    if_version: int | None,
-    wait: bool,
-    if_safe: bool,
-    if_reversible: bool,
-    take_over: bool,
-) -> int:
-    """Apply or plan a file, and print the changes."""
-    with permanent_imports():
-        from ...components.client.operations.questions import deletion_question
-        from ...components.client.operations.settings_change import prepare_apply
-
-    send = prepare_apply(read_text(file), file, input_name(file), prune=prune, take_over=take_over, undefine=undefine)
-    questions: list[Question] = ["deletion"] if prune else []
-    change = create_change(send, questions, deletion_question, yes, if_version, if_safe, if_reversible)
-    return run_change(change, plan, undefine, wait)
 
 
 def run_change(change: SettingsChange, plan: bool, undefine: bool, wait: bool) -> int:
