@@ -33,15 +33,9 @@ IDENTITY_CHECK_TIMEOUT_SECONDS = 20.0
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 
-def _dir_option(function: Any) -> Any:
-    return click.option(
-        "--dir",
-        "directory",
-        type=NamedPath(path_type=Path),
-        default="covey-lab",
-        show_default=True,
-        help="Lab directory.",
-    )(function)
+_dir_option = click.option(
+    "--dir", "directory", type=NamedPath(path_type=Path), default="covey-lab", show_default=True, help="Lab directory."
+)
 
 
 @command.subcommand(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,7 @@ from ...errors import CoveyError
 from ..core.options import Settings
 from ..core.session import open_session
 from .layout import MAX_NODES, Lab, Node, write_node_file
-from .lifecycle import stop_daemon, wait_until_responding
+from .lifecycle import Report, stop_daemon, wait_until_responding
 from .processes import Daemon, find_daemon, start
 
 DECIDED_STATES = ("online", "offline", "failed", "undefined")
@@ -26,8 +26,6 @@ DECIDED_STATES = ("online", "offline", "failed", "undefined")
 
 MAX_COPY_ATTEMPTS = 5
 """Attempts to copy a running node's state, whose files can disappear during the copy."""
-
-Report = Callable[[str], None]
 
 
 def swap(first: Node, second: Node) -> bool:
@@ -88,12 +86,11 @@ def remove(node: Node) -> None:
         file.unlink(missing_ok=True)
 
 
-def stop_nodes(nodes: Iterable[Node], report: Report) -> list[Node]:
-    """Stop nodes and return those that were running."""
-    daemons = [daemon for node in nodes if (daemon := find_daemon(node)) is not None]
-    for daemon in daemons:
-        stop_daemon(daemon, report)
-    return [daemon.node for daemon in daemons]
+def stop_nodes(nodes: Iterable[Node], report: Report) -> None:
+    """Stop those of the nodes that are running."""
+    for node in nodes:
+        if (daemon := find_daemon(node)) is not None:
+            stop_daemon(daemon, report)
 
 
 async def check_identities(nodes: Iterable[Node], seconds: float) -> list[dict[str, Any]]:

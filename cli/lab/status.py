@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
 from typing import Any
 
+from ...bus.rpc.timing.wakeups import wait_for_event
 from ...errors import CoveyError
 from ..core.options import Settings
 from ..core.output import Block, Fields, Stream, Table, to_rich_table
@@ -75,17 +77,15 @@ def _node_table(data: dict[str, Any]) -> Table:
     return Table(_COLUMNS, rows, "no nodes")
 
 
-async def show_until(lab: Lab, stop: Any, stream: Stream) -> None:
+async def show_until(lab: Lab, stop: asyncio.Event, stream: Stream) -> None:
     """Show the live table until `stop` is set: redrawn on a terminal, a line for every change in a pipe."""
-    import asyncio
-
     if sys.stdout.isatty() and stream.output_format == "table":
         from rich.live import Live
 
         with Live(auto_refresh=False) as live:
             while not stop.is_set():
                 live.update(to_rich_table(_node_table(await collect_status(lab))), refresh=True)
-                await _wait_for_stop(stop, 1.0)
+                await wait_for_event(stop, 1.0)
         return
     last: dict[str, Any] = {}
     while not stop.is_set():
@@ -97,14 +97,5 @@ async def show_until(lab: Lab, stop: Any, stream: Stream) -> None:
             )
             stream.line(data, f"{time.strftime('%H:%M:%S')} {states}")
             last = data
-        await _wait_for_stop(stop, 1.0)
+        await wait_for_event(stop, 1.0)
     await asyncio.sleep(0)
-
-
-async def _wait_for_stop(stop: Any, seconds: float) -> None:
-    import asyncio
-
-    try:
-        await asyncio.wait_for(stop.wait(), seconds)
-    except TimeoutError:
-        pass
