@@ -85,22 +85,17 @@ class Orphans:
         orphans = []
         for cls in sorted(classes):
             nodes = [node for node, rows in sorted(plugins.items()) if not any(cls in row.classes for row in rows)]
-            stored = await asyncio.gather(*(representative_item(self._bus, cls, node) for node in nodes))
-            for node, item in zip(nodes, stored, strict=True):
+            candidates = {node: plugins[node] for node in nodes}
+            if plugins and len(nodes) == len(
+                plugins
+            ):  # The controllers of any node could provide a cluster-scoped class.
+                candidates[CLUSTER_SCOPE] = [row for rows in plugins.values() for row in rows]
+            stored = await asyncio.gather(*(representative_item(self._bus, cls, node) for node in candidates))
+            for (node, rows), item in zip(candidates.items(), stored, strict=True):
                 plugin = item.value.get("controller", "") if item else ""
-                if item and not any(_may_provide(row, plugin) for row in plugins[node]):
-                    orphans.append(Orphan(cls, node, plugin, any(row.name == plugin for row in plugins[node])))
-            if plugins and len(nodes) == len(plugins):
-                orphans += await self._find_for_cluster(cls, [row for rows in plugins.values() for row in rows])
+                if item and not any(_may_provide(row, plugin) for row in rows):
+                    orphans.append(Orphan(cls, node, plugin, any(row.name == plugin for row in rows)))
         return orphans
-
-    async def _find_for_cluster(self, cls: str, rows: Plugins) -> list[Orphan]:
-        """Return the orphans of a cluster-scoped class that no node reports. `rows` are all nodes' controllers."""
-        item = await representative_item(self._bus, cls, CLUSTER_SCOPE)
-        plugin = item.value.get("controller", "") if item else ""
-        if item is None or any(_may_provide(row, plugin) for row in rows):
-            return []
-        return [Orphan(cls, CLUSTER_SCOPE, plugin, any(row.name == plugin for row in rows))]
 
     async def stored_classes(self) -> list[str]:
         """Return the classes that have stored resources, reading one key of each."""
