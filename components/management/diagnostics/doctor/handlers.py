@@ -10,7 +10,6 @@ from contextlib import suppress
 import msgspec
 
 from .....bus.messages import Role
-from .....bus.rpc.calls.fan_out import call_each
 from .....bus.rpc.services.service import verb
 from .....bus.transport.prefix_table import Prefixes
 from .....bus.transport.traffic import host_of
@@ -163,16 +162,16 @@ class DoctorHandlers:
         replica = self._local_node.replica
         names = {number: node.name for number, node in sorted(replica.nodes.nodes.items())} if replica else {}
         own_number = replica.node.number if replica else 0
-        others = [number for number in names if number != own_number]
         own_health, status, hops, results = await asyncio.gather(
             self.health_brief() if brief else self.health(),
             self._status(),
             self._measure_hops(brief),
-            call_each(others, lambda number: self._query_health(number, brief)),
+            asyncio.gather(*(self._query_health(number, brief) for number in names if number != own_number)),
         )
-        health = (own_health, *(result for result in results.values() if isinstance(result, Health)))
-        silent = {number: result.message for number, result in results.items() if isinstance(result, CoveyError)}
-        elsewhere = frozenset(number for number, result in results.items() if result is None)
+        # The type of each result tells its outcome; see `_query_health`.
+        health = (own_health, *(result for result in results if isinstance(result, Health)))
+        silent = {number: reason for result in results if isinstance(result, tuple) for number, reason in [result]}
+        elsewhere = frozenset(result for result in results if isinstance(result, int))
         # The other cluster watches over such a node, so here it need not even respond.
         elsewhere |= {node.number for node in status.nodes if node.other_cluster and node.number in silent}
         silent = {number: reason for number, reason in silent.items() if number not in elsewhere}
@@ -203,8 +202,11 @@ class DoctorHandlers:
         subnet_names = {host: subnet.name for host, subnet in subnets.items()}
         return network_names, subnet_names
 
-    async def _query_health(self, number: int, brief: bool) -> Health | None:
-        """Return another node's health. If it does not respond, return None if it is in another cluster, or raise."""
+    async def _query_health(self, number: int, brief: bool) -> Health | tuple[int, str] | int:
+        """Return another node's health.
+
+        If it does not respond, return its number and the error, or only its number if it is in another cluster.
+        """
         sent_at = time.time()
         dcm = call_dcm(self._local_node.bus, node=number, timeout=HEALTH_TIMEOUT_SECONDS)
         try:
@@ -212,11 +214,10 @@ class DoctorHandlers:
                 with suppress(NoVerb):  # A node without `DcmCapability.BRIEF_HEALTH` has only the full report.
                     return await dcm.health_brief()
             health = await dcm.health()
-        except CoveyError:
+        except CoveyError as error:
             is_member = number in await online_members(self._local_node.bus)
-            if not is_member and await self._rpc.other_cluster(number):
-                return None
-            raise
+            is_elsewhere = not is_member and await self._rpc.other_cluster(number)
+            return number if is_elsewhere else (number, error.message)
         skew = preflight_probes.clock_skew(health.report.clock, sent_at, time.time())
         return msgspec.structs.replace(health, skew=skew)
 
