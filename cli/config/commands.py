@@ -96,6 +96,7 @@ def _check(file: str, deep: bool, fix: bool) -> int:
     from ...config.loading.findings import render_findings
     from ...config.loading.loader import apply_safe_fixes
     from ...config.node import check_node
+    from .host_checks import check_host, check_node_name
 
     if fix and file == "-":
         raise click.UsageError("--fix needs a file, not standard input")
@@ -103,7 +104,7 @@ def _check(file: str, deep: bool, fix: bool) -> int:
     if fix:
         for path, applied in apply_safe_fixes(lambda: check_node(file, **installed)):
             print_note(f"{path}:{applied.line}:{applied.column}: {applied}")
-    findings = check_node(file, **installed, host_check=_host_check(deep))
+    findings = check_node(file, **installed, host_check=check_host if deep else check_node_name)
     if not any(finding.severity == "error" for finding in findings):
         from ...components.dcm.node.config_file import check_option_files
         from ...config.node import load_node
@@ -127,12 +128,6 @@ def _check(file: str, deep: bool, fix: bool) -> int:
         )
 
     return print_local_result([finding.as_dict() for finding in findings], render, code=10 if failed else 0)
-
-
-def _host_check(deep: bool) -> Any:
-    from .host_checks import check_host, check_node_name
-
-    return check_host if deep else check_node_name
 
 
 @command.subcommand("show", examples=["covey config show n1.yaml -o yaml", "covey config show n1.yaml --origin"])

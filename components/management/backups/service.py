@@ -45,23 +45,6 @@ class BackupService:
     @covey.verb()
     async def ls(self) -> list[ScheduleReport]:
         """Return each schedule with the age of its newest verified backup, and what each of its writers has."""
-        return await self._collect_reports()
-
-    @covey.verb()
-    async def findings(self) -> list[covey.Finding]:
-        """Return the findings for `covey doctor`."""
-        reports = await self._collect_reports()
-        return [finding for report in reports for finding in check_schedule(report)]
-
-    @covey.verb(covey.Role.COMPONENT)
-    async def report(self, *, name: str, directory: str) -> NodeReport:
-        """Return what this node has for a schedule."""
-        writer, local = self._writers.get(name), self._context.local
-        if writer is None or writer.schedule.directory != directory:  # The watch has yet to deliver the change.
-            return NodeReport(local.node, local.node_name)
-        return await writer.report()
-
-    async def _collect_reports(self) -> list[ScheduleReport]:
         bus, local = self._context.bus, await self._context.refresh()
 
         async def query(number: int, name: str, schedule: Schedule) -> NodeReport:
@@ -79,6 +62,19 @@ class BackupService:
             return summarize(name, schedule, await asyncio.gather(*(query(each, name, schedule) for each in writers)))
 
         return await asyncio.gather(*map(collect, await bus.registry.ls(SCHEDULES_PREFIX)))
+
+    @covey.verb()
+    async def findings(self) -> list[covey.Finding]:
+        """Return the findings for `covey doctor`."""
+        return [finding for report in await self.ls() for finding in check_schedule(report)]
+
+    @covey.verb(covey.Role.COMPONENT)
+    async def report(self, *, name: str, directory: str) -> NodeReport:
+        """Return what this node has for a schedule."""
+        writer, local = self._writers.get(name), self._context.local
+        if writer is None or writer.schedule.directory != directory:  # The watch has yet to deliver the change.
+            return NodeReport(local.node, local.node_name)
+        return await writer.report()
 
 
 async def main(context: covey.ComponentContext) -> None:
