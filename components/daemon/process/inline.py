@@ -96,8 +96,6 @@ class TaskSpawner:
                 await self._threads.run(name, partial(run_connected, self._socket, self._plugins, name))
             else:
                 await run_connected(self._endpoint, self._plugins, name)
-        except asyncio.CancelledError:
-            raise
         except Exception as error:
             expected = all(isinstance(cause, CoveyError) for cause in flatten_exceptions(error))
             reason = summarize_failure(error)

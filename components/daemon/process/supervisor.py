@@ -406,11 +406,8 @@ class Supervisor:
 
     def _send_to_dcm(self, line: dict[str, Any]) -> None:
         if self._dcm_link:
-            try:
+            with suppress(OSError):  # The DCM is exiting, and will be reaped next.
                 write_line(self._dcm_link, line)
-            except OSError:
-                # The DCM is exiting, and will be reaped next.
-                pass
 
     def _kill_all(self) -> None:
         """Stop the remaining processes: the broker gracefully, and all others with SIGKILL."""
