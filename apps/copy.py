@@ -4,9 +4,11 @@ The parts start in this order, and stop in the reverse one, so that each can use
 
 1. the connections,
 2. the lifespan,
-3. the service,
-4. the *consumers*, which are the workers and the readers of events. They all stop at the same time,
-5. the schedulers.
+3. the subscriptions to plain events, which a stream may relay for as long as the service drains,
+4. the service,
+5. the *consumers*, which are the workers and the readers of events. At the same time, the workers stop and the
+   readers catch up, while their handlers can still call the service,
+6. the schedulers.
 """
 
 from __future__ import annotations
@@ -77,6 +79,8 @@ class Copy:
         self.name = name
         self.handlers = handlers
         self.readers: list[EventReader] = []
+        self.exposed: dict[str, Any] = {}
+        """The values of `App.bus` and `App.context`, each from the moment that it exists."""
         self._lifespan = lifespan
         self._middleware = middleware
         self._stack = AsyncExitStack()
@@ -86,8 +90,10 @@ class Copy:
         """While the program's block runs, the timeout with which a failure cancels it."""
 
     @asynccontextmanager
-    async def running(self, state: State, cluster: str | None) -> AsyncIterator[covey.Connection]:
-        """Run for the duration of the context. A failure cancels the block, and is raised after the stop."""
+    async def running(self, state: State, cluster: str | None, copies: list[Copy]) -> AsyncIterator[covey.Connection]:
+        """Run for the duration of the context, as one of `copies`. A failure cancels the block, and is then raised."""
+        copies.append(self)
+        self._stack.callback(copies.remove, self)
         try:
             try:
                 await self._start(state, cluster)
@@ -118,6 +124,8 @@ class Copy:
     # --- starting -------------------------------------------------------------------------------------------
 
     async def _start(self, state: State, cluster: str | None) -> None:
+        if not self.handlers.functions():
+            log.warning("the app '%s' has no handlers; import the modules that define them before it starts", self.name)
         threads = self._stack.enter_context(closing(covey.HandlerThreads(self.name, THREAD_COUNT)))
         await self._connect(state, cluster, threads)
         bus = self.connections.asyncio
@@ -136,6 +144,8 @@ class Copy:
                 await self._when_node_allows(partial(workers_bus.queue(plan.name).subscribe, topic))
         for topic, handler in events:
             self.readers.append(await self._when_node_allows(partial(self._subscribe, topic, handler, threads)))
+        reading: list[asyncio.Task[object]] = []
+        self._stack.push_async_callback(self._stop_reading, reading)
         if methods:
             offloaded = covey.Offloaded(methods, run_on_own_thread, one_thread=False)
             await self._enter(self._stack, partial(bus.serve, self.name, offloaded, shared="cluster"))
@@ -145,7 +155,8 @@ class Copy:
         self._stack.push_async_callback(lambda: asyncio.gather(*(scheduler.finish() for scheduler in schedulers)))
         self._stack.push_async_callback(self._stop_consumers)
         for reader in self.readers:
-            self._add_consumer().push_async_callback(self._stop_reading, reader, self._spawn(reader.run()))
+            reading.append(self._spawn(reader.run()))
+            self._add_consumer().push_async_callback(reader.catch_up, reading[-1], STOP_SECONDS)
         for name, plan in self.handlers.queues.items():
             on_stuck = partial(self._fail_as_stuck, f"slots for the queue '{name}'")
             await self._enter(
@@ -161,6 +172,9 @@ class Copy:
     async def _connect(self, state: State, cluster: str | None, threads: covey.HandlerThreads) -> None:
         options: dict[str, Any] = {"cluster": cluster, "middleware": self._middleware, "wait_for_ready": True}
         bus = await self._stack.enter_async_context(covey.connect(state, **options))
+        self.exposed["bus"] = bus
+        if not all(isinstance(each, str) for each in self._middleware):  # A name gives each connection its own object.
+            options["loop"] = asyncio.get_running_loop()
         blocking = None
         if any(map(needs_blocking_connection, self.handlers.functions())):
             # This may wait for the node without a limit. Unlike asyncio's threads, these do not delay an exit.
@@ -173,7 +187,7 @@ class Copy:
         if not isinstance(lifespan, AbstractAsyncContextManager):
             raise covey.UsageError("`lifespan` must return an async context manager", "use @asynccontextmanager")
         stack = AsyncExitStack()
-        await stack.enter_async_context(lifespan)
+        self.exposed["context"] = await stack.enter_async_context(lifespan)
         self._stack.push_async_callback(self._leave_lifespan, stack)
 
     async def _subscribe(self, topic: str, handler: BodyHandler, threads: covey.HandlerThreads) -> EventReader:
@@ -269,14 +283,18 @@ class Copy:
         for error in filter(None, outcomes):
             raise error
 
-    async def _stop_reading(self, reader: EventReader, task: asyncio.Task[object]) -> None:
+    async def _stop_reading(self, tasks: list[asyncio.Task[object]]) -> None:
         """Take no more events, and handle those that have arrived."""
-        await reader.subscription.aclose()
         try:
-            await asyncio.wait([task], timeout=STOP_SECONDS)
+            for reader in self.readers:
+                await reader.subscription.aclose()
+            if tasks:
+                await asyncio.wait(tasks, timeout=STOP_SECONDS)
         finally:
-            if task.cancel():
+            if not all(task.done() for task in tasks):
                 log.warning("the app '%s' stops before it has handled all events", self.name)
+            for task in tasks:
+                task.cancel()
 
     async def _leave_lifespan(self, lifespan: AsyncExitStack) -> None:
         """Leave the lifespan within a limit, since it may wait for something that a hung handler holds."""

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from ...config.capabilities import BusCapability
+from ...config.fields.quantity_text import DurationLike, to_seconds
 from ...errors import (
     ConnectionLost,
     CoveyError,
@@ -60,6 +61,7 @@ from ..messages import (
     Welcome,
     WorkerOptions,
 )
+from ..pydantic_types import is_model
 from ..streams import START_SUFFIX
 from ..transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES
 from ..transport.inproc import Pipe, listener_at
@@ -85,6 +87,7 @@ from .wrapped_sending import send_wrapped
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
+
 
 log = logging.getLogger(__name__)
 
@@ -275,7 +278,7 @@ class Client:
         /,
         *,
         node: int | str | None = None,
-        timeout: float | None = DEFAULT_TIMEOUT_SECONDS,
+        timeout: DurationLike | None = DEFAULT_TIMEOUT_SECONDS,
         request_id: str = "",
         cause: str = "",
         cluster: str = "",
@@ -284,8 +287,9 @@ class Client:
         """Call a method of a service and return its result as plain data.
 
         Pass the method's arguments as keywords, or as a mapping if a name collides with an option. `node` is a node
-        name, a number, `host:port` or "any" (default: this node). `timeout` is in seconds; None waits as long as a
-        broker tracks a request, 24 hours. With `cluster`, a service in a different cluster rejects the call.
+        name, a number, `host:port` or "any" (default: this node). `timeout` is seconds, a `timedelta` or a text such
+        as "30s"; None waits as long as a broker tracks a request, 24 hours. With `cluster`, a service in a different
+        cluster rejects the call.
 
         Raises the service's error, or NoService, UnknownNode, ServiceDied, Unreachable, Timeout, Overloaded,
         UpstreamError or ConnectionLost. The error's `may_have_run` is false if the method certainly did not start.
@@ -293,8 +297,8 @@ class Client:
         """
         topic = f"{service}.{verb}"
         destination = self._destination(service, node) if node else service
-        if timeout is None:
-            timeout = MAX_TIMEOUT_SECONDS
+        if type(timeout) is not float:
+            timeout = MAX_TIMEOUT_SECONDS if timeout is None else to_seconds(timeout)
         if (self._outgoing or self.waits_for_ready) and not skips_middleware.get():
             message = self._describe_request("call", topic, destination, arguments, keywords)
             keywords = dict(keywords, node=node, request_id=request_id, cause=cause, cluster=cluster)
@@ -331,6 +335,9 @@ class Client:
             self._calls.drop(call_id)
             if isinstance(error, CoveyError):
                 error.failed_call = topic
+                # A ping is a poll, as in `wait_for_service`.
+                if error.details.get("may_be_elsewhere") and destination == service and verb != "ping":
+                    await self._name_other_nodes(error, service, budget / 2)
             elif type(error) is TimeoutError:
                 method = verb.removesuffix(USER_LABEL) if is_for_user(topic) else verb
                 text = f"{destination} did not respond to '{method}' within {round(budget, 3):g} s"
@@ -340,6 +347,9 @@ class Client:
             elif isinstance(error, asyncio.CancelledError) and future.cancelled():
                 self._send_cancel(call_id)
             raise
+
+    async def _name_other_nodes(self, error: CoveyError, service: str, seconds: float) -> None:
+        """Make an error's hint name the nodes that have a service which this one lacks. `covey.Connection` does so."""
 
     async def call_as(
         self,
@@ -365,7 +375,7 @@ class Client:
         /,
         *,
         node: int | str | None = None,
-        timeout: float | None = DEFAULT_TIMEOUT_SECONDS,
+        timeout: DurationLike | None = DEFAULT_TIMEOUT_SECONDS,
         request_id: str = "",
         cause: str = "",
         cluster: str = "",
@@ -385,7 +395,7 @@ class Client:
         request = partial(Client.call, self, service, verb + START_SUFFIX, arguments, **keywords)
         source = StreamSource(
             topic,
-            MAX_TIMEOUT_SECONDS if timeout is None else timeout,
+            MAX_TIMEOUT_SECONDS if timeout is None else to_seconds(timeout),
             wrapping=partial(Wrapping, () if skips_middleware.get() else self._outgoing, "outgoing", message),
             start=partial(send_wrapped, self, (), message, request),
             call=partial(Client.call, self),
@@ -427,7 +437,14 @@ class Client:
         await send_wrapped(self, self._outgoing, message, send, DEFAULT_TIMEOUT_SECONDS)
 
     async def publish(
-        self, topic: str, body: Any, *, cause: str = "", durable: bool = False, id: str | None = None
+        self,
+        topic: str,
+        body: Any,
+        *,
+        cause: str = "",
+        durable: bool = False,
+        id: str | None = None,
+        give_up_after: DurationLike | None = None,
     ) -> None:
         """Publish an event on this node.
 
@@ -436,14 +453,14 @@ class Client:
         a tight loop should yield to the event loop regularly.
 
         With `durable`, first wait until the event is stored as a job in every queue that has subscribed to its topic.
-        A queue that still has this topic's event `id` does not get it again. The errors are those of `Queue.put`: to
-        try again safely, pass the error's `details["id"]` as `id`.
+        A queue that still has this topic's event `id` does not get it again. `give_up_after` and the errors are those
+        of `Queue.put`: to try again safely, pass the error's `details["id"]` as `id`.
         """
         if durable:
-            await self._publish_durably(topic, body, cause, id)
+            await self._publish_durably(topic, body, cause, id, give_up_after)
             return
-        if id is not None:
-            raise UsageError("only a durable event has an `id`", "pass durable=True")
+        if id is not None or give_up_after is not None:
+            raise UsageError("only a durable event has an `id` or `give_up_after`", "pass durable=True")
         if self._outgoing and not skips_middleware.get():
             await self._publish_wrapped(topic, body, cause)
             return
@@ -471,7 +488,9 @@ class Client:
                 raise
             await self._publish_wrapped(topic, body, cause)
 
-    async def _publish_durably(self, topic: str, body: Any, cause: str, id: str | None) -> None:
+    async def _publish_durably(
+        self, topic: str, body: Any, cause: str, id: str | None, give_up_after: DurationLike | None
+    ) -> None:
         """`covey.Connection` overrides this, because the bus itself knows no queues."""
         raise UsageError("a durable event needs a connection from `covey.connect`")
 
@@ -504,9 +523,10 @@ class Client:
         return subscription
 
     async def wait_for_service(
-        self, service: str, *, node: int | str | None = None, timeout: float | None = 30.0
+        self, service: str, *, node: int | str | None = None, timeout: DurationLike | None = 30.0
     ) -> None:
         """Wait until a service responds; raises Timeout."""
+        timeout = None if timeout is None else to_seconds(timeout)
         if (remaining := remaining_seconds()) < (math.inf if timeout is None else timeout):
             timeout = max(remaining, 0.0)
         try:
@@ -561,7 +581,7 @@ class Client:
         *,
         shared: Sharing = False,
         concurrency: int | None = None,
-        drain: float | None = None,
+        drain: DurationLike | None = None,
     ) -> AsyncIterator[Service]:
         """Provide a service for the duration of the context; raises NameTaken, Denied.
 
@@ -579,8 +599,7 @@ class Client:
             raise NameTaken(f"this connection already serves '{name}'", "use one connection for each worker")
         if drain is None:
             drain = DEFAULT_DRAIN_SECONDS if shared else 0.0
-        if not (isinstance(drain, int | float) and drain >= 0):
-            raise UsageError(f"drain must be a number of seconds, not {drain!r}")
+        drain = read_drain(drain)
         service = Service(name, verbs, shared, concurrency, self._streams.run)
         service.middleware = self._incoming
         if shared == "cluster" and BusCapability.WORKERS.name not in self._features:
@@ -896,6 +915,14 @@ class Client:
         self._calls.fail_all("the broker disconnected")
 
 
+def read_drain(drain: DurationLike) -> float:
+    """Return the seconds of the option `drain`; raises UsageError."""
+    seconds = to_seconds(drain)
+    if not (isinstance(seconds, int | float) and seconds >= 0):
+        raise UsageError(f"drain must be a number of seconds, not {drain!r}")
+    return seconds
+
+
 def encode_body(topic: str, value: Any) -> bytes:
     """Return the bytes of a body; raises TooLarge, UsageError."""
     try:
@@ -912,7 +939,7 @@ def _mark_unsent(error: CoveyError, topic: str) -> None:
 def _merge_arguments(arguments: object, keywords: dict[str, Any]) -> object:
     if isinstance(arguments, Mapping):
         return {**arguments, **keywords}
-    if not models.is_model(type(arguments)):
+    if not is_model(type(arguments)):
         raise UsageError(f"arguments must be a mapping or a pydantic model, not {type(arguments).__name__}")
     if keywords:
         raise UsageError("a model of all arguments cannot be combined with keyword arguments")

@@ -15,6 +15,7 @@ from ...bus.rpc.binding import ClusterBinding
 from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client, opened
 from ...bus.rpc.local_endpoint import endpoint_of, find_endpoint
 from ...bus.rpc.middleware import Middleware
+from ...config.fields.quantity_text import DurationLike, to_seconds
 from ...errors import ConnectionLost, CoveyError, ServiceDied, Timeout, UsageError
 from ..interfaces.registry_keys import LOCKS_PREFIX
 from .groups import Group, GroupEvents
@@ -23,6 +24,7 @@ from .locks.lease_machine import LeaseMachine
 from .locks.lock_machine import LockMachine
 from .locks.queue import LockHolder, escape_name, lock_prefix
 from .many_nodes import call_all
+from .providers import Providers
 from .readiness import NeverWaiting, wait_for_node
 from .registry.api import Registry
 from .resources import Resources
@@ -60,6 +62,7 @@ class Connection(Client):
         self.resources = Resources(self._never_waiting)
         self._renewals: set[Renewal] = set()
         self._event_producer: EventProducer | None = None
+        self._providers = Providers()
 
     @property
     def cluster(self) -> Cluster:
@@ -96,6 +99,7 @@ class Connection(Client):
         for renewal in list(self._renewals):
             renewal.skip_revoke = True
             renewal.stop(ConnectionLost("the connection was closed"))
+        self._providers.close()
         await super().close()
 
     async def call_all(
@@ -106,7 +110,7 @@ class Connection(Client):
         /,
         *,
         nodes: Mapping[str, str] | None = None,
-        timeout: float | None = DEFAULT_TIMEOUT_SECONDS,
+        timeout: DurationLike | None = DEFAULT_TIMEOUT_SECONDS,
         **keywords: Any,
     ) -> dict[str, Any]:
         """Call a method on all nodes at the same time. Return each node's result or `CoveyError` by its name.
@@ -116,6 +120,7 @@ class Connection(Client):
 
         Raises an error only if no node was called: UsageError, NotDefined outside a cluster, or that of the daemon.
         """
+        timeout = None if timeout is None else to_seconds(timeout)
         try:
             return await call_all(
                 self._never_waiting, service, verb, arguments, nodes=nodes, timeout=timeout, **keywords
@@ -132,12 +137,21 @@ class Connection(Client):
 
         return Queue(self._never_waiting, name)
 
-    async def _publish_durably(self, topic: str, body: Any, cause: str, id: str | None) -> None:
+    async def _publish_durably(
+        self, topic: str, body: Any, cause: str, id: str | None, give_up_after: DurationLike | None
+    ) -> None:
         if self._event_producer is None:
             from .queues.events import EventProducer  # Imported late, so that commands start faster.
 
             self._event_producer = EventProducer(self._never_waiting)
-        await self._event_producer.publish(topic, body, cause, id)
+        await self._event_producer.publish(topic, body, cause, id, give_up_after)
+
+    async def _name_other_nodes(self, error: CoveyError, service: str, seconds: float) -> None:
+        if not self._is_component:
+            # With `wait_for_ready`, the call is about to be repeated, and a later error has the result of the search.
+            await self._providers.improve_hint(
+                self._never_waiting, error, service, 0 if self.waits_for_ready else seconds
+            )
 
     def group(self, name: str, state: Any = b"", voted: Iterable[str] = ()) -> Group:
         """Return a group membership for `async with`, which joins on entry and leaves on exit.
@@ -152,9 +166,9 @@ class Connection(Client):
 
     def lease(
         self,
-        ttl: float = 10.0,
+        ttl: DurationLike = 10.0,
         *,
-        margin: float | None = None,
+        margin: DurationLike | None = None,
         on_renew: Callable[[float], object] | None = None,
         lease: str | None = None,
     ) -> Lease:
@@ -164,26 +178,28 @@ class Connection(Client):
         raised. `on_renew` is called with the first deadline and each later one. `lease` is the id of an existing lease
         to adopt.
         """
-        return Lease(Renewal(self._never_waiting, LeaseMachine(ttl, margin, lease), on_renew, self._renewals))
+        machine = LeaseMachine(to_seconds(ttl), None if margin is None else to_seconds(margin), lease)
+        return Lease(Renewal(self._never_waiting, machine, on_renew, self._renewals))
 
     def lock(
         self,
         name: str,
-        ttl: float = 10.0,
+        ttl: DurationLike = 10.0,
         *,
         value: Any = None,
-        wait: bool | float = True,
-        margin: float | None = None,
+        wait: bool | DurationLike = True,
+        margin: DurationLike | None = None,
         on_renew: Callable[[float], object] | None = None,
         lease: str | None = None,
     ) -> Lock:
         """Return a cluster-wide lock for `async with`, which waits for it on entry and releases it on exit.
 
-        Losing the lock cancels the block and raises LockLost. `wait` is False or a number of seconds to raise LockBusy
+        Losing the lock cancels the block and raises LockLost. `wait` is False or a duration to raise LockBusy
         instead of waiting indefinitely. Others can read `value` with `lock_holder`. See `lease` for the other options.
         """
-        machine = LockMachine(name, describe_contender(self, value), ttl, margin, lease)
-        return Lock(Renewal(self._never_waiting, machine, on_renew, self._renewals), wait)
+        margin = None if margin is None else to_seconds(margin)
+        machine = LockMachine(name, describe_contender(self, value), to_seconds(ttl), margin, lease)
+        return Lock(Renewal(self._never_waiting, machine, on_renew, self._renewals), to_seconds(wait))
 
     async def lock_holder(self, name: str) -> LockHolder | None:
         """Return who holds a lock, or None if it is free."""

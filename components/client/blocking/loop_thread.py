@@ -27,6 +27,7 @@ from typing import Any, Generic, Protocol, Self, TypeVar
 
 from ....bus.rpc.client import inherited_error
 from ....bus.rpc.services.execution import thread_execution, with_thread_deadline
+from ....config.fields.quantity_text import DurationLike, to_seconds
 from ....errors import ConnectionLost, Timeout, UsageError, not_run
 from .jobs import CallJob, Job, TaskJob, resolve
 
@@ -46,17 +47,34 @@ def _cancel_task_of(coroutine: Coroutine[Any, Any, Any]) -> None:
             task.cancel()
 
 
+def threads_are_greenlets() -> bool:
+    """Return whether gevent has patched this process."""
+    monkey = sys.modules.get("gevent.monkey")
+    return bool(monkey and monkey.is_module_patched("threading"))
+
+
+def _new_loop() -> asyncio.AbstractEventLoop:
+    if threads_are_greenlets():
+        from .gevent_loop import GeventLoop
+
+        return GeventLoop()
+    return asyncio.new_event_loop()
+
+
 class LoopThread:
     """An event loop that runs functions and coroutine functions for other threads."""
 
-    def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
+    def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        self._loop = loop or _new_loop()
         self._stopped: asyncio.Future[None] = self._loop.create_future()
         self._lock = threading.RLock()
         self._closed = threading.Event()
         self._pid = os.getpid()
         self._running: set[Job] = set()
         self._finalizing: asyncio.Task[None] | None = None
+        self._start()
+
+    def _start(self) -> None:
         self._thread = threading.Thread(target=self._main, name="covey-bus", daemon=True)
         self._thread.start()
 
@@ -67,8 +85,11 @@ class LoopThread:
                     runner.get_loop().run_until_complete(self._stopped)
                 except (SystemExit, KeyboardInterrupt) as error:  # The task that raised it has failed with it.
                     log.warning("%r cannot end the program from the connection's thread", error)
-            for job in self._running:  # The runner cancels only tasks.
-                job.cancel()
+            self._cancel_jobs()  # The runner cancels only tasks.
+
+    def _cancel_jobs(self) -> None:
+        for job in self._running:
+            job.cancel()
 
     @property
     def is_inherited(self) -> bool:
@@ -207,6 +228,23 @@ class LoopThread:
             self.call_soon(start)
 
 
+class SharedLoop(LoopThread):
+    """A loop that one of the program's own threads runs, and that outlasts the connection."""
+
+    def _start(self) -> None:
+        self._stopped.add_done_callback(lambda _: self._cancel_jobs())
+
+    @property
+    def is_current(self) -> bool:
+        try:
+            return asyncio.get_running_loop() is self._loop
+        except RuntimeError:
+            return False
+
+    def join(self, timeout: float | None = None) -> None:
+        """Return at once, since the thread does not end."""
+
+
 class ClosableIterator(Protocol[T_co]):
     """An async iterator that can be ended early."""
 
@@ -251,12 +289,13 @@ class SyncIterator(Generic[T]):
     def __next__(self) -> T:
         return self.get()
 
-    def get(self, timeout: float | None = None) -> T:
+    def get(self, timeout: DurationLike | None = None) -> T:
         """Return the next event; raises Timeout after `timeout` seconds, and StopIteration at the end.
 
         In a handler, it also raises Timeout when that handler's caller gives up.
         """
         self._loop.check_process()
+        timeout = None if timeout is None else to_seconds(timeout)
         try:
             future = self._pending = self._pending or self._loop.submit(self._fetch)
             error = self._wait(future, timeout)
