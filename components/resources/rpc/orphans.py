@@ -86,9 +86,7 @@ class Orphans:
         for cls in sorted(classes):
             nodes = [node for node, rows in sorted(plugins.items()) if not any(cls in row.classes for row in rows)]
             candidates = {node: plugins[node] for node in nodes}
-            if plugins and len(nodes) == len(
-                plugins
-            ):  # The controllers of any node could provide a cluster-scoped class.
+            if plugins and len(nodes) == len(plugins):  # Any node could provide a cluster-scoped class.
                 candidates[CLUSTER_SCOPE] = [row for rows in plugins.values() for row in rows]
             stored = await asyncio.gather(*(representative_item(self._bus, cls, node) for node in candidates))
             for (node, rows), item in zip(candidates.items(), stored, strict=True):
