@@ -274,7 +274,10 @@ class DatabaseWorld:
         """A failure elsewhere may hold a removal up."""
         if self.ledger.has_restarted_in_step or self.ledger.unsuccessful_attempts:
             return
-        for (host, key), account in self.ledger.accounts.items():
+        accounts = self.ledger.accounts.items()
+        if any(account.may_undo and self._list_drift(host, key) for (host, key), account in accounts):
+            return  # A turn has failed after a successful attempt.
+        for (host, key), account in accounts:
             permit = account.permits.get(REMOVAL)
             if permit and key in host.databases and self._list_drift(host, key):
                 raise Broken("unused", f"{host.name} has never tried to remove {key}")

@@ -101,7 +101,7 @@ class Ledger:
             account.permits[REMOVAL] = Permit(is_marked, account.restores_original, saves_nothing)
         elif row.action == "undefine" and is_marked and REMOVAL in account.permits:
             account.permits[REMOVAL] = account.permits[REMOVAL]._replace(is_marked=True)
-        elif row.action in ("define", "set") and row.note == PASSES_OVER_COPY:
+        elif row.action == "unknown" or row.note == PASSES_OVER_COPY:
             account.promised_rows = frozenset()
         elif row.action in ("define", "set") and is_marked:
             account.permits[RETURN] = Permit(is_marked=True)
