@@ -285,7 +285,9 @@ class Cluster:
         rollout = self._rollout
         if not rollout.progress.is_open:
             return False
-        ages = {turn.id: 0.0 for turn in rollout.progress.turns.values()}
+        # No turn runs out of time, but one that keeps failing makes the rollout stuck.
+        seconds = {"failing": turns.STUCK_AFTER_SECONDS}
+        ages = {turn.id: seconds.get(turn.state, 0.0) for turn in rollout.progress.turns.values()}
         reports = [host.report for host in self.online if host.report]
         nodes = [host.node for host in self.hosts]
         if (rollout, nodes, reports) == self._standstill:
