@@ -97,6 +97,13 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         (8, [BOTH, ("crash_soon", 14, 0), step("roll_back", 8), step("delete_by_hand")]),
         (13, [*DELETED, ("crash_soon", 16, 0), ("break_journal", 8, 0), step("declare", 4), step("roll_back", 2)]),
         (GUARDED, [*DELETED, fault("break_restoration", Fault.RETRY_HALFWAY), step("declare")]),
+        (
+            19,
+            [
+                *(step("declare", 1), ("drop", 1, 0), ("switch_client", 0, 0), step("edit_and_drop", 7)),
+                *(fault("break_restoration", Fault.SLOW), step("roll_back", 4)),
+            ],
+        ),
     ],
     ids=[
         "a declaration is dropped during its save",
@@ -105,6 +112,7 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         "a turn fails after a deletion with an unknown outcome",
         "a node forgets that it has created a database",
         "a restoration asks for a retry after it has begun",
+        "a turn fails during a call that succeeds",
     ],
 )
 def test_an_episode_that_once_broke_a_promise(variant, episode, world):

@@ -32,7 +32,7 @@ from ...model.removal_table import (
 from ...model.units import units_in_use
 from ..state.declared_class import DeclaredClass
 from ..state.entries import Assessment, Entry, ExpectedResult, Observation
-from ..state.record import Record
+from ..state.record import TURN_FAILED, Record
 from ..state.states import Changing, Failed, Ineffective, Restore, SetBack, Settled, State, Undefine, Undo
 from ..state.transitions import ChangeBegun, ChangeWithdrawn, RemovalSeen, ResourceChanged
 
@@ -437,7 +437,7 @@ class PlannedChange:
             record.note_removed(self.entry.version)
             has_stayed = bool(record.note)  # See `note_staying`.
             if not has_stayed:
-                record.note_step_result("")
+                record.note_step_result(TURN_FAILED if record.has_failed else "")  # It may fail during the call.
             if self._restores_original or has_stayed:
                 record.adopted_digest = ""  # The host has its own resource, so no removal is left to take back.
             return
