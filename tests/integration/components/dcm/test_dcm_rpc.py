@@ -22,7 +22,7 @@ ROLES = {
         component_wake components_settled node_verdict ping plugin_why plugins subnet_ls verdict whereabouts
     """,
     "operator": """
-        cluster_apply cluster_diff cluster_dump cluster_resume cluster_rollback
+        cluster_apply cluster_diff cluster_dump cluster_halted_steps cluster_resume cluster_rollback
         cluster_offline cluster_online log_audit log_show network_measure node_offline node_online node_uses
     """,
     "admin": """
