@@ -9,11 +9,12 @@ import asyncio
 import logging
 import math
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 
 import covey
 
+from ......bus.rpc.timing.wakeups import wait_for_event
 from .....interfaces.failover import FailoverCapability
 from ...model.placement import Situation
 from ..explanations import explain
@@ -79,9 +80,7 @@ class RestartPauses:
         retry = covey.RetryDelay(*RETRY)
         while True:
             remaining = await retry.until_success(self._resume_if_due, partial(log.debug, "cannot resume services: %s"))
-            with suppress(TimeoutError):
-                async with asyncio.timeout(remaining if remaining > 0 else None):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, remaining if remaining > 0 else None)
 
     async def _resume_if_due(self) -> float:
         """Return the seconds until the services are due to resume."""

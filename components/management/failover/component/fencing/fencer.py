@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import covey
 import msgspec
 
+from ......bus.rpc.timing.wakeups import wait_for_event
 from .....interfaces.dcm import call_dcm
 from .....interfaces.failover import CHECKING, FENCED, FENCING, LOCKS, MEMBERS, Fenced
 from .....interfaces.liveness import call_liveness
@@ -73,9 +74,7 @@ class Fencer:
 
     async def wait_for_change(self, seconds: float | None = None) -> None:
         """Return at the next change of the mirror or the view, or after some time."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._wake.wait()
+        await wait_for_event(self._wake, seconds)
 
     async def run_while(self, job: Coroutine[Any, Any, T], holds: Callable[[], Awaitable[bool]]) -> T | None:
         """Run a job, and test a condition after each change. Cancel the job and return None if that fails."""

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
 import covey
 from msgspec.structs import replace
 
+from ......bus.rpc.timing.wakeups import wait_for_event
 from .....interfaces.failover import LOCKS, State
 from .....interfaces.registry import call_registry
 from ...model.fencing import RETRY_SECONDS
@@ -96,9 +96,7 @@ class Agent:
         retry = covey.RetryDelay(*RETRY)
         try:
             while await retry.until_success(self._step, partial(log.debug, "%s: %s", self.name)):
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(1.0):
-                        await self.wake.wait()
+                await wait_for_event(self.wake, 1.0)
         finally:
             if self._lock is not None:  # the service may still run, and the guard knows until when it may
                 await self._lock.abandon()

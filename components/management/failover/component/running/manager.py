@@ -14,6 +14,7 @@ import covey
 import msgspec
 from msgspec.structs import replace
 
+from ......bus.rpc.timing.wakeups import wait_for_event
 from .....interfaces.dcm import call_dcm
 from .....interfaces.failover import MEMBERS, VERSION
 from .....interfaces.liveness import call_liveness
@@ -180,9 +181,7 @@ class Manager:
         return unverified and agent.holds_lock and not self._mirror.situation(name).state.paused
 
     async def _wait(self, name: str, seconds: float | None = None) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._wakes[name].wait()
+        await wait_for_event(self._wakes[name], seconds)
         self._wakes[name].clear()
 
     async def _supervise(self) -> None:

@@ -6,12 +6,12 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import partial
 
 import covey
 import msgspec
 
+from ......bus.rpc.timing.wakeups import wait_for_event
 from .....interfaces.failover import SERVICES
 from ...model.messages import HISTORY, RECOVERED, RECOVERIES, Event, Recovery, Status
 from .mirror import RETRY
@@ -140,9 +140,7 @@ class History:
     async def flush(self) -> None:
         """Wait briefly until the queue is empty."""
         await asyncio.sleep(0)  # The last status may not have been recorded yet.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(FLUSH_TIMEOUT_SECONDS if self._unwritten else 0):
-                await self._written.wait()
+        await wait_for_event(self._written, FLUSH_TIMEOUT_SECONDS if self._unwritten else 0)
 
     async def run(self) -> None:
         """Write until cancelled."""
