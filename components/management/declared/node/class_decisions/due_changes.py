@@ -115,7 +115,8 @@ class _Planner:
             return ("failed", record.error) if record.error else ("busy", "")
         if self._observation.is_outstanding(entry.id):
             return ("failed", record.error) if record.error else ("unknown", OUTSTANDING)
-        if self._has_unseen_removal(entry, record) and self._awaits_discovery_after_changes():
+        # The discovery must follow all changes of the class, since a concurrent call may have undone the removal.
+        if self._has_unseen_removal(entry, record) and self._awaits_discovery(self._changed_at + CLOCK_TICK_SECONDS):
             return "busy", ""
         return None
 
@@ -203,17 +204,8 @@ class _Planner:
         """Return whether the call of a removal has succeeded, and a discovery can and must still confirm that."""
         return record.removed == entry.version and is_unverified(record.state) and not self._observation.problem
 
-    def _awaits_discovery_after_changes(self) -> bool:
-        """Ask for a discovery that follows all changes of the class, and return whether it is still to come.
-
-        One that only follows a resource's own removal is not enough, since a concurrent call may have undone that.
-        """
-        since = self._changed_at + CLOCK_TICK_SECONDS
-        if since > self._now:
-            self._work.plan_at(since)
-        elif self._observation.listed_at < since:
-            self._work.discover(since)
-        return self._observation.listed_at < since
+    def _awaits_discovery(self, since: float) -> bool:
+        return self._work.await_discovery(self._now, self._observation, since)
 
     def _verify_removal(self, entry: Entry, record: Record) -> None:
         """Judge a removal by the last discovery. One without effect is made again, or undone if it is guarded."""
@@ -259,9 +251,11 @@ class _Planner:
         The declared values end the verification. A difference fails it if the change is to blame, and otherwise ends it
         without a failure. An `Ineffective` change stops counting as a failure once an obstacle forbids its repetition.
         """
-        is_discovery_too_old = self._observation.listed_at < record.attempts.observe_at
-        if is_unverified(record.state) and is_discovery_too_old:
-            return self._await_discovery(entry, record, assessment)
+        if is_unverified(record.state) and self._awaits_discovery(record.attempts.observe_at):
+            # A new value may show only after the actions, such as a reload. So a difference counts as a match for now,
+            # and the change is not repeated, unless a step is failing or the difference has another cause.
+            may_yet_match = assessment.differs and not record.error and not self._has_other_cause(entry, assessment)
+            return MATCHES if may_yet_match else assessment
         if isinstance(record.state, Verifying) and self._has_failed_to_give_back(entry, record):
             record.given_back = ""
             assessment = assess(self._declared, entry, self._observation)
@@ -285,21 +279,6 @@ class _Planner:
         if record.given_back != entry.version or self._observation.problem:
             return False
         return self._declared.lacks_earlier_values(entry, self._observation.attributes(entry.id) or {})
-
-    def _await_discovery(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
-        """Schedule the discovery that verifies a change, and return the assessment to act on until then.
-
-        A new value may show only after the actions, such as a reload. So a difference counts as a match for now, and
-        the change is not repeated, unless a step is failing or the difference has another cause.
-        """
-        observe_at = record.attempts.observe_at  # The verifying discovery must begin at this time or later.
-        if observe_at <= self._now:
-            self._work.discover(observe_at)
-        elif observe_at < math.inf:  # It is infinite while actions or checks must still go first.
-            self._work.plan_at(observe_at)
-        if assessment.differs and not record.error and not self._has_other_cause(entry, assessment):
-            return MATCHES
-        return assessment
 
     def _has_other_cause(self, entry: Entry, assessment: Assessment) -> bool:
         """Return whether a difference comes from drift or from new inputs, and not from an ineffective change.
@@ -350,11 +329,7 @@ class _Planner:
         not_before = entry.declared_at
         if assessment.action:
             not_before = max(not_before, entry.retry_at)
-        if not_before > self._now:
-            self._work.plan_at(not_before)
-        elif self._observation.listed_at < not_before:
-            self._work.discover(not_before)
-        elif assessment.action:
+        if not self._awaits_discovery(not_before) and assessment.action:
             self._work.due.append(name)
 
     def _standing(self, entry: Entry, assessment: Assessment) -> tuple[Standing, str]:

@@ -7,7 +7,6 @@ or dropped, or a failed change may be tried again. `states.py` explains the stat
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -290,6 +289,9 @@ class _Review:
         """Whether the record's change is about something other than the present declaration of its resource."""
         return self._declared.is_outdated(self._id)
 
+    def _awaits_discovery(self, since: float) -> bool:
+        return self._work.await_discovery(self._now, self._observation, since)
+
     def run(self) -> None:
         """Advance the record as far as possible. Each part may lead to the state that the next one deals with."""
         record = self._record
@@ -339,10 +341,7 @@ class _Review:
         record, observation = self._record, self._observation
         is_effect_unknown = state.was_changing and (record.has_something_to_undo or record.is_new)
         if is_effect_unknown and not observation.problem:
-            if observation.listed_at < record.attempts.since:
-                self._work.discover(record.attempts.since)
-                return
-            if observation.is_settling(self._id):
+            if self._awaits_discovery(record.attempts.since) or observation.is_settling(self._id):
                 return
             if observation.is_gone(self._id):
                 record.handle(self._now, NeverCreated())  # This turns an `Undefine` into an empty `SetBack`.
@@ -403,11 +402,7 @@ class _Review:
             _drop_undo(self._now, record, record.error or LEFT_AS_IT_IS)
         elif observation.problem or observation.is_outstanding(self._id):
             record.handle(self._now, ErrorNoted(observation.problem or OUTSTANDING))  # The turn reports this, and ends.
-        elif since > self._now:
-            self._work.plan_at(since)
-        elif observation.listed_at < since:
-            self._work.discover(since)
-        elif not observation.is_settling(self._id):
+        elif not self._awaits_discovery(since) and not observation.is_settling(self._id):
             if observation.is_gone(self._id):
                 return True
             if record.attempts.failures:  # The controller has asked for a retry, but perhaps only after it had begun.
@@ -425,12 +420,7 @@ class _Review:
     def _verify_undo(self) -> None:
         """Judge an undo by a discovery that follows it, and have it repeated if it has had no effect."""
         record, observation = self._record, self._observation
-        observe_at = record.attempts.observe_at
-        if observation.listed_at < observe_at:
-            if observe_at <= self._now:
-                self._work.discover(observe_at)
-            elif observe_at < math.inf:  # It is infinite until the next step asks for the discovery.
-                self._work.plan_at(observe_at)
+        if self._awaits_discovery(record.attempts.observe_at):
             return
         if observation.problem or observation.is_settling(self._id) or record.attempts.awaits_actions:
             return
@@ -483,10 +473,7 @@ class _Review:
         observation = self._observation
         actual = observation.attributes(self._id)
         is_partly_unreadable = actual is not None and not entry.target.values.keys() <= actual.keys()
-        if observation.problem or is_partly_unreadable:
-            return None
-        if observation.listed_at < self._record.attempts.since:
-            self._work.discover(self._record.attempts.since)  # The last discovery is older than the undo.
+        if observation.problem or is_partly_unreadable or self._awaits_discovery(self._record.attempts.since):
             return None
         # For a resource that does not exist, `actual` is None, and the digest identifies that.
         values = [actual[name] for name in sorted(entry.target.values)] if actual else actual

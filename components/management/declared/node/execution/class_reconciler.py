@@ -73,11 +73,7 @@ class ClassReconciler:
         surroundings = self._surroundings
         observation = await self._observe()
         work = self._convergence.plan(now(), self._cls, observation)
-        settled_at = surroundings.settled_at(observation.description)
-        if settled_at > now():
-            work.plan_at(settled_at)
-        elif settled_at > observation.listed_at:
-            work.discover(settled_at)
+        work.await_discovery(now(), observation, surroundings.settled_at(observation.description))
         surroundings.progressed.set()  # The plan may have made an action, a check or an outcome due.
         if work.discover_since is not None:
             surroundings.discover(self._cls, work.discover_since)

@@ -318,9 +318,18 @@ class Work:
         """Ask for another plan no later than `at`."""
         self.next_at = at if self.next_at is None else min(self.next_at, at)
 
-    def discover(self, since: float) -> None:
-        """Ask for a discovery that begins no earlier than `since`."""
-        self.discover_since = since if self.discover_since is None else max(self.discover_since, since)
+    def await_discovery(self, now: float, observation: Observation, since: float) -> bool:
+        """Ask for a discovery that begins at `since` or later, and return whether it is still to come.
+
+        Before that time, ask for another plan instead, unless `since` is infinite, which means "not scheduled yet".
+        """
+        if observation.listed_at >= since:
+            return False
+        if since <= now:
+            self.discover_since = since if self.discover_since is None else max(self.discover_since, since)
+        elif since < math.inf:
+            self.plan_at(since)
+        return True
 
 
 def is_comparable(value: Any) -> bool:

@@ -59,7 +59,10 @@ class Attempts:
     deadline: float = math.inf
     """When the check has run out of time."""
     observe_at: float = math.inf
-    """A discovery that begins after this time decides whether the change has taken effect."""
+    """A discovery that begins after this time decides whether the change has taken effect.
+
+    It is infinite while actions or checks must still go first.
+    """
     awaits_actions: bool = False
     """Whether that discovery has contradicted an undo, whose result may yet show after its actions."""
     was_interrupted: bool = False
