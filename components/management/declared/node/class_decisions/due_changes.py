@@ -30,11 +30,10 @@ from ..state.record import Record
 from ..state.states import Applying, Changing, DataStep, Ineffective, Settled, Verifying
 from ..state.transitions import (
     ChangeBegun,
-    DifferenceTolerated,
     RemovalSeen,
     ResourceChanged,
+    ValuesAccepted,
     ValuesMissed,
-    ValuesSeen,
     VerificationWaived,
     is_unverified,
 )
@@ -271,7 +270,7 @@ class _Planner:
                 return self._reject_values(entry, record, assessment)
             record.handle(self._now, VerificationWaived())
         if assessment.obstacle and isinstance(record.state, Ineffective):
-            record.handle(self._now, DifferenceTolerated())
+            record.handle(self._now, ValuesAccepted())
         return assessment
 
     def _has_failed_to_give_back(self, entry: Entry, record: Record) -> bool:
@@ -293,10 +292,10 @@ class _Planner:
     def _accept_values(self, record: Record) -> None:
         """End the verification of a change whose values a discovery has shown."""
         if isinstance(record.state, Verifying) and record.state.missed:
-            record.handle(self._now, ValuesSeen())
+            record.handle(self._now, ValuesAccepted())
             record.handle(self._now, ResourceChanged())  # The actions were left out while the change had no effect.
         elif isinstance(record.state, Verifying | Ineffective):
-            record.handle(self._now, ValuesSeen())
+            record.handle(self._now, ValuesAccepted())
 
     def _reject_values(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
         """Count a change as failed because its values are missing, and return the assessment for its retry."""

@@ -16,7 +16,22 @@ from ...model.declaration import Declaration, RolloutPolicy, Trigger, source_nam
 from ...model.removal_table import Origin
 from . import transitions
 from .entries import digest
-from .states import Change, Changing, DataStep, GivenUp, Restore, SetBack, Settled, State, Undefine, Undo, Undoing
+from .states import (
+    Change,
+    Changing,
+    Checking,
+    DataStep,
+    GivenUp,
+    Restore,
+    Reverting,
+    RunningActions,
+    SetBack,
+    Settled,
+    State,
+    Undefine,
+    Undo,
+    Undoing,
+)
 from .transitions import (
     ChangeAbandoned,
     ChangeBegun,
@@ -363,12 +378,12 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     @property
     def check(self) -> RolloutPolicy | None:
         """The policy whose check has yet to pass."""
-        return transitions.check_of(self.state)
+        return self.state.check if isinstance(self.state, Changing | RunningActions | Checking) else None
 
     @property
     def error(self) -> str:
         """Why the last try of the present step has failed, or ""."""
-        return transitions.error_of(self.state)
+        return self.state.error if isinstance(self.state, Changing | RunningActions | Reverting | GivenUp) else ""
 
     @property
     def origin(self) -> Origin:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from ......bus.machine import ImpossibleTransition
@@ -33,12 +33,11 @@ from .states import (
 )
 
 
-class Event:
+class Event(Struct, frozen=True):
     """Something that has happened to a resource, to its declaration or to its turn."""
 
 
-@dataclass(frozen=True)
-class Opened(Event):
+class Opened(Event, frozen=True):
     """The node begins to apply a declaration, or continues with a further change. Its `check` is due again."""
 
     version: str
@@ -47,8 +46,7 @@ class Opened(Event):
     is_guarded: bool
 
 
-@dataclass(frozen=True)
-class ChangeBegun(Event):
+class ChangeBegun(Event, frozen=True):
     """The controller is about to be called. `undo` and `is_new` replace those of the `Change`."""
 
     attributes: tuple[str, ...]
@@ -56,144 +54,128 @@ class ChangeBegun(Event):
     is_new: bool
 
 
-@dataclass(frozen=True)
-class ChangeWithdrawn(Event):
+class ChangeWithdrawn(Event, frozen=True):
     """The controller was not called after all."""
 
     previous: State
 
 
-class ResourceChanged(Event):
+class ResourceChanged(Event, frozen=True):
     """The resource has changed, or must be treated as if it had, so the actions and a verification are due."""
 
 
-class ChangeAbandoned(Event):
+class ChangeAbandoned(Event, frozen=True):
     """The declaration of an unguarded change was dropped during step 1."""
 
 
-class DeclarationReplaced(Event):
+class DeclarationReplaced(Event, frozen=True):
     """The declaration of an unguarded change was replaced or dropped, so there is nothing to verify."""
 
 
-@dataclass(frozen=True)
-class RemovedByHand(Event):
+class RemovedByHand(Event, frozen=True):
     """Somebody else has done what a tombstone asks for, so only its actions are left."""
 
     version: str
     on_change: tuple[Trigger, ...]
 
 
-@dataclass(frozen=True)
-class ActionsLeft(Event):
+class ActionsLeft(Event, frozen=True):
     """Only these actions are still due. The others have succeeded, or are no longer wanted."""
 
     actions: tuple[Trigger, ...]
 
 
-class CheckOver(Event):
+class CheckOver(Event, frozen=True):
     """The check has passed, or cannot run on this node."""
 
 
-class ValuesSeen(Event):
-    """A discovery shows the declared values."""
+class ValuesAccepted(Event, frozen=True):
+    """A discovery shows the declared values, or the resource of an ineffective change must be left as it is."""
 
 
-class RemovalSeen(Event):
+class RemovalSeen(Event, frozen=True):
     """A discovery shows the result of a removal, or there is none to show. Only the actions are left."""
 
 
-@dataclass(frozen=True)
-class ValuesMissed(Event):
+class ValuesMissed(Event, frozen=True):
     """The discovery after a change shows other values."""
 
     message: str
 
 
-class VerificationWaived(Event):
+class VerificationWaived(Event, frozen=True):
     """The discovery after a change shows a difference for which that change is not to blame."""
 
 
-class DifferenceTolerated(Event):
-    """The resource must be left as it is, so an ineffective change is no longer a failure."""
-
-
-@dataclass(frozen=True)
-class ErrorNoted(Event):
+class ErrorNoted(Event, frozen=True):
     """The present step has failed and will be retried. An empty `message` forgets the last error."""
 
     message: str
 
 
-class TurnPassed(Event):
+class TurnPassed(Event, frozen=True):
     """The node has reported that the turn of this change has succeeded."""
 
 
-class Closed(Event):
+class Closed(Event, frozen=True):
     """Nothing can make the change fail any more."""
 
 
-@dataclass(frozen=True)
-class UndoReplaced(Event):
+class UndoReplaced(Event, frozen=True):
     """The undo has been converted to other units, or with None it is no longer wanted."""
 
     undo: Undo | None
 
 
-@dataclass(frozen=True)
-class ChangeFailed(Event):
+class ChangeFailed(Event, frozen=True):
     """A guarded change must be undone."""
 
     failure: Failure
 
 
-class NeverCreated(Event):
+class NeverCreated(Event, frozen=True):
     """A discovery shows that a failed change has left no resource behind."""
 
 
-@dataclass(frozen=True)
-class UndoBegun(Event):
+class UndoBegun(Event, frozen=True):
     """There is something to undo. For a `SetBack`, these attributes differ from their previous values."""
 
     attributes: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True)
-class UndoMade(Event):
+class UndoMade(Event, frozen=True):
     """The call of an undo has succeeded, so its actions and a verification are due."""
 
     expected: ExpectedResult
 
 
-class UndoSeen(Event):
+class UndoSeen(Event, frozen=True):
     """A discovery shows the result of an undo."""
 
 
-@dataclass(frozen=True)
-class UndoMissed(Event):
+class UndoMissed(Event, frozen=True):
     """The discovery after an undo contradicts its result."""
 
     message: str
 
 
-@dataclass(frozen=True)
-class UndoEnded(Event):
+class UndoEnded(Event, frozen=True):
     """The undo is unnecessary or hopeless. If the resource `has_changed`, the actions are due."""
 
     has_changed: bool
 
 
-@dataclass(frozen=True)
-class LeftBehind(Event):
+class LeftBehind(Event, frozen=True):
     """The first discovery after the undo has shown the values that this digest identifies."""
 
     digest: str
 
 
-class RetryAllowed(Event):
+class RetryAllowed(Event, frozen=True):
     """The failure no longer keeps the same declaration from being tried."""
 
 
-class Released(Event):
+class Released(Event, frozen=True):
     """A resource that was given up may be changed again."""
 
 
@@ -254,7 +236,7 @@ def _within_step(state: Applying, event: Event) -> State | None:
             return _first_step(change, steps._replace(actions=actions))
         case RunningActions() | Checking(), CheckOver():
             return _first_step(change, steps._replace(check=None))
-        case Verifying() | Ineffective(), ValuesSeen() | DifferenceTolerated():
+        case Verifying() | Ineffective(), ValuesAccepted():
             return Passed(change)
         case RunningActions() | Checking() | Verifying(), RemovalSeen():
             # The actions were left out while the removal had no effect.
@@ -403,16 +385,6 @@ def _with_on_change(actions: tuple[Trigger, ...], change: Change) -> tuple[Trigg
 def actions_of(state: State) -> tuple[Trigger, ...]:
     """Return the actions that have yet to run."""
     return state.actions if isinstance(state, Changing | RunningActions | Undoing) else ()
-
-
-def check_of(state: State) -> RolloutPolicy | None:
-    """Return the policy whose check has yet to pass."""
-    return state.check if isinstance(state, Changing | RunningActions | Checking) else None
-
-
-def error_of(state: State) -> str:
-    """Return why the last try of the present step has failed, or ""."""
-    return state.error if isinstance(state, Changing | RunningActions | Reverting | GivenUp) else ""
 
 
 def missed_of(state: State) -> str:
