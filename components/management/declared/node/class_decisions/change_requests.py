@@ -443,7 +443,7 @@ class PlannedChange:
             return
         record.removed = ""
         if self.assessment.action == "define":
-            record.managed_since = self._declared.settings_version
+            record.managed_since = self._declared.assignment.settings_version
             # Defining a resource that the host has had before is a repair, and does not make it covey's creation.
             if not self._is_known_to_have_existed:
                 record.is_created = True

@@ -182,7 +182,7 @@ def _is_declared(declared: DeclaredClass, resource_id: str) -> bool:
     name = declared.records[resource_id].name
     if resource_id in declared.names_by_id or source_name(name) in declared.awaited:
         return True
-    has_only_lost_label = declared.unselected.get(name) == declared.records[resource_id].selector
+    has_only_lost_label = declared.assignment.unselected.get(name) == declared.records[resource_id].selector
     if has_only_lost_label:
         # If the label returns, a rollback will need the record of the original.
         return True
@@ -203,8 +203,8 @@ def _note_release(declared: DeclaredClass, resource_id: str, observation: Observ
         record.released_for = None
         return record.only_serves_rollback
     if record.released_for is None:
-        record.released_for = declared.finishing_token
-    return record.released_for is not None and record.released_for == declared.finishing_token
+        record.released_for = declared.assignment.finishing_token
+    return record.released_for is not None and record.released_for == declared.assignment.finishing_token
 
 
 def _convert_units(now: float, description: ClassDescription, record: Record) -> None:

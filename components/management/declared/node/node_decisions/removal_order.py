@@ -48,7 +48,7 @@ def _find_early_among(workload: Workload, ordered: list[str]) -> set[str]:
         if makes_way or name in preceding_names or declaration.group in preceding_groups:
             early.add(name)
             preceding_names.update(declaration.after)
-            preceding_groups.update(workload.groups_before(declaration.group))
+            preceding_groups.update(workload.depends.get(declaration.group, ()))
     return early
 
 
@@ -85,7 +85,7 @@ def find_late_removals(workload: Workload, early: Collection[str]) -> set[str]:
             continue
         follows_change = declaration.cls in needed_classes and name not in early
         follows_late_removal = not late.isdisjoint(declaration.after)
-        follows_late_group = not late_groups.isdisjoint(workload.groups_before(declaration.group))
+        follows_late_group = not late_groups.isdisjoint(workload.depends.get(declaration.group, ()))
         if follows_change or follows_late_removal or follows_late_group:
             late.add(name)
             late_groups.add(declaration.group)

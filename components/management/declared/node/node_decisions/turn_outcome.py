@@ -246,7 +246,7 @@ class LocalTurn:
         for name in self._workload.ordered:
             if name in names and self._workload.entries[name].standing == "busy":
                 return Problem(name, f"the change {late}")
-        records = list(self._workload.active_records(names))
+        records = self._workload.active_records(names)
         for record in records:
             # A record in step 1 gets its `actions` only when that step ends, so they are unfinished too.
             if record.actions or _is_changing(record):

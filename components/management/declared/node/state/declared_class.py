@@ -10,6 +10,7 @@ from ......controllers.schema.classes import ClassDescription
 from ......controllers.schema.file_declarations import is_absence
 from ......controllers.schema.key_notation import key_text
 from ......errors import BadAttribute
+from ...model.assignment import Assignment
 from ...model.compatibility import is_built_in_file, is_reversible
 from ...model.declaration import Declaration, Target, declared_key, interpret
 from ...model.halts import Verdict
@@ -54,18 +55,8 @@ class DeclaredClass:
         """Whether a changed secret of a declaration with `rollout:` waits until that is among the `guarded`."""
         self.awaited: Collection[str] = ()
         """The declarations that a later turn may bring to this node, or remove. Their records are kept."""
-        self.lacking: Collection[str] = ()
-        """The same, but with the tombstones under their own names."""
-        self.upcoming: Collection[Declaration] = ()
-        """The declarations of this class that a later turn brings, or whose selectors match no node.
-
-        A renamed one has a record under its former name.
-        """
-        self.finishing_token: int | None = None
-        """See `Assignment`. Without one, the records of released resources are not needed."""
-        self.settings_version: int | None = None
-        self.unselected: Mapping[str, Mapping[str, str]] = {}
-        """The selectors of the declarations that a label may bring to this node."""
+        self.assignment = Assignment({})
+        """That of the whole node."""
         self.watched_removals: set[str] = set()
         """The tombstones whose resources had no copy when this run first looked, so it knows all their attempts."""
         self.verdicts: Mapping[str, Verdict] = {}
@@ -187,11 +178,13 @@ class DeclaredClass:
         """Return the declarations that this node may get later, by the ids of their resources.
 
         These are the declarations that a later turn of the rollout brings, and those whose selectors match no node yet.
-        A declaration without a valid key is omitted.
+        A renamed one has a record under its former name. A declaration without a valid key is omitted.
         """
         assert self.description is not None
         by_id = {}
-        for declaration in self.upcoming:
+        for declaration in (*self.assignment.unmatched, *self.assignment.lacking.values()):
+            if declaration.cls != self.description.name:
+                continue
             key = declared_key(self.description, declaration.for_node(self.node_name).values)
             if key is not None:
                 by_id[self.description.id_of(self._node, key)] = declaration
@@ -380,7 +373,7 @@ class DeclaredClass:
 
     def is_pending(self, name: str) -> bool:
         """Return whether this node has a declaration or a tombstone, or gets it with a later turn."""
-        return name in self.entries or name in self.lacking
+        return name in self.entries or name in self.assignment.lacking
 
     def expect_result(self, before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> ExpectedResult:
         """Return what a discovery must show after a call that has turned the attributes `before` into `after`.
@@ -466,7 +459,7 @@ class DeclaredClass:
             record.is_foreign = False
             record.selector = entry.declaration.selector
         if tombstone is None and record.managed_since is None:
-            record.managed_since = self.settings_version
+            record.managed_since = self.assignment.settings_version
         record.name = name
         record.released_for = None
         return record

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from ......controllers.schema.key_notation import names_resource, to_key_text
@@ -70,16 +70,11 @@ class Workload:
             by_class.setdefault(declaration.cls, {})[name] = declaration
         # A later turn brings these declarations or their removals, so their records must be kept until then.
         awaited = {source_name(name) for name in assignment.lacking}
-        upcoming = [*assignment.unmatched, *assignment.lacking.values()]
         self.entries = {}
         for cls, declared in self.classes.items():
             declared.node_name = node_name
             declared.awaited = awaited
-            declared.lacking = assignment.lacking
-            declared.upcoming = [each for each in upcoming if each.cls == cls]
-            declared.unselected = assignment.unselected
-            declared.finishing_token = assignment.finishing_token
-            declared.settings_version = assignment.settings_version
+            declared.assignment = assignment
             # Changed secrets are applied without a turn while a node without `ResourcesCapability.PARKING` prevents
             # their rollout. That node may be upgraded by now, so each assignment makes them wait for a turn again.
             declared.secrets_take_turns = True
@@ -96,13 +91,6 @@ class Workload:
         for group in map(removal_group, depends):
             self.depends[group] = (*self.depends.get(group, ()), removal_group(cls))
         self._sort()
-
-    def groups_before(self, group: str) -> tuple[str, ...]:
-        """Return the groups that must directly precede `group`.
-
-        A *group* is either the declarations of one class, or the removals of one class.
-        """
-        return self.depends.get(group, ())
 
     def _sort(self) -> None:
         """Compute `removals`, `ordered` and `linked`. The removals come first in the order."""
@@ -152,12 +140,9 @@ class Workload:
             if not isinstance(record.state, Settled)
         ]
 
-    def active_records(self, names: Collection[str] | None = None) -> Iterator[Record]:
-        """Yield the records that are not settled, of all declarations or of those with these `names`."""
-        for declared in self.classes.values():
-            for record in declared.records.values():
-                if not isinstance(record.state, Settled) and (names is None or record.name in names):
-                    yield record
+    def active_records(self, names: Collection[str] | None = None) -> list[Record]:
+        """Return the records that are not settled, of all declarations or of those with these `names`."""
+        return [record for _, _, record in self.active() if names is None or record.name in names]
 
     def list_settling_undos(self) -> set[str]:
         """Return the declarations whose undo is made, but which no discovery has shown yet.
