@@ -13,7 +13,7 @@ from ......controllers.schema.key_notation import to_key_text
 from ...model.declaration import Trigger
 from ..state.declared_class import DeclaredClass
 from ..state.record import Attempts, Record
-from ..state.states import Changing, Checking, Failed, GivenUp, Reverting, RunningActions
+from ..state.states import Changing, Checking, GivenUp, RunningActions
 from ..state.transitions import ActionsLeft, CheckOver, ErrorNoted
 from ..state.workload import Workload
 from .turn_outcome import LocalTurn
@@ -97,7 +97,8 @@ class JobScheduler:
             if _count_run(job):
                 started.append(job)
             else:
-                self._refuse(now, job)
+                # Its count stays, so each retry is refused until the resource changes again.
+                self._end(now, job, f"covey has ended {MAX_UNFINISHED_RUNS} times while it ran, so it is not run again")
                 next_at = now
         return started, next_at
 
@@ -109,10 +110,7 @@ class JobScheduler:
             for name, entry in self._workload.entries.items()
             if entry.is_busy and not self._workload.record_of(name).attempts.awaits_actions
         }
-        for record in self._workload.active_records():
-            # An undo that has an error may never succeed, so no job waits for it.
-            if isinstance(record.state, Failed | Reverting) and not record.error:
-                names.add(record.name)
+        names |= {record.name for record in self._workload.active_records() if record.is_about_to_be_undone}
         # An undo is *settling* if it has been made, but a slow backend does not show it yet.
         return names | self._workload.list_settling_undos()
 
@@ -220,10 +218,6 @@ class JobScheduler:
         """Note the result of a job. `error` is empty after a success."""
         _forget_runs(job)
         self._end(now, job, error)
-
-    def _refuse(self, now: float, job: Job) -> None:
-        """Fail a job without running it. Its count stays, so each retry is refused until the resource changes again."""
-        self._end(now, job, f"covey has ended {MAX_UNFINISHED_RUNS} times while it ran, so it is not run again")
 
     def _end(self, now: float, job: Job, error: str) -> None:
         """Take the records of a job to their next step, or note its error."""

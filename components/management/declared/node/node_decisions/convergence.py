@@ -13,7 +13,7 @@ To *close* a change is to settle its record and drop its undo. Two sets of an as
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from ...model.assignment import Assignment, Outcome, Turn
@@ -23,7 +23,7 @@ from ..class_decisions.reports import KEEPS_CHANGING
 from ..state.declared_class import DeclaredClass
 from ..state.entries import CLOCK_TICK_SECONDS, Observation, Work
 from ..state.record import Records
-from ..state.states import Applying, Failed, Failure, Passed, Restore, Reverting, Settled, Undefine, Undo, Verifying
+from ..state.states import Applying, Failure, Passed, Restore, Settled, Undefine, Verifying
 from ..state.transitions import UndoReplaced, is_undo_unverified, missed_of
 from ..state.workload import Workload
 from .actions_and_checks import CHECK_INTERVAL_SECONDS, Job, JobScheduler
@@ -113,10 +113,9 @@ class Convergence:
         This is for a restore of the registry, which may delete tombstones. A guarded change whose declaration vanishes
         is undone, and that would bring the removed resource back.
         """
-        for records in self.workload.records.values():
-            for record in records.values():
-                if record.removed and isinstance(record.state, Applying):
-                    record.handle(now, UndoReplaced(None))
+        for record in self.workload.active_records():
+            if record.removed and isinstance(record.state, Applying):
+                record.handle(now, UndoReplaced(None))
 
     def start_over(self, now: float) -> None:
         """Compare everything with a new discovery, and retry what has failed and is not given up."""
@@ -150,33 +149,22 @@ class Convergence:
         They are taken out of `work`, and the class is planned again later. The undo `Undefine` deletes a file that
         the failed change has created. The undo `Restore` brings back a resource that the change has removed.
         """
-        dependencies_of = self.workload.depends
-        delays_deletions = False
-        delays_all = False
-        for other, other_undo in self._list_pending_undos():
-            if other == cls:
-                continue
-            # Deletions come last, since other undos may need the file: stopping a systemd unit needs its own.
-            delays_deletions |= not isinstance(other_undo, Undefine)
-            # A dependency is restored first. For example, a group must exist before an account can return to it.
-            if isinstance(other_undo, Restore) and other in dependencies_of.get(cls, ()):
-                delays_all = True
-        records = self.workload.classes[cls].records
-        if delays_all:
+        declared = self.workload.classes[cls]
+        dependencies = [self.workload.classes.get(other) for other in self.workload.depends.get(cls, ())]
+        others = [
+            (other, record.undo)
+            for other, _, record in self.workload.active()
+            if other is not declared and record.is_about_to_be_undone
+        ]
+        # A dependency is restored first. For example, a group must exist before an account can return to it.
+        if any(isinstance(undo, Restore) and other in dependencies for other, undo in others):
             work.undos = []
-        elif delays_deletions:
-            work.undos = [each for each in work.undos if not isinstance(records[each].undo, Undefine)]
+        # Deletions come last, since other undos may need the file: stopping a systemd unit needs its own.
+        elif any(not isinstance(undo, Undefine) for _, undo in others):
+            work.undos = [each for each in work.undos if not isinstance(declared.records[each].undo, Undefine)]
         else:
             return
         work.plan_at(now + CHECK_INTERVAL_SECONDS)
-
-    def _list_pending_undos(self) -> Iterator[tuple[str, Undo | None]]:
-        """Yield each undo that is about to be made, with its class."""
-        for cls, declared in self.workload.classes.items():
-            for record in declared.records.values():
-                # An undo that has an error may never succeed, so nothing waits for it.
-                if isinstance(record.state, Failed | Reverting) and not record.error:
-                    yield cls, record.undo
 
     # --- what follows the changes ---
 

@@ -21,6 +21,7 @@ from .states import (
     Changing,
     Checking,
     DataStep,
+    Failed,
     GivenUp,
     Restore,
     Reverting,
@@ -374,6 +375,11 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     def is_about_to_act(self) -> bool:
         """Whether some actions have yet to run, and are not failing."""
         return bool(self.actions) and not self.error
+
+    @property
+    def is_about_to_be_undone(self) -> bool:
+        """Whether an undo has yet to be made. One that has an error may never succeed, so nothing waits for it."""
+        return isinstance(self.state, Failed | Reverting) and not self.error
 
     @property
     def check(self) -> RolloutPolicy | None:
