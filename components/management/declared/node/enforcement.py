@@ -66,7 +66,8 @@ class Enforcement:
 
     def _announce_classes(self) -> None:
         """Tell the Resource Manager which classes have declarations or records here, so that it reports on them."""
-        self._runner.feed(ClassesDeclared(frozenset(cls for each in self._all for cls in each.classes_in_use())))
+        classes = frozenset(cls for each in self._all for cls in each.workload.classes_in_use())
+        self._runner.feed(ClassesDeclared(classes))
 
     def _on_class_observed(self, cls: str) -> None:
         """Pass on that a class was discovered, or that its resources or its controller's state have changed."""

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -108,64 +108,40 @@ class DeclaredResources:
         identity: Identity,
         journal: Journal,
     ) -> None:
-        """`on_new_classes` is called whenever `classes_in_use` may have changed."""
+        """`on_new_classes` is called whenever `workload.classes_in_use` may have changed."""
         bus, local = context.bus, context.local
         self._context = context
         self._on_new_classes = on_new_classes
         self._identity = identity
         self._node_name = actor_name(identity.controller) if identity.controller else local.node_name
-        self._mirror = DeclarationMirror(bus, identity.number, identity.definition_id, identity.guards)
+        self.mirror = DeclarationMirror(bus, identity.number, identity.definition_id, identity.guards)
         self._journal = journal
-        self._progressed = asyncio.Event()
-        """Wakes `_follow_up`."""
         units = UnitRecord(bus, variants)
         self._surroundings = Surroundings(
-            identity.number,
-            bus,
-            machine,
-            runner,
-            self._mirror,
-            self._journal,
-            units,
-            contents,
-            self._progressed,
-            identity.controller,
+            identity.number, bus, machine, runner, self.mirror, journal, units, contents, identity.controller
         )
+        self._progressed = self._surroundings.progressed
+        """Wakes `_follow_up`."""
         self._convergence = Convergence(self._journal.records, self._new_class, self._surroundings.observe)
-        self._workload = self._convergence.workload
-        self._status = NodeStatus(self._surroundings, self._workload, identity.number, identity.definition_id)
+        self.workload = self._convergence.workload
+        self._status = NodeStatus(self._surroundings, self.workload, identity.number, identity.definition_id)
         self._reconcilers: dict[str, ClassReconciler] = {}
         self._corrected: deque[DeclaredCorrection] = deque(maxlen=MAX_REMEMBERED_CORRECTIONS)
         self._checks: list[tuple[Job, asyncio.Task[None]]] = []
         """The checks that are running, so that they can be cancelled."""
-        self._removal_finished = asyncio.Event()
-        """Wakes `_drop_finished_removals`."""
-        self._secret_changed = asyncio.Event()
-        """Wakes `_ask_for_turns`."""
+        self._duties: list[tuple[Callable[[], object], asyncio.Event]] = []
+        """For each task of `_start_duty`, the test of whether it has work, and the event that wakes it."""
         self._labels: dict[str, str] | None = None
         """The node's labels at its last assignment, or None before the first."""
         self._prerequisites: list[Prerequisites] = []
         """Those at its last assignment. The mirror may have newer ones, whose declarations the workload lacks."""
         self._backlog_basis = BacklogBasis()
         """That of its last assignment. An actor runs no service, so it keeps the empty one."""
-        self._caught_up_changed = asyncio.Event()
-        """Wakes `_store_caught_up`."""
-        self._data_steps_changed = asyncio.Event()
-        """Wakes `_store_data_steps`."""
         self._tasks = asyncio.TaskGroup()
-        self.rollouts = RolloutDriver(bus, identity.number, machine.versions, self._mirror)
+        self.rollouts = RolloutDriver(bus, identity.number, machine.versions, self.mirror)
         # On a virtual clock, a discovery that has read the outdated listing may have begun at this very time.
         self.view = ControllerView(lambda cls: self._surroundings.discover(cls, now() + CLOCK_TICK_SECONDS), units)
         """Tells the controllers which of their resources are declared."""
-
-    @property
-    def mirror(self) -> DeclarationMirror:
-        """The copy of the declarations."""
-        return self._mirror
-
-    def classes_in_use(self) -> list[str]:
-        """Return the classes that have declarations or records here."""
-        return self._workload.classes_in_use()
 
     def _new_class(self) -> DeclaredClass:
         """Return a class without declarations."""
@@ -182,11 +158,11 @@ class DeclaredResources:
         async with self._tasks:
             self._tasks.create_task(self.rollouts.run())
             self._tasks.create_task(self._follow_up())
-            self._tasks.create_task(self._drop_finished_removals())
-            self._tasks.create_task(self._ask_for_turns())
-            self._tasks.create_task(self._store_caught_up())
-            self._tasks.create_task(self._store_data_steps())
-            await self._mirror.follow(self._on_registry_change)
+            self._start_duty(self._drop_finished_removals, is_due=self._convergence.finished_removals)
+            self._start_duty(self._ask_for_turns, is_due=self._convergence.awaiting_turn)
+            self._start_duty(self._store_caught_up, is_due=self._unstored_caught_up)
+            self._start_duty(self._store_data_steps)
+            await self.mirror.follow(self._on_registry_change)
 
     # --- requests ---
 
@@ -203,17 +179,17 @@ class DeclaredResources:
         asked_at = now()
         try:
             async with asyncio.timeout_at(asked_at + wait):
-                await self._mirror.catch_up()
+                await self.mirror.catch_up()
         except TimeoutError:
             raise Timeout("this node has not received the current declarations yet") from None
         # Declarations select nodes by name, so a renamed node may have another assignment. Without any, it cannot.
-        if self._mirror.declarations and await self._refresh_node_name():
+        if self.mirror.declarations and await self._refresh_node_name():
             self._distribute()
         items = await self._status.list_unenforced()
         status = await self._status.compare(asked_at if fresh else None, wait)
         items += status.items
         items += self.rollouts.withheld(self._node_name)
-        if self._mirror.held:
+        if self.mirror.held:
             items = reports.with_hold_hint(items)
         return DeclaredStatus(status.count, items, [*status.corrected, *self._corrected])
 
@@ -222,13 +198,13 @@ class DeclaredResources:
 
         A `description` of None stands for the loss of the class. `mirror.actors` has the cluster-scoped classes.
         """
-        declared = self._workload.classes.get(cls)
-        if cls in self._mirror.actors:
+        declared = self.workload.classes.get(cls)
+        if cls in self.mirror.actors:
             if description is None:
                 return []  # The class is cluster-scoped, so another node can be its actor.
             # This node may become the actor at any time, so all declarations of the class must fit.
             declared = self._new_class()
-            of_class = {name: each for name, each in self._mirror.declarations.items() if each.cls == cls}
+            of_class = {name: each for name, each in self.mirror.declarations.items() if each.cls == cls}
             declared.declare(0.0, of_class, applied={})  # Nothing is planned for this copy, so any time will do.
         if declared is None:
             return []
@@ -242,7 +218,7 @@ class DeclaredResources:
 
         Return None unless the resource has a valid declaration. A pending removal does not count as one.
         """
-        declared = self._workload.classes.get(cls)
+        declared = self.workload.classes.get(cls)
         entry = declared.entry_of(resource_id) if declared else None
         if declared is None or entry is None or entry.target is None or entry.declaration.tombstone:
             return None
@@ -260,9 +236,9 @@ class DeclaredResources:
         """Return what this node would do if `after` were all declarations, and `before` the replaced ones."""
         # A renamed node may have another assignment. Unless the mirror is `settled`, it is still loading or handling a
         # change, and `_on_registry_change` distributes the assignment.
-        if await self._refresh_node_name() and self._mirror.settled:
+        if await self._refresh_node_name() and self.mirror.settled:
             self._distribute()
-        preview = NodePreview(self._surroundings, self._workload, self._new_class, self._node_name)
+        preview = NodePreview(self._surroundings, self.workload, self._new_class, self._node_name)
         return await preview.list_changes(before, after)
 
     def start_over(self) -> None:
@@ -297,7 +273,7 @@ class DeclaredResources:
 
     async def _on_registry_change(self, is_first: bool) -> None:
         """Act on new declarations, or on a step of the rollout. `is_first` marks the listing at the start."""
-        if self._mirror.declarations:  # They select nodes by name, and without any the name is not needed.
+        if self.mirror.declarations:  # They select nodes by name, and without any the name is not needed.
             with suppress(CoveyError):  # The next status, plan or apply tries again.
                 await self._refresh_node_name()
         self._distribute(is_first)
@@ -320,22 +296,22 @@ class DeclaredResources:
         if is_first and not self.view.too_early:
             # The discoveries of a join are recent enough, since no controller had to make one without the declarations.
             since = -math.inf
-        assignment = self._mirror.assignment(self._node_name)
-        self._labels = self._mirror.labels
-        self._prerequisites = self._mirror.prerequisites
+        assignment = self.mirror.assignment(self._node_name)
+        self._labels = self.mirror.labels
+        self._prerequisites = self.mirror.prerequisites
         if not self._identity.controller:
             self._forget_cluster_classes()
-            revision = self._mirror.revision(DECLARATIONS_GUARD_KEY)
-            withheld = [*self._mirror.withheld(self._node_name), *self._mirror.undecodable]
-            self._backlog_basis = BacklogBasis(revision, self._mirror.service_owners, withheld)
-        if self._mirror.held:  # The time of a turn must not run while nothing may be changed.
+            revision = self.mirror.revision(DECLARATIONS_GUARD_KEY)
+            withheld = [*self.mirror.withheld(self._node_name), *self.mirror.undecodable]
+            self._backlog_basis = BacklogBasis(revision, self.mirror.service_owners, withheld)
+        if self.mirror.held:  # The time of a turn must not run while nothing may be changed.
             assignment = assignment._replace(turn=None)
-        self.view.update(assignment.declarations | self._mirror.tombstones)
-        if self._mirror.has_lost_removals:
+        self.view.update(assignment.declarations | self.mirror.tombstones)
+        if self.mirror.has_lost_removals:
             # A restore may have deleted the pending removals. Their loss must not bring removed resources back.
             self._convergence.settle_removals(now())
         # The registry remembers what an earlier run has applied, which `drift: report` must not set again.
-        applied = self._mirror.applied.digests if is_first else {}
+        applied = self.mirror.applied.digests if is_first else {}
         self._convergence.assign(now(), self._node_name, assignment, since, applied)
         self._wake_reconcilers()
         self._progressed.set()
@@ -345,15 +321,15 @@ class DeclaredResources:
 
         `mirror.actors` has an entry for each cluster-scoped class.
         """
-        for cls in self._mirror.actors.keys() & self._journal.records.keys():
+        for cls in self.mirror.actors.keys() & self._journal.records.keys():
             self._journal.records[cls].clear()
 
     def _wake_reconcilers(self) -> None:
         """Have each class planned, and start a reconciler for each new one."""
-        for cls, declared in self._workload.classes.items():
+        for cls, declared in self.workload.classes.items():
             if cls not in self._reconcilers:
                 sender = ChangeSender(cls, declared, self._surroundings, self._corrected)
-                on_idle = partial(self._mirror.save_applied, self._applied)
+                on_idle = partial(self.mirror.save_applied, self._applied)
                 self._reconcilers[cls] = ClassReconciler(cls, self._convergence, self._surroundings, sender, on_idle)
                 self._tasks.create_task(self._reconcilers[cls].run())
             self._reconcilers[cls].wake.set()
@@ -376,20 +352,16 @@ class DeclaredResources:
         """
         while True:
             self._progressed.clear()
-            step = Step() if self._mirror.held else self._convergence.step(now())
+            step = Step() if self.mirror.held else self._convergence.step(now())
             for reconciler in self._reconcilers.values():
                 if reconciler.declared.needs_plan:
                     reconciler.wake.set()
             await self._journal.save()
-            if self._convergence.finished_removals():
-                self._removal_finished.set()
-            if self._convergence.awaiting_turn():
-                self._secret_changed.set()
-            if self._unstored_caught_up():
-                self._caught_up_changed.set()
-            self._data_steps_changed.set()
+            for is_due, wake in self._duties:
+                if is_due():
+                    wake.set()
             if step.report:
-                self._mirror.report(*step.report)
+                self.mirror.report(*step.report)
             for job in step.jobs:
                 task = self._tasks.create_task(self._run_job(job))
                 is_check = job.trigger is None
@@ -424,12 +396,22 @@ class DeclaredResources:
 
     # --- what the node stores in the registry ---
 
+    def _start_duty(self, work: Callable[[], Awaitable[None]], is_due: Callable[[], object] = lambda: True) -> None:
+        """Have a task do some work whenever `_follow_up` has saved the journal and finds that it is due."""
+        wake = asyncio.Event()
+        self._duties.append((is_due, wake))
+
+        async def serve() -> None:
+            while await wake.wait():
+                wake.clear()
+                await work()
+
+        self._tasks.create_task(serve())
+
     async def _drop_finished_removals(self) -> None:
-        """Take this node out of the pending removals that it has carried out, until cancelled."""
+        """Take this node out of the pending removals that it has carried out."""
         report = partial(log.info, "cannot store the finished removals yet: %s")
-        while await self._removal_finished.wait():
-            self._removal_finished.clear()
-            await RetryDelay(*RETRY_SECONDS).until_success(self._store_finished_removals, report)
+        await RetryDelay(*RETRY_SECONDS).until_success(self._store_finished_removals, report)
 
     async def _store_finished_removals(self) -> None:
         """Take this node out of the stored removals that it has finished. Raises CoveyError."""
@@ -443,61 +425,53 @@ class DeclaredResources:
     async def _store_data_steps(self) -> None:
         """Store that a step has halted or data are being copied, without waiting for an idle reconciler."""
         report = partial(log.info, "cannot store the state of deletions and restorations yet: %s")
-        while await self._data_steps_changed.wait():
-            self._data_steps_changed.clear()
-            stored = self._mirror.applied
-            is_assigned = self._labels is not None
-            if is_assigned and (stored.halted, stored.is_copying) != (self._list_halted(), self._is_copying()):
-                await RetryDelay(*RETRY_SECONDS).until_success(
-                    partial(self._mirror.save_applied, self._applied), report
-                )
+        stored = self.mirror.applied
+        is_assigned = self._labels is not None
+        if is_assigned and (stored.halted, stored.is_copying) != (self._list_halted(), self._is_copying()):
+            await RetryDelay(*RETRY_SECONDS).until_success(partial(self.mirror.save_applied, self._applied), report)
 
     def _list_halted(self) -> list[HaltedStep]:
-        return reports.list_halted(self._workload.classes)[:MAX_STORED_HALTS]
+        return reports.list_halted(self.workload.classes)[:MAX_STORED_HALTS]
 
     def _is_copying(self) -> bool:
-        return any(declared.copying for declared in self._workload.classes.values())
+        return any(declared.copying for declared in self.workload.classes.values())
 
     async def _store_caught_up(self) -> None:
-        """Tell failover how far this node has caught up, until cancelled."""
+        """Tell failover how far this node has caught up."""
         retry = RetryDelay(*RETRY_SECONDS)
-        while await self._caught_up_changed.wait():
-            self._caught_up_changed.clear()
-            while caught_up := self._unstored_caught_up():
-                try:
-                    await self._mirror.save_caught_up(caught_up)
-                except CoveyError as error:
-                    await retry.wait_after(error, log, "store how far this node has caught up")
-                    continue
-                retry.reset()
-                await asyncio.sleep(CAUGHT_UP_INTERVAL_SECONDS)
+        while caught_up := self._unstored_caught_up():
+            try:
+                await self.mirror.save_caught_up(caught_up)
+            except CoveyError as error:
+                await retry.wait_after(error, log, "store how far this node has caught up")
+                continue
+            retry.reset()
+            await asyncio.sleep(CAUGHT_UP_INTERVAL_SECONDS)
 
     def _unstored_caught_up(self) -> CaughtUp | None:
         """Return how far this node has caught up, unless the registry says so already."""
         if self._labels is None:
             return None
-        stored = self._mirror.caught_up
-        present = update_caught_up(stored, self._labels, self._prerequisites, self._workload)
-        present = replace(present, backlog=find_backlog(self._backlog_basis, self._workload))
+        stored = self.mirror.caught_up
+        present = update_caught_up(stored, self._labels, self._prerequisites, self.workload)
+        present = replace(present, backlog=find_backlog(self._backlog_basis, self.workload))
         return None if present == stored else present
 
     async def _ask_for_turns(self) -> None:
-        """Have a rollout started whenever a changed secret waits for a turn, until cancelled.
+        """Have rollouts started until no changed secret waits for a turn.
 
         A declaration with `rollout:` gets the new contents of its secret files only in a turn, so that a bad secret
         does not reach all nodes at once.
         """
-        while await self._secret_changed.wait():
-            self._secret_changed.clear()
-            while self._convergence.awaiting_turn():
-                await asyncio.sleep(SECRET_DELAY_SECONDS)
-                try:
-                    is_supported = await self.rollouts.roll_out_secrets()
-                except CoveyError as error:
-                    log.info("cannot start a rollout of the changed secrets yet: %s", error)
-                    continue
-                if not is_supported:
-                    self._apply_secrets_at_once()
+        while self._convergence.awaiting_turn():
+            await asyncio.sleep(SECRET_DELAY_SECONDS)
+            try:
+                is_supported = await self.rollouts.roll_out_secrets()
+            except CoveyError as error:
+                log.info("cannot start a rollout of the changed secrets yet: %s", error)
+                continue
+            if not is_supported:
+                self._apply_secrets_at_once()
 
     def _apply_secrets_at_once(self) -> None:
         """Stop holding changed secrets back until the next assignment.
@@ -515,10 +489,10 @@ class DeclaredResources:
         node is offline, `given_up_digests` shows the others whether the values that it has given up are still declared.
         """
         digests: dict[str, str] = {}
-        for declared in self._workload.classes.values():
+        for declared in self.workload.classes.values():
             digests |= declared.applied_digests()
         reasons = self._convergence.given_up()
-        entries = self._workload.entries
+        entries = self.workload.entries
         # Every given-up declaration is listed, but the registry keeps the reasons of only the first few.
         given_up = dict.fromkeys(reasons, "see `covey cluster drift`") | _shorten(reasons)
         return Applied(
@@ -527,7 +501,7 @@ class DeclaredResources:
             given_up_digests={name: entries[name].declaration.digest for name in reasons.keys() & entries.keys()},
             failing=_shorten(self._convergence.failing(now())),
             awaiting=self._convergence.awaiting_turn(),
-            selected=list_selected(self._workload, self._mirror.applied.selected),
+            selected=list_selected(self.workload, self.mirror.applied.selected),
             halted=self._list_halted(),
             is_copying=self._is_copying(),
         )

@@ -49,10 +49,10 @@ class Surroundings:
     journal: Journal
     units: UnitRecord
     contents: ContentStore
-    progressed: asyncio.Event
-    """Set whenever an action, a check, another class or an outcome may have become due."""
     actor: str = ""
     """The controller whose actor the declarations concern, or "" if they are the node's own."""
+    progressed: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set whenever an action, a check, another class or an outcome may have become due."""
     interrupted_at: dict[str, float] = field(default_factory=dict)
     """When the journal was loaded, for each class of which an earlier run or actor has left a change unfinished."""
 
