@@ -124,7 +124,7 @@ class DeclaredResources:
         """Wakes `_follow_up`."""
         self._convergence = Convergence(self._journal.records, self._new_class, self._surroundings.observe)
         self.workload = self._convergence.workload
-        self._status = NodeStatus(self._surroundings, self.workload, identity.number, identity.definition_id)
+        self._status = NodeStatus(self._surroundings, self.workload, identity.definition_id)
         self._reconcilers: dict[str, ClassReconciler] = {}
         self._corrected: deque[DeclaredCorrection] = deque(maxlen=MAX_REMEMBERED_CORRECTIONS)
         self._checks: list[tuple[Job, asyncio.Task[None]]] = []
@@ -330,15 +330,16 @@ class DeclaredResources:
             if cls not in self._reconcilers:
                 sender = ChangeSender(cls, declared, self._surroundings, self._corrected)
                 on_idle = partial(self.mirror.save_applied, self._applied)
-                self._reconcilers[cls] = ClassReconciler(cls, self._convergence, self._surroundings, sender, on_idle)
-                self._tasks.create_task(self._reconcilers[cls].run())
+                reconciler = ClassReconciler(cls, declared, self._convergence, self._surroundings, sender, on_idle)
+                self._reconcilers[cls] = reconciler
+                self._tasks.create_task(reconciler.run())
             self._reconcilers[cls].wake.set()
         if self._reconcilers:  # A node that has never had a class in use has nothing to announce.
             self._on_new_classes()
 
     def on_class_observed(self, cls: str) -> None:
         """React to a discovery, a report or a change of a controller's state."""
-        self._status.note_observation()
+        self._status.observed.notify()
         if cls in self._reconcilers:
             self._reconcilers[cls].wake.set()
 

@@ -209,7 +209,7 @@ class ModelledNode:
 
     async def list_drift(self):
         """Return what `covey cluster drift` shows for this node, by the last discoveries."""
-        node_status = status.NodeStatus(self, self.convergence.workload, self.number, self.id)
+        node_status = status.NodeStatus(self, self.convergence.workload, self.id)
         return [*await node_status.list_unenforced(), *(await node_status.compare(None, 0)).items]
 
     # --- the surroundings ---
@@ -273,8 +273,11 @@ class ModelledNode:
     async def _reconcile(self, cls):
         """Plan and act until the class waits for something, as `ClassReconciler.run` does."""
         if cls not in self._reconcilers:
-            calls = change_sender.ChangeSender(cls, self.convergence.workload.classes[cls], self, [])
-            self._reconcilers[cls] = class_reconciler.ClassReconciler(cls, self.convergence, self, calls, do_nothing)
+            declared = self.convergence.workload.classes[cls]
+            calls = change_sender.ChangeSender(cls, declared, self, [])
+            self._reconcilers[cls] = class_reconciler.ClassReconciler(
+                cls, declared, self.convergence, self, calls, do_nothing
+            )
         reconciler = self._reconcilers[cls]
         self._idle_steps = 0
         for _ in range(MAX_PLANS_AT_ONCE):

@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterator, MutableSequence, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from typing import get_args
 
 from ......bus.wall_clock import current_timestamp
@@ -60,23 +61,17 @@ _POSTPONED = "postponed"
 """The outcome of a change that must be planned again, because its controller is stopping or asks for a pause."""
 
 
+@dataclass
 class ChangeSender:
-    """The calls to the controller of one class. `corrections` is the node's list of corrections of drift."""
+    """The calls to the controller of one class. `_corrections` is the node's list of corrections of drift."""
 
-    def __init__(
-        self,
-        cls: str,
-        declared: DeclaredClass,
-        surroundings: Surroundings,
-        corrections: MutableSequence[DeclaredCorrection],
-    ) -> None:
-        self._cls = cls
-        self._declared = declared
-        self._surroundings = surroundings
-        self._corrections = corrections
-        self._declined_lock = asyncio.Lock()  # The removals of a batch would compete for one key.
-        self._last_corrections: dict[str, DeclaredCorrection] = {}
-        """By declaration, the correction that an undo would take back, because no other change has followed it."""
+    _cls: str
+    _declared: DeclaredClass
+    _surroundings: Surroundings
+    _corrections: MutableSequence[DeclaredCorrection]
+    _declined_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # A batch's removals would compete for one key.
+    _last_corrections: dict[str, DeclaredCorrection] = field(default_factory=dict)
+    """By declaration, the correction that an undo would take back, because no other change has followed it."""
 
     async def save(self, changes: list[PlannedChange], observation: Observation) -> list[PlannedChange]:
         """Have the controller save the resources that an undo or a rollback may restore. Return the changes to make.

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from ......bus.rpc.timing.retry_delay import RetryDelay
@@ -17,6 +17,7 @@ from .....interfaces.dcm import call_dcm
 from ..class_decisions.change_requests import PlannedChange, secret_problem
 from ..class_decisions.comparison import assess
 from ..node_decisions.convergence import Convergence
+from ..state.declared_class import DeclaredClass
 from ..state.entries import Entry, Observation
 from ..state.states import Failed
 from .change_sender import ChangeSender
@@ -31,6 +32,7 @@ SETTINGS_TIMEOUT_SECONDS = 30.0
 """Covers the DCM's own limit on the wait for new controller settings."""
 
 
+@dataclass
 class ClassReconciler:
     """Plans for one class, and carries the plans out. Each class has its own, so a slow controller delays no other.
 
@@ -38,23 +40,15 @@ class ClassReconciler:
     a restore of the registry, the cluster is *held*: nothing may be changed until `covey cluster resume`.
     """
 
-    def __init__(
-        self,
-        cls: str,
-        convergence: Convergence,
-        surroundings: Surroundings,
-        sender: ChangeSender,
-        on_idle: Callable[[], Awaitable[None]],
-    ) -> None:
-        """`on_idle` is awaited after each plan that finds nothing to change."""
-        self.declared = convergence.workload.classes[cls]
-        self.wake = asyncio.Event()
-        """Set to have the class planned again."""
-        self._cls = cls
-        self._convergence = convergence
-        self._surroundings = surroundings
-        self._sender = sender
-        self._on_idle = on_idle
+    _cls: str
+    declared: DeclaredClass
+    _convergence: Convergence
+    _surroundings: Surroundings
+    _sender: ChangeSender
+    _on_idle: Callable[[], Awaitable[None]]
+    """Awaited after each plan that finds nothing to change."""
+    wake: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set to have the class planned again."""
 
     async def run(self) -> None:
         """Plan after each relevant event, until cancelled."""
@@ -236,7 +230,7 @@ def _new_contents(entry: Entry, observation: Observation) -> list[str]:
     """
     if entry.target is None or observation.description is None:
         return []
-    names = [field.name for field in observation.description.attributes if field.type == "content"]
+    names = [each.name for each in observation.description.attributes if each.type == "content"]
     wanted = {name: entry.target.values[name] for name in names if is_content_reference(entry.target.values.get(name))}
     if not wanted:
         return []

@@ -10,6 +10,7 @@ import asyncio
 import copy
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from dataclasses import replace as replace_fields
 
 from msgspec import UNSET
@@ -51,17 +52,14 @@ UNCHECKED_WARNING = "it could not be checked, because its controller did not res
 UNKNOWN_COPIES_WARNING = "its controller cannot tell whether creations of this class pass over copies of deleted data"
 
 
+@dataclass
 class NodePreview:
     """One plan's view of this node. It works on copies, and changes nothing."""
 
-    def __init__(
-        self, surroundings: Surroundings, workload: Workload, new_class: Callable[[], DeclaredClass], node_name: str
-    ) -> None:
-        self._surroundings = surroundings
-        self._bus = surroundings.bus
-        self._workload = workload
-        self._new_class = new_class
-        self._node_name = node_name
+    _surroundings: Surroundings
+    _workload: Workload
+    _new_class: Callable[[], DeclaredClass]
+    _node_name: str
 
     async def list_changes(
         self, before: Mapping[str, Declaration], after: Mapping[str, Declaration]
@@ -179,7 +177,7 @@ class NodePreview:
             return observation
         entries = [each for each in declared.entries.values() if _may_be_previewed(each, description)]
         unlisted = [each for each in entries if each.id not in except_for and not self._is_listed(each, observation)]
-        previews = await _ask(self._bus, description, _as_items(unlisted), wants_attributes=True)
+        previews = await _ask(self._surroundings.bus, description, _as_items(unlisted), wants_attributes=True)
         found = {entry.id: preview.attributes for entry, preview in zip(unlisted, previews, strict=True)}
         # Empty attributes mean that the controller cannot tell, so those of a discovery are better.
         found = {each: values for each, values in found.items() if values or observation.attributes(each) is None}
@@ -211,7 +209,7 @@ class NodePreview:
         names = [row.name for row in rows if _may_be_previewed(source.entries[row.name], new.description)]
         items = _as_items(source.entries[name] for name in names)
         declared = _as_items(each for each in new.entries.values() if _may_be_previewed(each, new.description))
-        previews = await _ask(self._bus, new.description, items, declared, is_removal=is_removal)
+        previews = await _ask(self._surroundings.bus, new.description, items, declared, is_removal=is_removal)
         by_name = dict(zip(names, previews, strict=True))
         return [_with_preview(row, by_name.get(row.name, ReportedPreview())) for row in rows]
 
@@ -249,7 +247,7 @@ class NodePreview:
         responses: list[bool | None] = []
         if asked:
             service = f"controller.{description.controller}"
-            controller = call_controller(self._bus, service=service, timeout=PREVIEW_TIMEOUT_SECONDS)
+            controller = call_controller(self._surroundings.bus, service=service, timeout=PREVIEW_TIMEOUT_SECONDS)
             with suppress(CoveyError):
                 responses = await controller.has_removal_copy(cls=description.name, items=_as_items(asked.values()))
         return dict.fromkeys(entries) | dict(zip(asked, responses, strict=False))  # The responses may end early.
@@ -258,7 +256,7 @@ class NodePreview:
         """Find out whether a class can delete and restore its resources, and return that as an `Ability`."""
         can_undefine = True  # This is assumed if the controller does not respond.
         service = f"controller.{description.controller}"
-        controller = call_controller(self._bus, service=service, timeout=PREVIEW_TIMEOUT_SECONDS)
+        controller = call_controller(self._surroundings.bus, service=service, timeout=PREVIEW_TIMEOUT_SECONDS)
         with suppress(CoveyError):
             can_undefine = await controller.can_undefine(cls=description.name)
         return ability_of(description.name, can_restore=description.is_restorable, can_undefine=can_undefine)
@@ -277,7 +275,7 @@ class NodePreview:
         permitted = admin_keys if requires_admin(observation.description) else keys.keys()
         reachable = [text for text in keys if text in permitted or observation.find(text)]
         items = [AssignedResource(keys[text], {}) for text in reachable]
-        previews = await _ask(self._bus, observation.description, items, wants_attributes=True)
+        previews = await _ask(self._surroundings.bus, observation.description, items, wants_attributes=True)
         existing = {text for text, preview in zip(reachable, previews, strict=True) if preview.attributes is not None}
         return sorted(keys.keys() - existing), any(UNCHECKED_WARNING in preview.warnings for preview in previews)
 

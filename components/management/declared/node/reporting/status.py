@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from dataclasses import replace
 
 import msgspec
 
+from ......bus.rpc.timing.wakeups import Signal
 from ......controllers.schema.key_notation import key_text
 from .....client.registry.listing import read_prefix
 from .....interfaces.hold import HELD
@@ -35,18 +34,13 @@ class NodeStatus:
     declarations and tombstones of the whole cluster, and its `tombstones` are the pending removals of this node.
     """
 
-    def __init__(self, surroundings: Surroundings, workload: Workload, node: int, definition_id: str) -> None:
+    def __init__(self, surroundings: Surroundings, workload: Workload, definition_id: str) -> None:
+        self.observed = Signal()
+        """Wakes the requests that wait for a discovery."""
         self._surroundings = surroundings
         self._mirror = surroundings.mirror
         self._workload = workload
-        self._node = node
         self._definition_id = definition_id
-        self._observed = asyncio.Event()
-
-    def note_observation(self) -> None:
-        """Wake the requests that wait for a discovery."""
-        self._observed.set()
-        self._observed = asyncio.Event()  # A new event is not set, so each waiter sleeps until the next observation.
 
     async def compare(self, fresh_since: float | None, wait: float) -> DeclaredStatus:
         """Compare the enforced declarations with the last discoveries, or with ones that begin after `fresh_since`.
@@ -55,9 +49,7 @@ class NodeStatus:
         the number of declarations that concern this node, and the values that controllers have adjusted.
         """
         if fresh_since is not None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(fresh_since + wait):
-                    await self._rediscover(fresh_since)
+            await self._rediscover(fresh_since, wait)
         count = 0
         items: list[DeclaredDifference] = []
         adjusted: list[DeclaredCorrection] = []
@@ -86,8 +78,8 @@ class NodeStatus:
                 )
         return items
 
-    async def _rediscover(self, since: float) -> None:
-        """Discover the declared classes, and wait for those whose controllers work."""
+    async def _rediscover(self, since: float, wait: float) -> None:
+        """Discover the declared classes, and wait for those whose controllers work, until `wait` s after `since`."""
         classes = self._workload.classes_in_use()
         for cls in classes:
             self._surroundings.discover(cls, since)
@@ -96,8 +88,7 @@ class NodeStatus:
             observation = self._surroundings.observe(cls)
             return not observation.problem and observation.listed_at < since
 
-        while any(map(is_pending, classes)):
-            await self._observed.wait()
+        await self.observed.until(lambda: not any(map(is_pending, classes)), timeout=since + wait - now())
 
     async def list_unenforced(self) -> list[DeclaredDifference]:
         """Return the pending removals, and the declarations that no comparison on any node would report."""
@@ -113,8 +104,9 @@ class NodeStatus:
 
         Only the online node with the lowest number returns them, so that the cluster lists each once.
         """
+        number = self._surroundings.number
         online = self._surroundings.machine.versions.nodes
-        if not self._mirror.rollout.wanted or self._node != min(online, default=self._node):
+        if not self._mirror.rollout.wanted or number != min(online, default=number):
             return []
         definitions = [item.value for item in await read_prefix(self._surroundings.bus, NODES_PREFIX)]
         offline = {each["definition_id"]: each["name"] for each in definitions if each["number"] not in online}
