@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -136,28 +135,20 @@ class Enforcement:
         if number != min(online_numbers, default=number):
             return []
         items: list[DeclaredDifference] = []
+        all_wanted = self.own.mirror.rollout.wanted  # The newest declarations and tombstones of the whole cluster.
         controllers_by_class = self.own.mirror.actors  # It has only the cluster-scoped classes.
         for controller in sorted(set(controllers_by_class.values())):
-            if not self._wanted_by(controller):
+            wanted = {name: each.cls for name, each in all_wanted.items() if actor_name(controller) in each.nodes}
+            if not wanted:
                 continue
             actor = await self._directory.describe(controller)
-            if actor.node is None:
-                items += self._describe_unchecked(controller, actor.reason)
+            if actor.node is not None:
+                continue
+            hint = NO_ACTOR_HINT.format(controller)
+            for name, cls in wanted.items():
+                message = f"the declared {cls} cannot be checked: no node acts for it, because {actor.reason}"
+                items.append(DeclaredDifference(source_name(name), cls, "", "unknown", [], message, hint))
         return items
-
-    def _wanted_by(self, controller: str) -> dict[str, str]:
-        """Return the class of each declaration and pending removal of a controller's actor, by name."""
-        wanted = self.own.mirror.rollout.wanted  # The newest declarations and tombstones of the whole cluster.
-        return {name: each.cls for name, each in wanted.items() if actor_name(controller) in each.nodes}
-
-    def _describe_unchecked(self, controller: str, reason: str) -> Iterator[DeclaredDifference]:
-        """Yield a status item for each declaration of a controller that has no actor, for this `reason`."""
-        hint = NO_ACTOR_HINT.format(controller)
-        for name, cls in self._wanted_by(controller).items():
-            message = f"the declared {cls} cannot be checked: no node acts for it, because {reason}"
-            yield DeclaredDifference(
-                source_name(name), cls, key="", state="unknown", attributes=[], message=message, hint=hint
-            )
 
     async def describe(self, cls: str, resource_id: str) -> DeclaredValues | None:
         """Return the declaration that this node enforces for a resource, if there is one."""
