@@ -180,16 +180,8 @@ def turn_warnings(name: str, entry: Entry, record: Record) -> list[str]:
     return [f"resources/{source_name(name)} {message}" for message in messages if message]
 
 
-def removal_item(
-    name: str, tombstone: Declaration, obstacle: str, entry: Entry | None = None, record: Record | None = None
-) -> DeclaredDifference:
-    """Describe a pending removal. `obstacle` says why the rollout does not go on, if it does not.
-
-    The entry and the record are given once the rollout has assigned the removal to this node.
-    """
-    failure = f"is not removed yet: {obstacle}" if obstacle else ""
-    if entry is not None and record is not None:
-        failure = _describe_removal_failure(entry, record, failure)
+def removal_item(name: str, tombstone: Declaration, failure: str) -> DeclaredDifference:
+    """Describe a pending removal. `failure` says why it has not succeeded, or is "" while it is in progress."""
     cls, key = tombstone.cls, key_text(tombstone.values)
     state = NOT_REMOVED if failure else REMOVING
     message = f"{cls} '{key}' {failure or 'is being removed'}"
@@ -197,7 +189,7 @@ def removal_item(
     return DeclaredDifference(source_name(name), cls, key, state, [], message, hint)
 
 
-def _describe_removal_failure(entry: Entry, record: Record, default: str) -> str:
+def describe_removal_failure(entry: Entry, record: Record, default: str) -> str:
     """Return why a removal that is assigned to this node has not succeeded, or `default` if the node knows no reason.
 
     While a failed removal is being undone without errors, return "", so that it still counts as in progress.

@@ -113,22 +113,22 @@ class LocalTurn:
         """
         if self._waiting_since is not None:
             self._waited += now - self._waiting_since
-        is_waiting = any(map(self._is_unavailable, self._needed_classes())) or self._has_settling_change()
-        self._waiting_since = now if is_waiting or self._has_resource_in_doubt() else None
+        is_waiting = any(map(self._is_awaited, self._needed_classes())) or self._has_settling_change()
+        self._waiting_since = now if is_waiting else None
 
-    def _has_resource_in_doubt(self) -> bool:
-        """Return whether a declared resource seems to have vanished, in a class that this turn needs.
+    def _is_awaited(self, cls: str) -> bool:
+        """Return whether a class's controller, contents or data are on their way, or a declared resource is in doubt.
 
-        The resource counts as gone only after its class's `settle` time, since a backend's listing may lag behind.
+        A resource counts as gone only after its class's `settle` time, since a backend's listing may lag behind.
         """
-        for cls in self._needed_classes() & self._workload.classes.keys():
-            declared = self._workload.classes[cls]
-            if declared.description is None or not declared.description.settle:
-                continue
-            observation = self._workload.observe(cls)
-            if not observation.problem and any(map(observation.is_in_doubt, declared.names_by_id)):
-                return True
-        return False
+        observation = self._workload.observe(cls)
+        declared = self._workload.classes.get(cls)
+        if observation.expects_controller or declared is None:
+            return observation.expects_controller
+        if declared.awaits_contents or declared.copying:
+            return True
+        may_lag = declared.description is not None and bool(declared.description.settle) and not observation.problem
+        return may_lag and any(map(observation.is_in_doubt, declared.names_by_id))
 
     def _has_settling_change(self) -> bool:
         """Return whether a change of the turn has succeeded, and a discovery has yet to show it.
@@ -157,12 +157,6 @@ class LocalTurn:
             if entry.wait and entry.wait.name in entries:
                 classes.add(entries[entry.wait.name].declaration.cls)
         return classes
-
-    def _is_unavailable(self, cls: str) -> bool:
-        """Return whether a class cannot be changed yet, because its controller, contents or data are on their way."""
-        declared = self._workload.classes.get(cls)
-        is_transferring = declared is not None and (declared.awaits_contents or bool(declared.copying))
-        return self._workload.observe(cls).expects_controller or is_transferring
 
     def _find_failure(self, now: float) -> Problem | None:
         """Return what makes a guarded turn fail: a failed step, an impossible declaration, or the timeout."""

@@ -147,13 +147,13 @@ class NodeStatus:
         halted = {step.resource: step for step in reports.list_halted(self._workload.classes)}
         for name, tombstone in self._mirror.tombstones.items():
             entry = self._workload.entries.get(name)
-            if entry is None:  # The rollout has not assigned it to this node yet.
-                item = reports.removal_item(name, tombstone, self._rollout_obstacle(name))
-            elif not self._is_removed(name, entry):
-                obstacle = self._rollout_obstacle(name)
-                item = reports.removal_item(name, tombstone, obstacle, entry, self._workload.record_of(name))
-            else:
-                continue
+            obstacle = self._rollout_obstacle(name)
+            failure = f"is not removed yet: {obstacle}" if obstacle else ""
+            if entry is not None:  # The rollout has assigned it to this node.
+                if self._is_removed(name, entry):
+                    continue
+                failure = reports.describe_removal_failure(entry, self._workload.record_of(name), failure)
+            item = reports.removal_item(name, tombstone, failure)
             step = halted.get((item.cls, item.key))
             if step and (step.is_restoring or step.removal == name) and verdicts.get(step.id) != "remove":
                 item = msgspec.structs.replace(item, state=NOT_REMOVED, message=step.describe(), hint=step.hint)

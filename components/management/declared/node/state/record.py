@@ -415,11 +415,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         comes from repeating that rollback with `--undefine`. Any other removal does, since it must stem from a later
         declaration.
         """
-        tombstone = declaration.tombstone
-        if not self.is_released:
-            return False
-        finishes_rollback = tombstone is not None and tombstone.token == self.released_for
-        return not finishes_rollback
+        finishes_rollback = declaration.tombstone is not None and declaration.tombstone.token == self.released_for
+        return self.is_released and not finishes_rollback
 
     @property
     def only_serves_rollback(self) -> bool:
