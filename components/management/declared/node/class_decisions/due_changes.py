@@ -110,7 +110,9 @@ class _Planner:
 
     def _wait_for_calls(self, entry: Entry, record: Record) -> tuple[Standing, str] | None:
         """Return the standing of a declaration while no discovery can tell what earlier calls have done, else None."""
-        if self._is_settling(entry):
+        # Within its class's `settle`, the resource may be in doubt, or its last change may not be visible yet. It is
+        # then too early to judge or to change it. The Resource Manager keeps discovering meanwhile.
+        if not self._observation.problem and self._observation.is_settling(entry.id):
             return ("failed", record.error) if record.error else ("busy", "")
         if self._observation.is_outstanding(entry.id):
             return ("failed", record.error) if record.error else ("unknown", OUTSTANDING)
@@ -149,13 +151,6 @@ class _Planner:
         may_yet_appear = observation.is_outstanding(entry.id) and self._declared.record_of(entry).is_new
         if is_listed or may_yet_appear:
             self._declared.keep_record(entry).note_match(entry.declaration.digest)
-
-    def _is_settling(self, entry: Entry) -> bool:
-        """Return whether a resource is in doubt or its last change is not visible yet, within its class's `settle`.
-
-        It is then too early to judge or to change the resource. The Resource Manager keeps discovering meanwhile.
-        """
-        return not self._observation.problem and self._observation.is_settling(entry.id)
 
     def _note_attributes(self, entry: Entry, record: Record) -> None:
         """Note that covey manages the declared attributes of a matching resource. Only a restorable class needs that.

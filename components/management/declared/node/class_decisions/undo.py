@@ -263,8 +263,7 @@ def note_undo_error(now: float, declared: DeclaredClass, record: Record, error: 
     if not isinstance(record.state, Reverting):
         return  # Somebody has carried out the record's tombstone by hand meanwhile.
     if isinstance(error, ResourceStays):  # The controller leaves the resource as it is, so no retry can help.
-        record.handle(now, ErrorNoted(error.message))
-        record.handle(now, UndoEnded(has_changed=False))
+        _drop_undo(now, record, error.message)
     else:
         method = {Undefine: "undefine", Restore: "restore", SetBack: "set"}[type(record.undo or SetBack())]
         declared.note_error(now, record, f"{method} failed: {error.message}")
