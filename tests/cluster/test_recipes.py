@@ -4,54 +4,25 @@ from __future__ import annotations
 
 import re
 import signal
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
 
 import covey
 import pytest
 from covey.testing import Cluster, Node
-from support.manual import ROOT
+from support.recipes import COVEY_RUN, read_recipe, running
 from support.waiting import TIMEOUT_SECONDS, block_until
 
 pytestmark = pytest.mark.cluster
 
 UVICORN = ("uvicorn", "recipe:web", "--uds", "web.sock")
-COVEY_RUN = ("covey.cli", "run", "recipe:app")
 
 
 @pytest.fixture
 def node(cluster: Callable[..., Cluster]) -> Node:
     return cluster(1)[1]
-
-
-def read_recipe(name: str) -> str:
-    page = (ROOT / "docs/develop/recipes.md").read_text()
-    [code] = re.findall(rf"^cat > {name} <<'END'\n(.*?)^END$", page, re.MULTILINE | re.DOTALL)
-    return code
-
-
-@contextmanager
-def running(
-    code: str, command: tuple[str, ...], node: Node, directory: Path, until: str
-) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a module, and wait for a text in its output, which goes to the file `log`."""
-    (directory / "recipe.py").write_text(code)
-    log = directory / "log"
-    arguments = [sys.executable, "-m", *command]
-    with (
-        log.open("wb") as output,
-        subprocess.Popen(arguments, cwd=directory, env=node.environment, stdout=output, stderr=output) as process,
-    ):
-        try:
-            block_until(lambda: until in log.read_text() or process.poll() is not None)
-            assert process.poll() is None
-            yield process
-        finally:
-            process.kill()
-            print(log.read_text())
 
 
 def test_uvicorn_exits_with_an_error_when_its_app_fails(node: Node, tmp_path: Path) -> None:
@@ -153,3 +124,24 @@ def fail(tag: str) -> None:
         "{'job': 'process'}",
         "{'event': 'news', 'e': 'x'}",
     ]
+
+
+def test_the_outbox_publishes_an_order_once_although_its_relay_crashes(node: Node, tmp_path: Path) -> None:
+    code = read_recipe("orders.py")
+    publish = "        bus.publish(topic, json.loads(body), durable=True, id=id)\n"
+    crashing = "import os\n" + code.replace(publish, f"{publish}        os._exit(3)\n")
+    with covey.connect_sync(node.state) as bus:
+        bus.queue("audit").subscribe("order.*")
+        with running(crashing, COVEY_RUN, node, tmp_path, "is ready") as process:
+            with suppress(covey.ServiceDied):
+                bus.call("orders", "order", item="tea", node="any")
+            assert process.wait(TIMEOUT_SECONDS) == 3
+        with (
+            running(code, COVEY_RUN, node, tmp_path, "is ready"),
+            closing(sqlite3.connect(tmp_path / "orders.db")) as db,
+        ):
+            bus.call("orders", "order", item="jam", node="any")
+            block_until(lambda: db.execute("select count(*) from outbox").fetchall() == [(0,)])
+        ids = [job["id"] for job in bus.call("covey-queue", "jobs", queue="audit")["jobs"]]
+        bodies = [bus.call("covey-queue", "job", queue="audit", id=id)["body"] for id in ids]
+        assert bodies == [{"item": "tea"}, {"item": "jam"}]
