@@ -129,8 +129,8 @@ class DeclaredResources:
         self._corrected: deque[DeclaredCorrection] = deque(maxlen=MAX_REMEMBERED_CORRECTIONS)
         self._checks: list[tuple[Job, asyncio.Task[None]]] = []
         """The checks that are running, so that they can be cancelled."""
-        self._duties: list[tuple[Callable[[], object], asyncio.Event]] = []
-        """For each task of `_start_duty`, the test of whether it has work, and the event that wakes it."""
+        self._writers: list[tuple[Callable[[], object], asyncio.Event]] = []
+        """For each task of `_start_writer`, the test of whether it has work, and the event that wakes it."""
         self._labels: dict[str, str] | None = None
         """The node's labels at its last assignment, or None before the first."""
         self._prerequisites: list[Prerequisites] = []
@@ -158,10 +158,10 @@ class DeclaredResources:
         async with self._tasks:
             self._tasks.create_task(self.rollouts.run())
             self._tasks.create_task(self._follow_up())
-            self._start_duty(self._drop_finished_removals, is_due=self._convergence.finished_removals)
-            self._start_duty(self._ask_for_turns, is_due=self._convergence.awaiting_turn)
-            self._start_duty(self._store_caught_up, is_due=self._unstored_caught_up)
-            self._start_duty(self._store_data_steps)
+            self._start_writer(self._drop_finished_removals, is_due=self._convergence.finished_removals)
+            self._start_writer(self._ask_for_turns, is_due=self._convergence.awaiting_turn)
+            self._start_writer(self._store_caught_up, is_due=self._unstored_caught_up)
+            self._start_writer(self._store_data_steps)
             await self.mirror.follow(self._on_registry_change)
 
     # --- requests ---
@@ -358,7 +358,7 @@ class DeclaredResources:
                 if reconciler.declared.needs_plan:
                     reconciler.wake.set()
             await self._journal.save()
-            for is_due, wake in self._duties:
+            for is_due, wake in self._writers:
                 if is_due():
                     wake.set()
             if step.report:
@@ -397,10 +397,10 @@ class DeclaredResources:
 
     # --- what the node stores in the registry ---
 
-    def _start_duty(self, work: Callable[[], Awaitable[None]], is_due: Callable[[], object] = lambda: True) -> None:
-        """Have a task do some work whenever `_follow_up` has saved the journal and finds that it is due."""
+    def _start_writer(self, work: Callable[[], Awaitable[None]], is_due: Callable[[], object] = lambda: True) -> None:
+        """Have a task write to the registry whenever `_follow_up` has saved the journal and finds that this is due."""
         wake = asyncio.Event()
-        self._duties.append((is_due, wake))
+        self._writers.append((is_due, wake))
 
         async def serve() -> None:
             while await wake.wait():

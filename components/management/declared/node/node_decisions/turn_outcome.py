@@ -123,9 +123,9 @@ class LocalTurn:
         """
         observation = self._workload.observe(cls)
         declared = self._workload.classes.get(cls)
-        if observation.expects_controller or declared is None:
+        if declared is None:
             return observation.expects_controller
-        if declared.awaits_contents or declared.copying:
+        if observation.expects_controller or declared.awaits_contents or declared.copying:
             return True
         may_lag = declared.description is not None and bool(declared.description.settle) and not observation.problem
         return may_lag and any(map(observation.is_in_doubt, declared.names_by_id))
