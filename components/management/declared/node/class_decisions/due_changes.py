@@ -30,11 +30,10 @@ from ..state.record import Record
 from ..state.states import Applying, Changing, DataStep, Ineffective, Settled, Verifying
 from ..state.transitions import (
     ChangeBegun,
-    DifferenceTolerated,
     RemovalSeen,
     ResourceChanged,
+    ValuesAccepted,
     ValuesMissed,
-    ValuesSeen,
     VerificationWaived,
     is_unverified,
 )
@@ -111,11 +110,14 @@ class _Planner:
 
     def _wait_for_calls(self, entry: Entry, record: Record) -> tuple[Standing, str] | None:
         """Return the standing of a declaration while no discovery can tell what earlier calls have done, else None."""
-        if self._is_settling(entry):
+        # Within its class's `settle`, the resource may be in doubt, or its last change may not be visible yet. It is
+        # then too early to judge or to change it. The Resource Manager keeps discovering meanwhile.
+        if not self._observation.problem and self._observation.is_settling(entry.id):
             return ("failed", record.error) if record.error else ("busy", "")
         if self._observation.is_outstanding(entry.id):
             return ("failed", record.error) if record.error else ("unknown", OUTSTANDING)
-        if self._has_unseen_removal(entry, record) and self._awaits_discovery_after_changes():
+        # The discovery must follow all changes of the class, since a concurrent call may have undone the removal.
+        if self._has_unseen_removal(entry, record) and self._awaits_discovery(self._changed_at + CLOCK_TICK_SECONDS):
             return "busy", ""
         return None
 
@@ -149,13 +151,6 @@ class _Planner:
         may_yet_appear = observation.is_outstanding(entry.id) and self._declared.record_of(entry).is_new
         if is_listed or may_yet_appear:
             self._declared.keep_record(entry).note_match(entry.declaration.digest)
-
-    def _is_settling(self, entry: Entry) -> bool:
-        """Return whether a resource is in doubt or its last change is not visible yet, within its class's `settle`.
-
-        It is then too early to judge or to change the resource. The Resource Manager keeps discovering meanwhile.
-        """
-        return not self._observation.problem and self._observation.is_settling(entry.id)
 
     def _note_attributes(self, entry: Entry, record: Record) -> None:
         """Note that covey manages the declared attributes of a matching resource. Only a restorable class needs that.
@@ -203,17 +198,8 @@ class _Planner:
         """Return whether the call of a removal has succeeded, and a discovery can and must still confirm that."""
         return record.removed == entry.version and is_unverified(record.state) and not self._observation.problem
 
-    def _awaits_discovery_after_changes(self) -> bool:
-        """Ask for a discovery that follows all changes of the class, and return whether it is still to come.
-
-        One that only follows a resource's own removal is not enough, since a concurrent call may have undone that.
-        """
-        since = self._changed_at + CLOCK_TICK_SECONDS
-        if since > self._now:
-            self._work.plan_at(since)
-        elif self._observation.listed_at < since:
-            self._work.discover(since)
-        return self._observation.listed_at < since
+    def _awaits_discovery(self, since: float) -> bool:
+        return self._work.await_discovery(self._now, self._observation, since)
 
     def _verify_removal(self, entry: Entry, record: Record) -> None:
         """Judge a removal by the last discovery. One without effect is made again, or undone if it is guarded."""
@@ -259,9 +245,11 @@ class _Planner:
         The declared values end the verification. A difference fails it if the change is to blame, and otherwise ends it
         without a failure. An `Ineffective` change stops counting as a failure once an obstacle forbids its repetition.
         """
-        is_discovery_too_old = self._observation.listed_at < record.attempts.observe_at
-        if is_unverified(record.state) and is_discovery_too_old:
-            return self._await_discovery(entry, record, assessment)
+        if is_unverified(record.state) and self._awaits_discovery(record.attempts.observe_at):
+            # A new value may show only after the actions, such as a reload. So a difference counts as a match for now,
+            # and the change is not repeated, unless a step is failing or the difference has another cause.
+            may_yet_match = assessment.differs and not record.error and not self._has_other_cause(entry, assessment)
+            return MATCHES if may_yet_match else assessment
         if isinstance(record.state, Verifying) and self._has_failed_to_give_back(entry, record):
             record.given_back = ""
             assessment = assess(self._declared, entry, self._observation)
@@ -277,7 +265,7 @@ class _Planner:
                 return self._reject_values(entry, record, assessment)
             record.handle(self._now, VerificationWaived())
         if assessment.obstacle and isinstance(record.state, Ineffective):
-            record.handle(self._now, DifferenceTolerated())
+            record.handle(self._now, ValuesAccepted())
         return assessment
 
     def _has_failed_to_give_back(self, entry: Entry, record: Record) -> bool:
@@ -285,21 +273,6 @@ class _Planner:
         if record.given_back != entry.version or self._observation.problem:
             return False
         return self._declared.lacks_earlier_values(entry, self._observation.attributes(entry.id) or {})
-
-    def _await_discovery(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
-        """Schedule the discovery that verifies a change, and return the assessment to act on until then.
-
-        A new value may show only after the actions, such as a reload. So a difference counts as a match for now, and
-        the change is not repeated, unless a step is failing or the difference has another cause.
-        """
-        observe_at = record.attempts.observe_at  # The verifying discovery must begin at this time or later.
-        if observe_at <= self._now:
-            self._work.discover(observe_at)
-        elif observe_at < math.inf:  # It is infinite while actions or checks must still go first.
-            self._work.plan_at(observe_at)
-        if assessment.differs and not record.error and not self._has_other_cause(entry, assessment):
-            return MATCHES
-        return assessment
 
     def _has_other_cause(self, entry: Entry, assessment: Assessment) -> bool:
         """Return whether a difference comes from drift or from new inputs, and not from an ineffective change.
@@ -314,10 +287,10 @@ class _Planner:
     def _accept_values(self, record: Record) -> None:
         """End the verification of a change whose values a discovery has shown."""
         if isinstance(record.state, Verifying) and record.state.missed:
-            record.handle(self._now, ValuesSeen())
+            record.handle(self._now, ValuesAccepted())
             record.handle(self._now, ResourceChanged())  # The actions were left out while the change had no effect.
         elif isinstance(record.state, Verifying | Ineffective):
-            record.handle(self._now, ValuesSeen())
+            record.handle(self._now, ValuesAccepted())
 
     def _reject_values(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
         """Count a change as failed because its values are missing, and return the assessment for its retry."""
@@ -350,11 +323,7 @@ class _Planner:
         not_before = entry.declared_at
         if assessment.action:
             not_before = max(not_before, entry.retry_at)
-        if not_before > self._now:
-            self._work.plan_at(not_before)
-        elif self._observation.listed_at < not_before:
-            self._work.discover(not_before)
-        elif assessment.action:
+        if not self._awaits_discovery(not_before) and assessment.action:
             self._work.due.append(name)
 
     def _standing(self, entry: Entry, assessment: Assessment) -> tuple[Standing, str]:
