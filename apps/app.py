@@ -27,7 +27,8 @@ class App:
     last. `middleware` is that of `covey.connect`.
 
     While the app runs, `app.context` is what the lifespan has yielded, and `app.bus` is the asyncio connection, which
-    the lifespan can already use. If one process runs the app twice at once, they belong to the later run.
+    the lifespan can already use. If one process runs the app twice at once, they belong to the later run. Reading
+    `app.bus` outside that run's event loop, as in a plain function, raises UsageError.
 
     The decorators return the function unchanged. A plain function runs on a thread, and may block. A parameter `bus`
     gets a `Connection` in an async function, and a `SyncConnection` in a plain one.
@@ -59,6 +60,9 @@ class App:
                 raise AttributeError(f"'{type(self).__name__}' object has no attribute '{name}'")
             for copy in reversed(self._copies):
                 if name in copy.exposed:
+                    if name == "bus" and not copy.is_on_own_loop():  # Its calls would never be awaited.
+                        hint = "give a plain handler the parameter `bus`, which gets a blocking connection"
+                        raise covey.UsageError("`app.bus` works only on the app's event loop", hint)
                     return copy.exposed[name]
             raise AttributeError(f"`app.{name}` exists only while the app runs, and not in an isolated job")
 

@@ -92,6 +92,7 @@ class Copy:
     @asynccontextmanager
     async def running(self, state: State, cluster: str | None, copies: list[Copy]) -> AsyncIterator[covey.Connection]:
         """Run for the duration of the context, as one of `copies`. A failure cancels the block, and is then raised."""
+        self._loop = asyncio.get_running_loop()
         copies.append(self)
         self._stack.callback(copies.remove, self)
         try:
@@ -100,7 +101,7 @@ class Copy:
                 if self._failure:
                     raise self._failure
                 log.info("the app '%s' is ready", self.name)
-                running_copies[self] = asyncio.get_running_loop()
+                running_copies[self] = self._loop
                 async with asyncio.timeout(None) as self._interruption:
                     yield self.connections.asyncio
             finally:
@@ -112,6 +113,13 @@ class Copy:
                 log.error("the app '%s' has also failed to stop: %s", self.name, error)
         if self._failure:
             raise self._failure
+
+    def is_on_own_loop(self) -> bool:
+        """Whether the caller runs on this copy's event loop."""
+        try:
+            return asyncio.get_running_loop() is self._loop
+        except RuntimeError:
+            return False
 
     def _fail(self, error: BaseException) -> None:
         """Stop the app, because it can no longer work."""

@@ -429,6 +429,30 @@ async def test_the_context_and_the_connection_exist_while_the_app_runs(apps: App
             getattr(app, name)
 
 
+def test_a_plain_handler_is_refused_the_asyncio_connection_unless_the_lifespan_kept_it(apps: Apps) -> None:
+    @asynccontextmanager
+    async def lifespan(app: covey.App) -> AsyncIterator[object]:
+        yield app.bus, asyncio.get_running_loop()
+
+    app = covey.App("threads", lifespan=lifespan)
+
+    @app.job("threads", attempts=1)
+    def publish() -> None:
+        app.bus.publish("threads.done")
+
+    @app.method
+    def store() -> None:
+        kept, loop = app.context
+        asyncio.run_coroutine_threadsafe(kept.registry.put("/app/kept", 1), loop).result()
+
+    apps.start(app)
+    apps.bus.call("threads", "store")
+    assert apps.bus.registry.get("/app/kept").value == 1
+    apps.bus.queue("threads").put()
+    with pytest.raises(AssertionError, match="only on the app's event loop"):
+        apps.wait_until_idle()
+
+
 async def test_an_app_without_handlers_warns_and_keeps_assigned_attributes(
     apps: Apps, caplog: pytest.LogCaptureFixture
 ) -> None:
