@@ -18,7 +18,8 @@ async def wait_until_idle(bus: covey.Connection, timeout: float = IDLE_TIMEOUT_S
     """Wait until the apps on this event loop have handled their events and jobs, and all that those have caused.
 
     `bus` is the connection that the test publishes on. Retries are waited for, but not jobs that are only planned for
-    later. Raises AssertionError if a job or an event's handler has failed, or after `timeout` seconds.
+    later. Raises AssertionError if a job has failed for good, if a plain event's handler has failed, or after
+    `timeout` seconds.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
