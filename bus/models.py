@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import PurePath
 from typing import Any, NamedTuple, TypeVar, get_origin
 
@@ -20,6 +20,7 @@ import msgspec
 from ..errors import Malformed, UsageError
 from . import pydantic_types
 from .annotations import unresolved_error
+from .pydantic_aliases import refusing_lost_fields
 from .pydantic_types import StandIn, is_model, is_pydantics, run_validator
 
 T = TypeVar("T")
@@ -145,8 +146,17 @@ def decode(annotation: Any, value: Any) -> Any:
     if _is_numpy(cls) and cls is sys.modules["numpy"].ndarray and isinstance(value, list):
         return sys.modules["numpy"].array(value)
     if is_model(annotation):  # It is not strict, because tuples, enums and the like arrive as plain data.
-        return run_validator(annotation.__name__, partial(annotation.model_validate, strict=False), value)
+        return run_validator(annotation.__name__, partial(_validate_model, annotation), value)
     return value  # msgspec checks the type.
+
+
+def _validate_model(model: Any, data: Any) -> Any:
+    return _make_model_validator(model)(data, strict=False)
+
+
+@lru_cache(pydantic_types.MAX_CACHED_ANNOTATIONS)
+def _make_model_validator(model: Any) -> Callable[..., Any]:
+    return refusing_lost_fields(model.__pydantic_core_schema__, model.model_validate)
 
 
 def _rebuild(cls: type, rebuild: Callable[[Any], object], value: Any) -> object:

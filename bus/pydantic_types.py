@@ -31,6 +31,7 @@ import msgspec
 
 from ..errors import CoveyError, InternalError, UsageError
 from .annotations import read_parameters
+from .pydantic_aliases import refusing_lost_fields
 
 log = logging.getLogger(__name__)
 
@@ -257,7 +258,7 @@ def _make_validating_stand_in(annotation: Any, hook: DecodeHook) -> StandIn:
     classes = [part for part in _list_parts(annotation) if _has_own_fields(part)]
     # A strict class would refuse plain data, and msgspec sends a dataclass's fields by name instead of by alias.
     validate_python = partial(
-        adapter.validate_python,
+        refusing_lost_fields(adapter.core_schema, adapter.validate_python),
         strict=False if classes else None,
         by_name=any(map(dataclasses.is_dataclass, classes)) or None,
     )
