@@ -29,6 +29,7 @@ from .events import EventReader
 from .handler import BodyHandler, Connections, Function, make_method, needs_blocking_connection, run_on_own_thread
 from .jobs import QueuePlan, check_can_work, working
 from .listing import list_subscriptions
+from .process import enable_loggers
 from .scheduler import Scheduler
 from .unhandled import UnhandledJobs
 
@@ -124,6 +125,7 @@ class Copy:
     # --- starting -------------------------------------------------------------------------------------------
 
     async def _start(self, state: State, cluster: str | None) -> None:
+        enable_loggers()
         if not self.handlers.functions():
             log.warning("the app '%s' has no handlers; import the modules that define them before it starts", self.name)
         threads = self._stack.enter_context(closing(covey.HandlerThreads(self.name, THREAD_COUNT)))
@@ -188,6 +190,7 @@ class Copy:
             raise covey.UsageError("`lifespan` must return an async context manager", "use @asynccontextmanager")
         stack = AsyncExitStack()
         self.exposed["context"] = await stack.enter_async_context(lifespan)
+        enable_loggers()  # The lifespan may have configured logging.
         self._stack.push_async_callback(self._leave_lifespan, stack)
 
     async def _subscribe(self, topic: str, handler: BodyHandler, threads: covey.HandlerThreads) -> EventReader:

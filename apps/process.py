@@ -25,6 +25,13 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 Running = Callable[[], AbstractAsyncContextManager[object]]
 
 
+def enable_loggers() -> None:
+    """Enable covey's loggers, which `dictConfig` disables by default, as under Django's `LOGGING`. Levels stay."""
+    for name, logger in logging.root.manager.loggerDict.copy().items():
+        if name.partition(".")[0] == "covey" and isinstance(logger, logging.Logger):
+            logger.disabled = False
+
+
 def run_until_signal(running: Running) -> None:
     """Stay in an app's context until SIGTERM or SIGINT. A signal during the start or the stop cancels that."""
     runner = asyncio.Runner()

@@ -58,20 +58,23 @@ def command(target: str, reload: bool, log_level: str, log_format: str) -> int:
     try:
         _import_app(module_name, name).run(cluster=cluster)
     except CoveyError as error:
-        _limit_exit(error.exit_code)
+        _prepare_failure(error.exit_code)
         if log_format == "text":
             raise
         log.error("error[%s]: %s", error.code, error)
         return error.exit_code
     except Exception:  # This is the app's error, so it gets a traceback and is not reported as a bug in covey.
-        _limit_exit(CoveyError.exit_code)
+        _prepare_failure(CoveyError.exit_code)
         log.exception("%s has failed", target)
         return CoveyError.exit_code
     return 0
 
 
-def _limit_exit(code: int) -> None:
-    """Python waits for the app's own threads at its exit. If one hangs, systemd would never restart the app."""
+def _prepare_failure(code: int) -> None:
+    from ...apps.process import enable_loggers
+
+    enable_loggers()  # The import or the lifespan may have failed after it has configured logging.
+    # Python waits for the app's own threads at its exit. If one hangs, systemd would never restart the app.
     timer = threading.Timer(EXIT_SECONDS, os._exit, [code])
     timer.daemon = True
     timer.start()

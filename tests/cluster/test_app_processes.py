@@ -232,6 +232,54 @@ def test_text_that_handlers_quote_stays_text_in_the_log(node: Node, program: Pro
         assert {entry["extra"]["kind"] for entry in map(json.loads, lines) if "extra" in entry} == kinds
 
 
+CONFIGURED_LOGGING = """
+import logging.config
+
+def configure():
+    handlers = {"console": {"class": "logging.StreamHandler"}}
+    logging.config.dictConfig({"version": 1, "handlers": handlers, "root": {"handlers": ["console"]}})
+
+configure()
+logging.getLogger("covey.apps.process").setLevel("ERROR")
+
+@asynccontextmanager
+async def configuring(app):
+    configure()
+    yield
+
+app = covey.App("shop", lifespan=configuring)
+
+@app.event("bug")
+def event(body):
+    raise KeyError("in the event")
+
+@app.job("bug", attempts=1, isolate=True)
+def job():
+    logging.getLogger("covey.components.client.queues.worker").error("from the attempt")
+    raise KeyError("in the job")
+"""
+
+
+def test_failures_are_logged_although_the_app_configures_logging(node: Node, program: Program) -> None:
+    program.write(CONFIGURED_LOGGING)
+    process = program.start(node)
+    program.wait_for_log("is ready")
+    with covey.connect_sync(node.state) as bus:
+        bus.publish("bug", 1)
+        bus.queue("bug").put()
+    for text in ("KeyError: 'in the event'", "KeyError: 'in the job'", "from the attempt"):
+        program.wait_for_log(text)
+    process.terminate()
+    assert process.wait(TIMEOUT_SECONDS) == 0
+    assert "stopping on SIGTERM" not in program.log  # The program has raised that logger's level.
+
+
+def test_an_import_that_fails_after_it_has_configured_logging_is_logged(node: Node, program: Program) -> None:
+    program.write(CONFIGURED_LOGGING + "raise KeyError('in the import')")
+    assert program.start(node).wait(TIMEOUT_SECONDS) == 1
+    assert "KeyError: 'in the import'" in program.log
+
+
 def test_a_node_that_has_never_used_a_queue_is_cleared(node: Node) -> None:
     with covey.connect_sync(node.state) as bus:
         bus.registry.put("/app/key", 1)

@@ -40,6 +40,7 @@ def reset_loggers(levels: dict[str, int]) -> None:
     for logger in _all_loggers():
         logger.handlers.clear()
         logger.propagate = True
+        logger.disabled = False
     for name, level in levels.items():
         logging.getLogger(name).setLevel(level)
     log_thread_exceptions()
