@@ -88,6 +88,7 @@ def _set_up_log(process: str, level: str, log_format: str) -> None:
     log_handlers.log_thread_exceptions()
     if log_format == "json":
         console.switch_to_json(process)
+        log_handlers.divert_printing_handlers()
     else:
         log_handlers.install(console.ConsoleLog(process))
 
