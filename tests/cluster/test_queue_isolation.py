@@ -341,6 +341,7 @@ def test_attempts_do_not_share_what_the_import_has_opened(node, tmp_path):
         assert run(queue) == run(queue) == [True, True]
     [line] = log.read_text().splitlines()
     assert "each attempt imports the handler" in line
+    assert "runs the code that is then on disk" in line
     assert "socket:[" in line
 
 

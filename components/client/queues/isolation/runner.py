@@ -163,7 +163,10 @@ class _ForkServer:
     async def _set_up(self, channel: socket.socket, setup: Setup) -> ContextCarrier:
         report = await _send_setup(channel, setup)
         if report.unshareable:
-            message = "each attempt imports the handler %s again, which is slower, because attempts cannot share %s"
+            message = (
+                "each attempt imports the handler %s again, which is slower and runs the code that is then on disk, "
+                "because attempts cannot share %s"
+            )
             log.warning(message, setup.program.handler_name, ", ".join(report.unshareable))
             self._end_process()
             await _send_setup(self._start_process(), msgspec.structs.replace(setup, preload=False))
