@@ -11,6 +11,7 @@ import json
 import logging
 import os
 import stat
+import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -46,10 +47,16 @@ LEVELS = ("debug", "info", "warning", "error", "critical")
 
 
 _LINE_START = b'{"at":"'
+_INITIAL_ZONE = time.tzname
 
 
 class ScrubbingFormatter(logging.Formatter):
     """Removes known secrets from formatted records, and keeps users' text from acting on a terminal or a log reader."""
+
+    def formatTime(self, record: logging.LogRecord, datefmt: str | None = None) -> str:
+        """Add the offset from UTC if the program has changed its time zone, as Django does."""
+        offset = "" if time.tzname == _INITIAL_ZONE else time.strftime("%z", time.localtime(record.created))
+        return super().formatTime(record, datefmt) + offset
 
     def format(self, record: logging.LogRecord) -> str:
         """Format a record with its traceback. Only its first line is not indented."""

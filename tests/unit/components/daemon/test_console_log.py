@@ -6,6 +6,7 @@ import pickle
 import socket
 import sys
 import threading
+import time
 from datetime import date
 
 import pytest
@@ -76,6 +77,18 @@ def test_quoted_text_makes_no_escapes_and_no_records(deliver):
     assert all(line.isprintable() and line.startswith("    ") for line in rest)
     assert "    The above exception was the direct cause of the following exception:" in rest
     assert any(line.endswith("in quote_everywhere") for line in rest)
+
+
+def test_the_time_has_an_offset_only_after_the_program_has_changed_its_zone():
+    record = logging.makeLogRecord({"created": 0, "msecs": 0})
+    assert ConsoleLog("shop").encode(record).split()[1].endswith(b":00,000")
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TZ", "XYZ-2")
+            time.tzset()
+            assert ConsoleLog("shop").encode(record).startswith(b"1970-01-01 02:00:00,000+0200 shop ")
+    finally:
+        time.tzset()
 
 
 def test_json_has_the_quoted_text_and_its_traceback(deliver):
