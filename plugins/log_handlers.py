@@ -11,7 +11,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterable
 from typing import Literal
-from weakref import WeakSet
 
 OWN_LOGGERS = ("covey", "stdout", "stderr")
 """These keep their level if a plugin changes that of the root logger."""
@@ -33,29 +32,6 @@ def install(*handlers: logging.Handler) -> None:
     logging.basicConfig(handlers=handlers, force=True)
     _installed[:] = handlers
     set_node_level(_node_level)
-
-
-def divert_printing_handlers() -> None:
-    """Pass to the installed handler, once, each record that a program's own handlers would print.
-
-    Their levels and filters still apply. The class is patched, because a program can add a handler at any time.
-    """
-    [console] = _installed
-    seen: WeakSet[logging.LogRecord] = WeakSet()
-
-    def is_new(record: logging.LogRecord) -> bool:
-        was_seen = record in seen
-        seen.add(record)
-        return not was_seen
-
-    def handle(handler: logging.Handler, record: logging.LogRecord) -> bool:
-        if not _prints(handler):
-            return logging.Handler.handle(handler, record)
-        passed = handler.filter(record)  # Since Python 3.12, a filter can return another record.
-        return bool(passed) and console.handle(passed if isinstance(passed, logging.LogRecord) else record)
-
-    console.addFilter(is_new)
-    logging.StreamHandler.handle = handle  # type: ignore[method-assign, assignment]
 
 
 def read_extra(record: logging.LogRecord) -> dict[str, object]:

@@ -55,8 +55,15 @@ def command(target: str, reload: bool, log_level: str, log_format: str) -> int:
         options = ["--log-level", log_level, "--log-format", log_format, *(["--cluster", cluster] if cluster else [])]
         run_with_reload(["run", target, *options])
         return 0
+    from ...plugins import log_handlers
+
     try:
-        _import_app(module_name, name).run(cluster=cluster)
+        try:
+            app = _import_app(module_name, name)
+        finally:
+            if log_format == "json":  # A handler that prints would make each line a warning of the logger `stderr`.
+                log_handlers.restore()
+        app.run(cluster=cluster)
     except CoveyError as error:
         _prepare_failure(error.exit_code)
         if log_format == "text":
@@ -88,7 +95,6 @@ def _set_up_log(process: str, level: str, log_format: str) -> None:
     log_handlers.log_thread_exceptions()
     if log_format == "json":
         console.switch_to_json(process)
-        log_handlers.divert_printing_handlers()
     else:
         log_handlers.install(console.ConsoleLog(process))
 

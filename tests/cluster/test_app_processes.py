@@ -280,27 +280,12 @@ def test_an_import_that_fails_after_it_has_configured_logging_is_logged(node: No
     assert "KeyError: 'in the import'" in program.log
 
 
-def test_the_apps_own_console_handlers_log_each_record_once_as_json(node: Node, program: Program) -> None:
-    program.write(f"""{CONFIGURED_LOGGING}
-own = logging.getLogger("own")
-own.addHandler(logging.StreamHandler())
-own.addHandler(logging.FileHandler("notes"))
-own.error("twice")
-own.propagate = False
-own.error("alone")
-own.handlers[0].setLevel("ERROR")
-own.warning("below the level")
-raise KeyError("in the import")
-""")
+def test_the_log_stays_json_although_the_import_adds_a_console_handler(node: Node, program: Program) -> None:
+    program.write(f"{CONFIGURED_LOGGING}\nraise KeyError('in the import')")
     assert program.start(node, "shop:app", "--log-format", "json").wait(TIMEOUT_SECONDS) == 1
-    entries = [json.loads(line) for line in program.log.splitlines()]
-    assert [(entry["level"], entry["logger"], entry["message"]) for entry in entries] == [
-        ("error", "own", "twice"),
-        ("error", "own", "alone"),
-        ("error", "covey.cli.run.commands", "shop:app has failed"),
-    ]
-    assert "KeyError: 'in the import'" in entries[-1]["trace"]
-    assert program.notes() == ["twice", "alone", "below the level"]
+    [entry] = [json.loads(line) for line in program.log.splitlines()]
+    assert (entry["level"], entry["message"]) == ("error", "shop:app has failed")
+    assert "KeyError: 'in the import'" in entry["trace"]
 
 
 def test_a_node_that_has_never_used_a_queue_is_cleared(node: Node) -> None:
