@@ -16,7 +16,23 @@ from ...model.declaration import Declaration, RolloutPolicy, Trigger, source_nam
 from ...model.removal_table import Origin
 from . import transitions
 from .entries import digest
-from .states import Change, Changing, DataStep, GivenUp, Restore, SetBack, Settled, State, Undefine, Undo, Undoing
+from .states import (
+    Change,
+    Changing,
+    Checking,
+    DataStep,
+    Failed,
+    GivenUp,
+    Restore,
+    Reverting,
+    RunningActions,
+    SetBack,
+    Settled,
+    State,
+    Undefine,
+    Undo,
+    Undoing,
+)
 from .transitions import (
     ChangeAbandoned,
     ChangeBegun,
@@ -59,7 +75,10 @@ class Attempts:
     deadline: float = math.inf
     """When the check has run out of time."""
     observe_at: float = math.inf
-    """A discovery that begins after this time decides whether the change has taken effect."""
+    """A discovery that begins after this time decides whether the change has taken effect.
+
+    It is infinite while actions or checks must still go first.
+    """
     awaits_actions: bool = False
     """Whether that discovery has contradicted an undo, whose result may yet show after its actions."""
     was_interrupted: bool = False
@@ -358,14 +377,19 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         return bool(self.actions) and not self.error
 
     @property
+    def is_about_to_be_undone(self) -> bool:
+        """Whether an undo has yet to be made. One that has an error may never succeed, so nothing waits for it."""
+        return isinstance(self.state, Failed | Reverting) and not self.error
+
+    @property
     def check(self) -> RolloutPolicy | None:
         """The policy whose check has yet to pass."""
-        return transitions.check_of(self.state)
+        return self.state.check if isinstance(self.state, Changing | RunningActions | Checking) else None
 
     @property
     def error(self) -> str:
         """Why the last try of the present step has failed, or ""."""
-        return transitions.error_of(self.state)
+        return self.state.error if isinstance(self.state, Changing | RunningActions | Reverting | GivenUp) else ""
 
     @property
     def origin(self) -> Origin:
@@ -391,11 +415,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         comes from repeating that rollback with `--undefine`. Any other removal does, since it must stem from a later
         declaration.
         """
-        tombstone = declaration.tombstone
-        if not self.is_released:
-            return False
-        finishes_rollback = tombstone is not None and tombstone.token == self.released_for
-        return not finishes_rollback
+        finishes_rollback = declaration.tombstone is not None and declaration.tombstone.token == self.released_for
+        return self.is_released and not finishes_rollback
 
     @property
     def only_serves_rollback(self) -> bool:
