@@ -11,14 +11,13 @@ created. `file.classes` has the classes of the controllers whose settings the sa
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from .....bus.messages import Role
-from .....bus.rpc.client import Client
 from .....bus.rpc.typed.interface import Interface
 from .....config.capabilities import ResourcesCapability
 from .....config.utilities.suggestions import format_some
@@ -31,14 +30,13 @@ from ....interfaces.resources import DeclaredChange
 from ....resources.actors.directory import ActorDirectory
 from ....resources.change_roles import requires_admin
 from ....resources.messages import SERVICE
-from ....sections.plan import OLDER_NODES_RETRY, ClusterFile
-from ..model.actors import Actors, actor_definitions
+from ....sections.plan import OLDER_NODES_RETRY
 from ..model.compatibility import is_restorable, may_have_diffs
 from ..model.declaration import SECTION, Declaration
 from ..model.removal_table import Origin
 from ..store.content_store import ContentStore
-from .removal_decisions import RemovalDecisions
-from .removal_plan import Classes, declared_resources
+from .context import Apply, Classes, declared_resources
+from .removal_decisions import RemovalDecisions, with_decision
 from .review import MAX_WARNINGS
 
 PREVIEW_TIMEOUT_SECONDS = 10.0
@@ -67,54 +65,33 @@ call_peer = Interface(SERVICE, _PeerMethods)
 
 
 class NodePreview:
-    """The preview of one apply, which leads from the declarations `before` to those `after`."""
+    """The preview of one apply."""
 
     def __init__(
-        self,
-        bus: Client,
-        contents: ContentStore,
-        file: ClusterFile,
-        directory: ActorDirectory,
-        before: Mapping[str, Declaration],
-        after: Mapping[str, Declaration],
-        changed: Collection[str],
-        decisions: RemovalDecisions,
-        may_check_values: bool,
+        self, apply: Apply, contents: ContentStore, directory: ActorDirectory, decisions: RemovalDecisions
     ) -> None:
-        """Without `may_check_values`, the nodes are asked only about the resources that the apply releases."""
         self.warnings: list[str] = []
         self._nodes_by_warning: dict[str, set[str]] = {}
         """The warnings that several nodes may have, which are printed once."""
-        self._bus = bus
+        self._apply = apply
+        self._file = apply.file
         self._contents = contents
-        self._file = file
         self._directory = directory
-        self._changed = set(changed)
-        self._replaced = {name: each for name, each in before.items() if name in self._changed}
-        """The previous versions of the declarations that the apply changes or drops."""
-        self._after = after
-        self._classes = decisions.classes
         self._decisions = decisions
-        self._may_check_values = may_check_values
 
-    async def run(self, nodes: Mapping[str, int], actors: Actors, online: Collection[int]) -> list[NodeChange]:
-        """Return the rows of all nodes and actors, with equal ones merged, and fill `warnings`.
-
-        `nodes` has the numbers by name, and `online` the numbers of the nodes and actors that can be asked.
-        """
-        nodes = {each["name"]: each["number"] for each in actor_definitions(actors)} | dict(nodes)
-        rows_of = self._rows_of if self._may_check_values else self._releases_of
-        requests = [rows_of(node, number, number in online) for node, number in nodes.items()]
-        rows_by_node = dict(zip(nodes, await asyncio.gather(*requests), strict=True))
+    async def run(self) -> list[NodeChange]:
+        """Return the rows of all nodes and actors, with equal ones merged, and fill `warnings`."""
+        nodes = self._apply.nodes_and_actors
+        # A check on the nodes reads their secret files, so the caller needs the role that the changes require.
+        rows_of = self._rows_of if self._file.role >= self._apply.plan.role else self._releases_of
+        rows_by_node = dict(zip(nodes, await asyncio.gather(*map(rows_of, nodes)), strict=True))
         if self._file.undefine or any(row.action == "release" for rows in rows_by_node.values() for row in rows):
-            await self._decisions.fetch_features(self._bus)
+            await self._decisions.fetch_features(self._apply.bus)
         for node, rows in rows_by_node.items():
-            self._warn_about_failed_definitions(node, rows)
-            self._collect_controller_warnings(node, rows)
-            self._warn_about_unused_copies(node, rows)
-            if self._file.is_rollback:
-                self._warn_about_lost_data(node, rows)
-                self._warn_about_overwritten(node, rows)
+            for row in rows:
+                self._warn_about_failed_definition(node, row)
+                for warning in self._list_warnings(node, row):
+                    self._warn(node, warning)
         self._add_shared_warnings(list(nodes))
         await self._warn_about_older_nodes(rows_by_node)
         merged = _merge_rows(rows_by_node, self._decisions)
@@ -122,41 +99,40 @@ class NodePreview:
             self._warn_about_unrestored(merged)
         return merged
 
-    async def _releases_of(self, node: str, number: int, is_online: bool) -> list[DeclaredChange]:
+    async def _releases_of(self, node: str) -> list[DeclaredChange]:
         """Return only the `release` rows of one node, for a caller whose role is too low for the full preview.
 
         The node is sent only declarations that are stored already, and none of the caller's new ones.
         """
-        old = _concerning(node, self._replaced)
+        old = _concerning(node, self._apply.replaced)
         # Work out from the declarations alone, as for an offline node, which of them are released.
-        expected = self._offline_rows(node, old, _concerning(node, self._after))
+        expected = self._offline_rows(node, old, _concerning(node, self._apply.after))
         released = {row.name: old[row.name] for row in expected if row.action == "release"}
-        rows = await self._ask(node, number, is_online, old=released, new={})
+        rows = await self._ask(node, old=released, new={})
         return [_without_host_details(row) for row in rows]
 
-    async def _rows_of(self, node: str, number: int, is_online: bool) -> list[DeclaredChange]:
+    async def _rows_of(self, node: str) -> list[DeclaredChange]:
         """Return all rows of one node. They include the differences of declarations that the caller may not change."""
-        old = _concerning(node, self._replaced)
+        old = _concerning(node, self._apply.replaced)
         if self._file.role >= Role.ADMIN:
             # A node previews a class that requires an admin only with an approval, which an operator's entry lacks.
             old = {name: replace(each, approval=each.approval or "given") for name, each in old.items()}
-        rows = await self._ask(node, number, is_online, old, _concerning(node, self._after))
+        rows = await self._ask(node, old, _concerning(node, self._apply.after))
         return [row if self._may_see_previews(row.cls) else _without_host_details(row) for row in rows]
 
     def _may_see_previews(self, cls: str) -> bool:
         """Return whether the caller's role is known to allow changes of a class, in all its versions."""
         if self._file.role >= Role.ADMIN:
             return True
-        descriptions = self._classes.get(cls, ())
+        descriptions = self._apply.classes.get(cls, ())
         return bool(descriptions) and not any(map(requires_admin, descriptions))
 
-    async def _ask(
-        self, node: str, number: int, is_online: bool, old: _Declarations, new: _Declarations
-    ) -> list[DeclaredChange]:
+    async def _ask(self, node: str, old: _Declarations, new: _Declarations) -> list[DeclaredChange]:
         """Return a node's rows about some declarations, or rows that say why it cannot be asked."""
         if not old and not new:
             return []
-        if not is_online:
+        number = self._apply.nodes_and_actors[node]
+        if number not in self._apply.online:
             # The changed declarations have a row `unknown` already, so only the releases need correcting.
             return self._with_changed_controllers({}, self._offline_rows(node, old, new))
         controller = controller_of(node)  # This is empty unless the node stands for an actor.
@@ -166,7 +142,7 @@ class NodePreview:
         try:
             if controller:
                 number = await self._directory.require(controller, ACTOR_WAIT_SECONDS)  # The real node that acts.
-            peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+            peer = call_peer(self._apply.bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
             # `actor` is left out for a real node, because that argument needs `ResourcesCapability.ACTORS`.
             rows = await peer.declared_preview(before=old, after=new, **({"actor": controller} if controller else {}))
             if self._file.role >= Role.ADMIN:  # Only an admin may see what is on a host.
@@ -177,15 +153,15 @@ class NodePreview:
 
     def _unknown_rows(self, declarations: _Declarations, note: str) -> list[DeclaredChange]:
         """Return a row `unknown` for each of the declarations that the apply changes."""
-        return [_unknown_row(name, each, note) for name, each in declarations.items() if name in self._changed]
+        return [_unknown_row(name, each, note) for name, each in declarations.items() if name in self._apply.changed]
 
     def _offline_rows(self, node: str, old: _Declarations, new: _Declarations) -> list[DeclaredChange]:
         """Return the rows of a node that cannot be asked. The declarations tell which resources it releases.
 
         Only the node knows whether covey has created a resource.
         """
-        earlier = declared_resources(old, self._classes, node)
-        later = declared_resources(new, self._classes, node) if earlier else {}
+        earlier = declared_resources(old, self._apply.classes, node)
+        later = declared_resources(new, self._apply.classes, node) if earlier else {}
         rows = [
             DeclaredChange(
                 earlier[cls, key].name, cls, key, "release", "", is_adopted=True, origin=Origin.UNKNOWN.value
@@ -225,8 +201,8 @@ class NodePreview:
         """
         differing = [row.name for row in rows if row.action in ("define", "set", "skip", "unknown")]
         # A change that only drops `Variables` or `Syntax` has no row yet, since no declared value differs.
-        rowless = sorted(self._changed - {row.name for row in rows})
-        templates = _with_possible_diffs([*differing, *rowless], declarations, self._classes, node)
+        rowless = sorted(self._apply.changed - {row.name for row in rows})
+        templates = _with_possible_diffs([*differing, *rowless], declarations, self._apply.classes, node)
         rendered = await self._render(node, number, templates)
         completed = [_with_diff(row, rendered.get(row.name)) for row in rows]
         return completed + [rendered[name] for name in rowless if name in rendered]
@@ -244,7 +220,7 @@ class NodePreview:
         references = set(filter(is_content_reference, values))
         try:
             contents = [await self._contents.read(reference) for reference in sorted(references)]
-            peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+            peer = call_peer(self._apply.bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
             rows = await peer.declared_diffs(after=templates, contents=contents)
         except (NoVerb, BadAttribute, ResourceNotFound):
             # The node lacks `ResourcesCapability.DIFFS`, or runs 0.5.0, which takes every declaration for a file.
@@ -263,16 +239,27 @@ class NodePreview:
         """Note a warning of one node. `_add_shared_warnings` merges it with the equal ones of other nodes."""
         self._nodes_by_warning.setdefault(warning, set()).add(node)
 
-    def _collect_controller_warnings(self, node: str, rows: Sequence[DeclaredChange]) -> None:
-        """Note the warnings that a node's controllers have attached to its rows.
-
-        The warnings of a release are about removing the resource, so they count only if that removal is confirmed.
-        """
-        for row in rows:
-            if row.action == "release" and (row.cls, row.key, node) not in self._file.undefine:
-                continue
-            for warning in row.warnings or ():
-                self._warn(node, f"resources/{row.name}: {warning}")
+    def _list_warnings(self, node: str, row: DeclaredChange) -> Iterator[str]:
+        """Yield the warnings of a node's controller about a row, and those about data that does not come back."""
+        resource = f"{row.cls} {row.key}"
+        # The warnings of a release are about removing the resource, so they count only if that removal is confirmed.
+        if row.action != "release" or (row.cls, row.key, node) in self._file.undefine:
+            yield from (f"resources/{row.name}: {warning}" for warning in row.warnings or ())
+        if row.overwritten and self._file.is_rollback:
+            found = ", ".join(f"{name} was {value}" for name, value in row.overwritten.items())
+            yield f"{resource} cannot be restored; before covey changed it, {found}"
+        if row.name not in self._apply.changed:
+            return
+        # The user may expect the data of a deleted resource back. With `RETURNS_FROM_COPY`, covey does restore them.
+        # A file loses nothing, because covey deletes a file only if its declaration has the content.
+        has_its_data = row.note == RETURNS_FROM_COPY or self._decisions.is_file(row.cls)
+        if row.action == "define" and row.has_copy:
+            advice = "if the node still has a record of the copy, declaring the earlier values restores it"
+            yield f"{resource} is created anew, although covey has a copy from its deletion; {advice}"
+        elif row.action == "define" and self._file.is_rollback and not has_its_data:
+            yield f"{resource} is created anew: covey has no copy, so its earlier data is lost"
+        elif row.action == "set" and self._file.is_rollback and row.has_copy:
+            yield f"{resource} keeps its present data: the copy from its deletion is not restored"
 
     def _add_shared_warnings(self, nodes: Sequence[str]) -> None:
         """Add each warning of the nodes to `warnings` once, with the names of those that have it."""
@@ -287,54 +274,21 @@ class NodePreview:
         """Warn if the plan removes or restores a resource with a saved copy, and some node would repeat that."""
         classes = {cls for cls, _, _ in self._file.undefine}
         classes |= {row.cls for rows in rows_by_node.values() for row in rows if row.note == RETURNS_FROM_COPY}
-        restorable = [cls for cls in classes if any(map(is_restorable, self._classes.get(cls, ())))]
+        restorable = [cls for cls in classes if any(map(is_restorable, self._apply.classes.get(cls, ())))]
         if all(map(self._decisions.is_file, restorable)):
             return
-        if not await has_feature(self._bus, ResourcesCapability.SINGLE_ATTEMPTS.name):
+        if not await has_feature(self._apply.bus, ResourcesCapability.SINGLE_ATTEMPTS.name):
             self.warnings.append(OLDER_NODES_RETRY)
 
-    def _warn_about_failed_definitions(self, node: str, rows: Sequence[DeclaredChange]) -> None:
-        """Warn about each resource that a failed change has defined, and that the apply leaves behind."""
-        for row in rows:
-            if row.is_failed and not row.is_unlisted and (row.cls, row.key, node) not in self._file.undefine:
-                resource = f"{row.cls} {row.key}"
-                flag = "use --undefine, or " if self._decisions.decide(row, node).outcome == "delete" else ""
-                self.warnings.append(
-                    f"the failed resources/{row.name} has defined {resource} on {node}, which stays in effect "
-                    f"unless you {flag}run `covey resource undefine {resource} --node {node}`"
-                )
-
-    def _warn_about_unused_copies(self, node: str, rows: Sequence[DeclaredChange]) -> None:
-        """Warn about each deleted resource whose data the user may expect back, although its copy is not used."""
-        for row in rows:
-            if not row.has_copy or row.name not in self._changed:
-                continue
+    def _warn_about_failed_definition(self, node: str, row: DeclaredChange) -> None:
+        """Warn about a resource that a failed change has defined, and that the apply leaves behind."""
+        if row.is_failed and not row.is_unlisted and (row.cls, row.key, node) not in self._file.undefine:
             resource = f"{row.cls} {row.key}"
-            if row.action == "define":
-                advice = "if the node still has a record of the copy, declaring the earlier values restores it"
-                self._warn(node, f"{resource} is created anew, although covey has a copy from its deletion; {advice}")
-            elif row.action == "set" and self._file.is_rollback:
-                self._warn(node, f"{resource} keeps its present data: the copy from its deletion is not restored")
-
-    def _warn_about_lost_data(self, node: str, rows: Sequence[DeclaredChange]) -> None:
-        """Warn about each deleted resource that a rollback creates again, but without its earlier data.
-
-        Only the declarations that the rollback changes are examined. A row with the note `RETURNS_FROM_COPY` needs no
-        warning, because covey restores that resource from a copy that it saved before the deletion.
-        """
-        for row in rows:
-            if row.action != "define" or row.name not in self._changed or row.has_copy:
-                continue
-            # A file loses nothing, because covey deletes a file only if its declaration has the content.
-            if row.note != RETURNS_FROM_COPY and not self._decisions.is_file(row.cls):
-                self._warn(node, f"{row.cls} {row.key} is created anew: covey has no copy, so its earlier data is lost")
-
-    def _warn_about_overwritten(self, node: str, rows: Sequence[DeclaredChange]) -> None:
-        """Warn about each released resource that a rollback cannot restore, and list its original values."""
-        for row in rows:
-            if row.overwritten:
-                found = ", ".join(f"{name} was {value}" for name, value in row.overwritten.items())
-                self._warn(node, f"{row.cls} {row.key} cannot be restored; before covey changed it, {found}")
+            flag = "use --undefine, or " if self._decisions.decide(row, node).outcome == "delete" else ""
+            self.warnings.append(
+                f"the failed resources/{row.name} has defined {resource} on {node}, which stays in effect "
+                f"unless you {flag}run `covey resource undefine {resource} --node {node}`"
+            )
 
     def _warn_about_unrestored(self, rows: Sequence[NodeChange]) -> None:
         """Warn about each adopted resource that the rollback would restore only with `--undefine`."""
@@ -368,15 +322,7 @@ def _as_node_change(row: DeclaredChange, node: str, decisions: RemovalDecisions)
     change = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, note, row.diffs, row.is_adopted)
     if row.action == "define" and row.has_copy:  # No later declaration can restore the copy or the original.
         return replace(change, is_irreversible=True)
-    if row.action != "release":
-        return change
-    decision = decisions.decide(row, node)
-    return replace(
-        change,
-        removal=decision.outcome,
-        removal_note=decision.explanation or UNSET,
-        is_irreversible=decision.is_irreversible or UNSET,
-    )
+    return with_decision(change, decisions.decide(row, node)) if row.action == "release" else change
 
 
 def _without_host_details(row: DeclaredChange) -> DeclaredChange:
