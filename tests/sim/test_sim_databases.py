@@ -104,6 +104,7 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
                 *(fault("break_restoration", Fault.SLOW), step("roll_back", 4)),
             ],
         ),
+        (1, [*DELETED, ("pause_soon", 1168, 0), ("declare", 4, 1), step("declare")]),
     ],
     ids=[
         "a declaration is dropped during its save",
@@ -113,6 +114,7 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         "a node forgets that it has created a database",
         "a restoration asks for a retry after it has begun",
         "a turn fails during a call that succeeds",
+        "the earlier values are declared during a creation with other ones",
     ],
 )
 def test_an_episode_that_once_broke_a_promise(variant, episode, world):

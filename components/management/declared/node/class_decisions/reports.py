@@ -37,7 +37,7 @@ from ...model.removal_table import Origin
 from ..state.declared_class import DeclaredClass, dropped_attributes
 from ..state.entries import Assessment, Entry, Observation
 from ..state.record import Record
-from ..state.states import Changing, GivenUp, RunningActions
+from ..state.states import Changing, Failed, GivenUp, RunningActions
 from ..state.transitions import is_unverified
 from .change_requests import secret_problem
 from .comparison import AWAITS_TURN, FAILING_OBSTACLES, KEY_CHANGES, assess
@@ -55,6 +55,7 @@ MAX_NODE_DIFF_LINES = 50
 MAX_PROBLEM_LENGTH = 500
 
 MAY_BE_DAMAGED = "a failed attempt to remove it may have damaged it, and its saved copy is not restored"
+MAY_NOT_RETURN = "it is being created with other values, and returns from its saved copy only if that fails"
 MAY_BE_OTHER_COPY = "the options of its controller have changed since its deletion, so its copy may be another's"
 
 
@@ -227,7 +228,9 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
         action, note = _describe_action(found)
         returns_from_copy = action == "define" and declared.has_copy_for(entry)
         passes_over_copy = declared.has_unused_copy(entry.id) and not (returns_from_copy or record.is_restoring)
-        if returns_from_copy:
+        if returns_from_copy and _is_created_otherwise(entry, record):
+            action, note = "unknown", MAY_NOT_RETURN
+        elif returns_from_copy:
             note = RETURNS_FROM_COPY
         elif action == "define" and passes_over_copy:
             note = PASSES_OVER_COPY
@@ -238,6 +241,13 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
         if returns_from_copy and declared.has_other_options(record):
             row = replace(row, warnings=[MAY_BE_OTHER_COPY])
         yield replace(row, has_copy=passes_over_copy or UNSET)
+
+
+def _is_created_otherwise(entry: Entry, record: Record) -> bool:
+    """Return whether the `define` of another declaration may be in flight. It goes on even if its turn has failed."""
+    if not isinstance(record.state, Changing | Failed) or record.attempts.failures:
+        return False
+    return record.is_new and not record.is_restoring and record.state.change.version != entry.version
 
 
 def _without_earlier_value(declared: DeclaredClass, entry: Entry, observation: Observation) -> list[str]:
