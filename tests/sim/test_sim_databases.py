@@ -105,6 +105,7 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
             ],
         ),
         (1, [*DELETED, ("pause_soon", 1168, 0), ("declare", 4, 1), step("declare")]),
+        (35, [BOTH, step("edit_and_drop", 7), ("delete_by_hand", 1, 3), step("roll_back"), step("rename")]),
     ],
     ids=[
         "a declaration is dropped during its save",
@@ -115,6 +116,7 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         "a restoration asks for a retry after it has begun",
         "a turn fails during a call that succeeds",
         "the earlier values are declared during a creation with other ones",
+        "a declaration is renamed after it was given up",
     ],
 )
 def test_an_episode_that_once_broke_a_promise(variant, episode, world):

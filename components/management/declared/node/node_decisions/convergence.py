@@ -268,7 +268,7 @@ class Convergence:
         """
         turn_id = self._turn.turn.id if self._turn else None
         return {
-            record.name: record.describe_failure()
+            declared.names_by_id[resource_id]: record.describe_failure()  # The record may have a former name.
             for declared, resource_id, record in self.workload.active()
             if record.has_failed and record.failed_turn != turn_id and not declared.is_outdated(resource_id)
         }
