@@ -10,12 +10,7 @@ import msgspec
 from .....bus.messages import Role
 from .....controllers.schema.classes import ClassDescription
 from ....resources.change_roles import requires_admin
-from .declaration import (
-    Declaration,
-    RolloutPolicy,
-    Tombstone,
-    Trigger,
-)
+from .declaration import Declaration, RolloutPolicy, Tombstone, Trigger
 
 CONTROLLERS_PREFIX = "/cluster/controllers/"
 """The settings of each controller, whose revision a `Removal` records."""
@@ -58,14 +53,6 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """For a rollback, the last earlier version without the resource. Up to 0.6.0, that was not recorded."""
     nodes_without_copy: tuple[int, ...] = ()
     """The nodes on which the plan has shown the deletion as reversible, so that no earlier deletion had left a copy."""
-
-    def is_taken_back(self, version: int, owner: str | None, unfinished: Collection[str]) -> bool:
-        """Return whether a rollback to the settings of `version`, for one `owner` or all, cancels this removal.
-
-        It does if the removal is among the names that the rollout has left `unfinished`, and was confirmed after that
-        version, which means that it `follows` that version or a later one. If that is not recorded, it counts as after.
-        """
-        return self.name in unfinished and self.is_after(version, owner)
 
     def is_after(self, version: int, owner: str | None) -> bool:
         """Return whether this removal was confirmed after `version` of the settings, and belongs to `owner`.
@@ -132,6 +119,7 @@ class Removals(msgspec.Struct, frozen=True):
         common = items[-1]
         # `Type: absent` lets a node delete a file that is not covey's, so it must have been declared for all of them.
         last_values = common.last_values if all(item.last_values for item in items) else {}
+        tombstone = msgspec.convert(common, Tombstone, from_attributes=True)
         return Declaration(
             cls=common.cls,
             nodes=tuple(keys_by_node),
@@ -140,15 +128,5 @@ class Removals(msgspec.Struct, frozen=True):
             after=tuple(dict.fromkeys(dependants.get(common.name, ()))),
             on_change=common.on_change,
             rollout=common.rollout,
-            tombstone=Tombstone(
-                common.token,
-                common.role,
-                common.settings,
-                common.restores,
-                common.is_reversible,
-                last_values,
-                common.makes_way,
-                common.needs_record,
-                common.last_undeclared,
-            ),
+            tombstone=msgspec.structs.replace(tombstone, last_values=last_values),
         )
