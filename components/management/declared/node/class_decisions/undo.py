@@ -7,7 +7,6 @@ or dropped, or a failed change may be tried again. `states.py` explains the stat
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -183,7 +182,7 @@ def _is_declared(declared: DeclaredClass, resource_id: str) -> bool:
     name = declared.records[resource_id].name
     if resource_id in declared.names_by_id or source_name(name) in declared.awaited:
         return True
-    has_only_lost_label = declared.unselected.get(name) == declared.records[resource_id].selector
+    has_only_lost_label = declared.assignment.unselected.get(name) == declared.records[resource_id].selector
     if has_only_lost_label:
         # If the label returns, a rollback will need the record of the original.
         return True
@@ -204,8 +203,8 @@ def _note_release(declared: DeclaredClass, resource_id: str, observation: Observ
         record.released_for = None
         return record.only_serves_rollback
     if record.released_for is None:
-        record.released_for = declared.finishing_token
-    return record.released_for is not None and record.released_for == declared.finishing_token
+        record.released_for = declared.assignment.finishing_token
+    return record.released_for is not None and record.released_for == declared.assignment.finishing_token
 
 
 def _convert_units(now: float, description: ClassDescription, record: Record) -> None:
@@ -264,8 +263,7 @@ def note_undo_error(now: float, declared: DeclaredClass, record: Record, error: 
     if not isinstance(record.state, Reverting):
         return  # Somebody has carried out the record's tombstone by hand meanwhile.
     if isinstance(error, ResourceStays):  # The controller leaves the resource as it is, so no retry can help.
-        record.handle(now, ErrorNoted(error.message))
-        record.handle(now, UndoEnded(has_changed=False))
+        _drop_undo(now, record, error.message)
     else:
         method = {Undefine: "undefine", Restore: "restore", SetBack: "set"}[type(record.undo or SetBack())]
         declared.note_error(now, record, f"{method} failed: {error.message}")
@@ -289,6 +287,9 @@ class _Review:
     def _is_outdated(self) -> bool:
         """Whether the record's change is about something other than the present declaration of its resource."""
         return self._declared.is_outdated(self._id)
+
+    def _awaits_discovery(self, since: float) -> bool:
+        return self._work.await_discovery(self._now, self._observation, since)
 
     def run(self) -> None:
         """Advance the record as far as possible. Each part may lead to the state that the next one deals with."""
@@ -339,10 +340,7 @@ class _Review:
         record, observation = self._record, self._observation
         is_effect_unknown = state.was_changing and (record.has_something_to_undo or record.is_new)
         if is_effect_unknown and not observation.problem:
-            if observation.listed_at < record.attempts.since:
-                self._work.discover(record.attempts.since)
-                return
-            if observation.is_settling(self._id):
+            if self._awaits_discovery(record.attempts.since) or observation.is_settling(self._id):
                 return
             if observation.is_gone(self._id):
                 record.handle(self._now, NeverCreated())  # This turns an `Undefine` into an empty `SetBack`.
@@ -403,11 +401,7 @@ class _Review:
             _drop_undo(self._now, record, record.error or LEFT_AS_IT_IS)
         elif observation.problem or observation.is_outstanding(self._id):
             record.handle(self._now, ErrorNoted(observation.problem or OUTSTANDING))  # The turn reports this, and ends.
-        elif since > self._now:
-            self._work.plan_at(since)
-        elif observation.listed_at < since:
-            self._work.discover(since)
-        elif not observation.is_settling(self._id):
+        elif not self._awaits_discovery(since) and not observation.is_settling(self._id):
             if observation.is_gone(self._id):
                 return True
             if record.attempts.failures:  # The controller has asked for a retry, but perhaps only after it had begun.
@@ -425,12 +419,7 @@ class _Review:
     def _verify_undo(self) -> None:
         """Judge an undo by a discovery that follows it, and have it repeated if it has had no effect."""
         record, observation = self._record, self._observation
-        observe_at = record.attempts.observe_at
-        if observation.listed_at < observe_at:
-            if observe_at <= self._now:
-                self._work.discover(observe_at)
-            elif observe_at < math.inf:  # It is infinite until the next step asks for the discovery.
-                self._work.plan_at(observe_at)
+        if self._awaits_discovery(record.attempts.observe_at):
             return
         if observation.problem or observation.is_settling(self._id) or record.attempts.awaits_actions:
             return
@@ -483,10 +472,7 @@ class _Review:
         observation = self._observation
         actual = observation.attributes(self._id)
         is_partly_unreadable = actual is not None and not entry.target.values.keys() <= actual.keys()
-        if observation.problem or is_partly_unreadable:
-            return None
-        if observation.listed_at < self._record.attempts.since:
-            self._work.discover(self._record.attempts.since)  # The last discovery is older than the undo.
+        if observation.problem or is_partly_unreadable or self._awaits_discovery(self._record.attempts.since):
             return None
         # For a resource that does not exist, `actual` is None, and the digest identifies that.
         values = [actual[name] for name in sorted(entry.target.values)] if actual else actual
