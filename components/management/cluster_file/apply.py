@@ -538,7 +538,7 @@ def _list_irreversible(plan: Plan, file: ClusterFile) -> list[str]:
     """Name the resources for which a plan has an irreversible step, each with its node."""
     confirmed = set(file.undefine)
     steps = {
-        f"{row.cls} {row.key} on {node}"
+        f"{row.cls} {row.key or row.name} on {node}"
         for row in plan.node_changes
         for node in row.nodes
         # The mark of a released resource is about its removal, which happens only if it is confirmed.

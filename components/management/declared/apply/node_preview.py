@@ -24,7 +24,7 @@ from .....config.utilities.suggestions import format_some
 from .....controllers.schema.content import is_content_reference
 from .....errors import BadAttribute, CoveyError, NoVerb, ResourceNotFound, Timeout
 from ....client.features import has_feature
-from ....interfaces.cluster_file import NODE_IS_OFFLINE, RESTORED_FROM_COPY, RETURNS_FROM_COPY, NodeChange
+from ....interfaces.cluster_file import COPY_UNKNOWN, NODE_IS_OFFLINE, RESTORED_FROM_COPY, RETURNS_FROM_COPY, NodeChange
 from ....interfaces.declarations import controller_of
 from ....interfaces.resources import DeclaredChange
 from ....resources.actors.directory import ActorDirectory
@@ -78,8 +78,10 @@ class NodePreview:
         self._contents = contents
         self._directory = directory
         self._decisions = decisions
+        restorable = {cls: each for cls, each in apply.classes.items() if any(map(is_restorable, each))}
+        self._data_classes = {cls: each for cls, each in restorable.items() if not decisions.is_file(cls)}
 
-    async def run(self) -> list[NodeChange]:
+    async def run(self, *, is_held: bool) -> list[NodeChange]:
         """Return the rows of all nodes and actors, with equal ones merged, and fill `warnings`."""
         nodes = self._apply.nodes_and_actors
         # A check on the nodes reads their secret files, so the caller needs the role that the changes require.
@@ -94,7 +96,8 @@ class NodePreview:
                     self._warn(node, warning)
         self._add_shared_warnings(list(nodes))
         await self._warn_about_older_nodes(rows_by_node)
-        merged = _merge_rows(rows_by_node, self._decisions)
+        # After a restore, a resource may have been deleted although it is declared.
+        merged = self._merge_rows(rows_by_node, existing={} if is_held else self._apply.before)
         if self._file.is_rollback:
             self._warn_about_unrestored(merged)
         return merged
@@ -274,8 +277,7 @@ class NodePreview:
         """Warn if the plan removes or restores a resource with a saved copy, and some node would repeat that."""
         classes = {cls for cls, _, _ in self._file.undefine}
         classes |= {row.cls for rows in rows_by_node.values() for row in rows if row.note == RETURNS_FROM_COPY}
-        restorable = [cls for cls in classes if any(map(is_restorable, self._apply.classes.get(cls, ())))]
-        if all(map(self._decisions.is_file, restorable)):
+        if classes.isdisjoint(self._data_classes):
             return
         if not await has_feature(self._apply.bus, ResourcesCapability.SINGLE_ATTEMPTS.name):
             self.warnings.append(OLDER_NODES_RETRY)
@@ -300,27 +302,31 @@ class NodePreview:
                     f"{row.cls} {row.key} stays as it is; with --undefine, covey gives back what it has found"
                 )
 
+    def _merge_rows(self, rows: Mapping[str, Sequence[DeclaredChange]], existing: _Declarations) -> list[NodeChange]:
+        """Return each distinct row once, with the nodes that have it, in the order of the declarations' names."""
+        merged: dict[tuple[str, ...], NodeChange] = {}
+        for node, of_node in rows.items():
+            classes = self._data_classes if any(row.action == "unknown" for row in of_node) else {}
+            earlier, later = (declared_resources(each, classes, node) for each in (existing, self._apply.after))
+            new_names = {later[resource].name for resource in later.keys() - earlier.keys()}
+            for row in of_node:
+                change = _as_node_change(row, node, self._decisions, is_new_data=row.name in new_names)
+                # `repr` makes the other fields hashable, and lets one that is unset be sorted with one that is set.
+                identity = (row.name, row.action, row.cls, row.key, row.note, repr(change))
+                merged.setdefault(identity, change).nodes.append(node)
+        return [merged[identity] for identity in sorted(merged)]
 
-def _merge_rows(rows_by_node: Mapping[str, Sequence[DeclaredChange]], decisions: RemovalDecisions) -> list[NodeChange]:
-    """Return each distinct row once, with the nodes that have it, in the order of the declarations' names."""
-    merged: dict[tuple[str, ...], NodeChange] = {}
-    for node, rows in rows_by_node.items():
-        for row in rows:
-            change = _as_node_change(row, node, decisions)
-            # `repr` makes the other fields hashable, and lets one that is unset be sorted with one that is set.
-            identity = (row.name, row.action, row.cls, row.key, row.note, repr(change))
-            merged.setdefault(identity, change).nodes.append(node)
-    return [merged[identity] for identity in sorted(merged)]
 
-
-def _as_node_change(row: DeclaredChange, node: str, decisions: RemovalDecisions) -> NodeChange:
+def _as_node_change(row: DeclaredChange, node: str, decisions: RemovalDecisions, *, is_new_data: bool) -> NodeChange:
     """Convert a row of a node's response to a row of the plan. The caller fills in the list of nodes.
 
+    A creation is irreversible unless it is known to pass over no copy, which no later declaration could restore.
     A `release` row also gets the decision on what `--undefine` would do with its resource.
     """
     note = RESTORED_FROM_COPY if row.note == RETURNS_FROM_COPY else row.note
     change = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, note, row.diffs, row.is_adopted)
-    if row.action == "define" and row.has_copy:  # No later declaration can restore the copy or the original.
+    is_unchecked = (row.action == "unknown" and is_new_data) or COPY_UNKNOWN in (row.warnings or ())
+    if is_unchecked or (row.action == "define" and row.has_copy):
         return replace(change, is_irreversible=True)
     return with_decision(change, decisions.decide(row, node)) if row.action == "release" else change
 

@@ -161,7 +161,7 @@ class DeclarationSection(SectionPlanner):
         last_undeclared = await find_last_undeclared(apply)
         decisions = RemovalDecisions(apply.file, apply.classes, slips, failed_additions, last_undeclared)
         preview = NodePreview(apply, self._contents, self._directory, decisions)
-        rows = [row for row in await preview.run() if row.name not in hidden]
+        rows = [row for row in await preview.run(is_held=self._rollouts.is_held) if row.name not in hidden]
 
         halts = await read_halts(self._bus)
         await apply.add_classes({halt.step.cls for halt in halts})

@@ -23,7 +23,7 @@ from ......controllers.schema.file_declarations import without_empty_bodies
 from ......controllers.schema.key_notation import key_text
 from ......controllers.schema.queries import AssignedResource
 from ......errors import CoveyError
-from .....interfaces.cluster_file import NOT_REMOVABLE, PASSES_OVER_COPY, RETURNS_FROM_COPY
+from .....interfaces.cluster_file import COPY_UNKNOWN, NOT_REMOVABLE, PASSES_OVER_COPY, RETURNS_FROM_COPY
 from .....interfaces.resources import DeclaredChange
 from .....resources.change_roles import requires_admin
 from ...model.declaration import Declaration, interpret
@@ -48,8 +48,6 @@ DISCOVERY_POLL_SECONDS = 0.02
 DIFF_TIMEOUT_SECONDS = 10.0
 
 UNCHECKED_WARNING = "it could not be checked, because its controller did not respond in time"
-
-UNKNOWN_COPIES_WARNING = "its controller cannot tell whether creations of this class pass over copies of deleted data"
 
 
 @dataclass
@@ -223,7 +221,7 @@ class NodePreview:
             if row.action == "define" and copies.get(row.name):
                 marked.append(replace(row, has_copy=True, note=row.note or PASSES_OVER_COPY))
             elif row.action == "define" and row.name == first_unknown:
-                marked.append(replace(row, warnings=[*(row.warnings or ()), UNKNOWN_COPIES_WARNING]))
+                marked.append(replace(row, warnings=[*(row.warnings or ()), COPY_UNKNOWN]))
             else:
                 marked.append(row)
         return marked

@@ -2,9 +2,11 @@
 
 import pytest
 import yaml
+from covey.components.management.declared.apply import section
 from covey.errors import ChangedMeanwhile, Failed, Refused
 from covey.testing import clock, cluster
 from support.declared.stores import site
+from support.nodes.hosted_commands import with_commands
 
 __all__ = ["clock", "cluster", "site"]  # fixtures
 
@@ -57,3 +59,23 @@ def test_a_pending_removal_that_replaces_a_copy_stays_marked_when_an_apply_resum
     site.apply({})
     with pytest.raises(Refused, match="irreversible steps for Account new on n1"):
         apply(site, {}, if_reversible=True)
+
+
+@pytest.mark.parametrize("obstacle", ["discovery", "offline"])
+def test_a_creation_that_cannot_be_checked_is_irreversible_but_an_edit_is_not(site, monkeypatch, obstacle):
+    async def fail(*_):
+        raise Failed("the server is down")
+
+    site.apply(site.entries("found", classes=["Account"]) | site.entries("new", classes=["Account"]))
+    site.apply(site.entries("found", classes=["Account"]))
+    if obstacle == "discovery":
+        monkeypatch.setattr(site.plugin.Accounts, "discover", fail)
+    else:
+        monkeypatch.setattr(section, "list_online", lambda *_: set())
+    harmless = site.entries("found", "edited", ["Account"]) | site.entries("new", classes=["File", "Bucket"])
+    with pytest.raises(Refused, match=r"irreversible steps for Account (Account-)?new on n1; nothing"):
+        apply(site, harmless | site.entries("new", "other", ["Account"]), if_reversible=True)
+    (node,) = with_commands([site.node])
+    shown = node.covey("cluster", "apply", str(site.root / "cluster.yaml"), "--plan").out
+    assert shown.count("irreversible: it may be created anew") == 1
+    assert apply(site, harmless, if_reversible=True, wait=False).changed

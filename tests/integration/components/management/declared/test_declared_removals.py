@@ -8,12 +8,11 @@ import pytest
 import yaml
 from covey.cli.cluster.node_changes import render_node_changes
 from covey.components.client.operations.removals import mark_undefined, resources_to_undefine
-from covey.components.interfaces.cluster_file import PASSES_OVER_COPY, RESTORED_FROM_COPY, RolledBack
+from covey.components.interfaces.cluster_file import COPY_UNKNOWN, PASSES_OVER_COPY, RESTORED_FROM_COPY, RolledBack
 from covey.components.management.declared.apply import cluster_check, removal_plan
 from covey.components.management.declared.apply.removal_decisions import SAVED_FIRST, RemovalDecisions
 from covey.components.management.declared.node.class_decisions import undo
 from covey.components.management.declared.node.execution import journal
-from covey.components.management.declared.node.reporting.previews import UNKNOWN_COPIES_WARNING
 from covey.controllers.api.abilities import Restorable
 from covey.controllers.builtin.file import File
 from covey.errors import CoveyError, Failed, Refused
@@ -261,7 +260,8 @@ def test_a_plan_says_so_if_a_controller_cannot_tell_whether_it_has_a_copy(site, 
         monkeypatch.setattr(site.plugin.Accounts, "has_removal_copy", method)
         one, two = (f"{method.__name__}-{number}" for number in (1, 2))
         created = site.apply(site.entries(one, classes=["Account"]) | site.entries(two, classes=["Account"]))
-        assert sum(UNKNOWN_COPIES_WARNING in each for each in created["warnings"]) == 1, method
+        assert sum(COPY_UNKNOWN in each for each in created["warnings"]) == 1, method
+        assert any(row.get("is_irreversible") for row in created["node_changes"]), method
         deleted = site.apply({})
         for name in (one, two):
             assert column(deleted, name, "is_irreversible")[1], name
