@@ -48,6 +48,10 @@ ACTOR_WAIT_SECONDS = 5.0
 MAX_RENDERED_DIFFS = 20
 """The templates of each node for which a plan shows the difference."""
 
+COPY_ADVICE = (
+    "until then, the earlier values restore the copy if the node has a record of it; "
+    "afterwards, restore it by hand, before another deletion replaces it"
+)
 
 _Declarations = dict[str, Declaration]
 
@@ -257,8 +261,7 @@ class NodePreview:
         # A file loses nothing, because covey deletes a file only if its declaration has the content.
         has_its_data = row.note == RETURNS_FROM_COPY or self._decisions.is_file(row.cls)
         if row.action == "define" and row.has_copy:
-            advice = "if the node still has a record of the copy, declaring the earlier values restores it"
-            yield f"{resource} is created anew, although covey has a copy from its deletion; {advice}"
+            yield f"{resource} is created anew, although covey has a copy from its deletion; {COPY_ADVICE}"
         elif row.action == "define" and self._file.is_rollback and not has_its_data:
             yield f"{resource} is created anew: covey has no copy, so its earlier data is lost"
         elif row.action == "set" and self._file.is_rollback and row.has_copy:

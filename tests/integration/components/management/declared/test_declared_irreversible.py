@@ -79,3 +79,14 @@ def test_a_creation_that_cannot_be_checked_is_irreversible_but_an_edit_is_not(si
     shown = node.covey("cluster", "apply", str(site.root / "cluster.yaml"), "--plan").out
     assert shown.count("irreversible: it may be created anew") == 1
     assert apply(site, harmless, if_reversible=True, wait=False).changed
+
+
+def test_the_warning_of_a_creation_says_that_only_the_admin_can_restore_the_copy_afterwards(site):
+    site.apply(site.entries("new", classes=["Account"]))
+    site.objects["Account"]["new"]["mail"] = "unread"
+    site.apply({})
+    (warning,) = site.apply(site.entries("new", "other", ["Account"]))["warnings"]
+    assert "afterwards, restore it by hand" in warning
+    site.apply(site.entries("new", classes=["Account"]))
+    assert site.objects["Account"]["new"] == {"Content": "ours"}
+    assert site.plugin.copies["new", "removal"]["mail"] == "unread"
