@@ -177,7 +177,7 @@ class DcmCapability:
     HOST_CLAIMS = Capability("0.8.0")
     """`verdict` takes `claim`, and a member records the stranded hosts that call it."""
     IF_REVERSIBLE = Capability("0.9.0")
-    """An apply takes `if_reversible`."""
+    """An apply, a rollback and a resume take `if_reversible`."""
     HALTED_STEPS = Capability("0.9.0")
     """The method `cluster_halted_steps`. An apply takes `attempts`."""
 

@@ -13,7 +13,7 @@ from ..core.options import settings
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from ..core.waiting import confirm, yes_option
-from .confirmation import effects_table
+from .confirmation import effects_table, if_reversible_option
 from .node_changes import render_node_changes
 from .settings_file import TIMEOUT_SECONDS
 
@@ -23,14 +23,16 @@ if TYPE_CHECKING:
 
 @standalone_command("resume", examples=["covey cluster resume --plan", "covey cluster resume"])
 @click.option("--plan", is_flag=True, help="Only show what would happen.")
+@if_reversible_option
 @yes_option
-def command(plan: bool, yes: bool) -> int:
+def command(plan: bool, if_reversible: bool, yes: bool) -> int:
     """Let a cluster act again after `covey registry restore --hold`.
 
     The nodes then roll the declared resources out, and start, adopt or stop the failover services. Before that, you can
     correct the settings with `covey cluster apply`, and keep a service down with `covey failover stop`.
 
-    On a terminal, this shows the plan and asks. If the plan changes meanwhile, the cluster stays held.
+    On a terminal, this shows the plan and asks. If the plan changes meanwhile, the cluster stays held. A script is not
+    asked, so pass --if-reversible there.
     """
     shown: list[Resumed] = []
 
@@ -38,9 +40,12 @@ def command(plan: bool, yes: bool) -> int:
         from msgspec import UNSET
         from msgspec.structs import replace
 
+        from ...components.client.operations.settings_change import newer_options
         from ..queue.calls import warn_of_restored_jobs
 
-        result = await session.dcm().cluster_resume(plan=plan, confirmed=shown[0].digest if shown else None)
+        confirmed = shown[0].digest if shown else None
+        with newer_options(if_reversible=if_reversible or None) as options:
+            result = await session.dcm().cluster_resume(plan=plan, confirmed=confirmed, **options)
         if not shown:
             session.warnings += result.warnings or ()
         if plan and result.hold is not None:

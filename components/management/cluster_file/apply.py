@@ -526,20 +526,25 @@ def _require_role(request: Request, plan: Plan) -> None:
     raise Denied(message, f"an admin must {' and '.join(steps)}")
 
 
-def _require_reversible(plan: Plan, file: ClusterFile) -> None:
-    if steps := _list_irreversible(plan, file):
+def require_reversible_rows(rows: Sequence[NodeChange], undefine: Sequence[tuple[str, str, str]] = ()) -> None:
+    """Raise Refused if a row is an irreversible step. `undefine` has the confirmed removals."""
+    if steps := _list_irreversible(rows, undefine):
         message = f"the plan has irreversible steps for {format_some(steps)}; nothing was changed"
         raise Refused(message, "to see them, use --plan instead of --if-reversible")
+
+
+def _require_reversible(plan: Plan, file: ClusterFile) -> None:
+    require_reversible_rows(plan.node_changes, file.undefine)
     if OLDER_NODES_RETRY in plan.warnings:
         raise Refused(f"{OLDER_NODES_RETRY}; nothing was changed", "upgrade all nodes first")
 
 
-def _list_irreversible(plan: Plan, file: ClusterFile) -> list[str]:
+def _list_irreversible(rows: Sequence[NodeChange], undefine: Sequence[tuple[str, str, str]]) -> list[str]:
     """Name the resources for which a plan has an irreversible step, each with its node."""
-    confirmed = set(file.undefine)
+    confirmed = set(undefine)
     steps = {
         f"{row.cls} {row.key or row.name} on {node}"
-        for row in plan.node_changes
+        for row in rows
         for node in row.nodes
         # The mark of a released resource is about its removal, which happens only if it is confirmed.
         if row.is_irreversible and (row.action != "release" or (row.cls, row.key, node) in confirmed)
@@ -562,7 +567,7 @@ def _digest(plan: Plan, file: ClusterFile) -> str:
     # A call may begin or end while the user is asked, which must not make a confirmed cancellation fail.
     cancelled = [msgspec.structs.replace(each, is_in_flight=msgspec.UNSET) for each in plan.cancelled_removals]
     halted = sorted(row.halted_step for row in plan.node_changes if row.halted_step)  # They alter what a removal loses.
-    confirmed = [changes, interruptions, cancelled, halted, _list_irreversible(plan, file)]
+    confirmed = [changes, interruptions, cancelled, halted, _list_irreversible(plan.node_changes, file.undefine)]
     return hashlib.sha256(msgspec.json.encode(confirmed, order="sorted")).hexdigest()
 
 

@@ -28,7 +28,7 @@ from ...interfaces.rollouts import FAILED_STATES
 from ...sections.versions import HEAD_KEY
 from ..declared.apply.pending_plan import may_lose_data
 from ..declared.store.removals import read_removals
-from .apply import ClusterFileHandlers
+from .apply import ClusterFileHandlers, require_reversible_rows
 from .history.recorder import SettingsHistory
 from .planners import not_running_error
 from .service_prerequisites import plan_prerequisites_after_hold
@@ -66,18 +66,21 @@ class HoldHandlers:
         self._history = history
 
     @verb(Role.OPERATOR)
-    async def cluster_resume(self, request: Request, *, plan: bool = False, confirmed: str | None = None) -> Resumed:
+    async def cluster_resume(
+        self, request: Request, *, plan: bool = False, confirmed: str | None = None, if_reversible: bool = False
+    ) -> Resumed:
         """End the hold after a restore, which needs the role admin. `plan` only reports what would follow.
 
-        Raises ChangedMeanwhile if `confirmed` is not the `digest` of the current plan.
+        Raises ChangedMeanwhile if `confirmed` is not the `digest` of the current plan. With `if_reversible`, raises
+        Refused if the plan has an irreversible step.
         """
         self._rpc.require_online("resume the cluster")
         if plan:
-            return (await self._plan(request, plan=True))[0]
+            return (await self._plan(request, plan=True, if_reversible=if_reversible))[0]
         async with self._rpc.audited(request, "cluster_resume"):
             if request.role < Role.ADMIN:
                 raise Denied("resuming the cluster requires the role admin; nothing was changed")
-            result, transaction = await self._plan(request, plan=False)
+            result, transaction = await self._plan(request, plan=False, if_reversible=if_reversible)
             if result.hold is None:
                 return result
             transaction["then"] += await self._plan_rollout(result.node_changes)
@@ -88,7 +91,7 @@ class HoldHandlers:
                 )
             return result
 
-    async def _plan(self, request: Request, *, plan: bool) -> tuple[Resumed, Transaction]:
+    async def _plan(self, request: Request, *, plan: bool, if_reversible: bool) -> tuple[Resumed, Transaction]:
         """Return the result, and a transaction that ends the hold unless the settings have changed since."""
         with suppress(CoveyError):  # Otherwise the version that records the restore might be added during the prompt.
             await self._history.catch_up()
@@ -98,8 +101,12 @@ class HoldHandlers:
         transaction = Transaction(compare=compare, then=[{"op": "delete", "key": HOLD_KEY}])
         if value is None:
             return Resumed(plan=plan, hold=None, node_changes=[], services=[], digest=""), transaction
-        declared = await self._files.cluster_apply(request, text=UNCHANGED_DECLARATIONS, plan=True)
+        declared = await self._files.cluster_apply(
+            request, text=UNCHANGED_DECLARATIONS, plan=True, if_reversible=if_reversible
+        )
         node_changes = [*(declared.node_changes or ()), *await self._plan_removals()]
+        if if_reversible:
+            require_reversible_rows(node_changes)
         services = await self._plan_services(probe=not plan)
         result = Resumed(
             plan=plan,

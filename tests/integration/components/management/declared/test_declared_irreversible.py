@@ -2,6 +2,8 @@
 
 import pytest
 import yaml
+from covey.bus.rpc.client import connect
+from covey.components.interfaces.hold import HOLD_KEY
 from covey.components.management.declared.apply import section
 from covey.errors import ChangedMeanwhile, Failed, Refused
 from covey.testing import clock, cluster
@@ -90,3 +92,27 @@ def test_the_warning_of_a_creation_says_that_only_the_admin_can_restore_the_copy
     site.apply(site.entries("new", classes=["Account"]))
     assert site.objects["Account"]["new"] == {"Content": "ours"}
     assert site.plugin.copies["new", "removal"]["mail"] == "unread"
+
+
+def test_resume_with_if_reversible_keeps_the_hold_while_a_creation_may_pass_over_a_copy(site, monkeypatch):
+    async def hold():
+        async with connect(site.node.state, component=True) as bus:
+            await bus.call("registry", "put", key=HOLD_KEY, value={"since": "2026-01-01T00:00:00.000Z"})
+
+    async def fail(*_):
+        raise Failed("the server is down")
+
+    site.apply(site.entries("new", classes=["Account"]))
+    site.node.run(hold())
+    site.node.clock.advance("1s")
+    site.plugin.copies["new", "removal"] = site.objects["Account"].pop("new")
+    (node,) = with_commands([site.node])
+    for discover in (fail, site.plugin.Accounts.discover):
+        monkeypatch.setattr(site.plugin.Accounts, "discover", discover)
+        site.node.clock.advance("70s")
+        refused = node.covey("cluster", "resume", "--if-reversible")
+        assert (refused.code, "irreversible steps for Account new on n1" in refused.err) == (5, True)
+    assert site.contents("new")[1] is None
+    site.objects["Account"]["new"] = site.plugin.copies["new", "removal"]
+    site.node.clock.advance("70s")
+    assert "the cluster has resumed" in node.covey("cluster", "resume", "--if-reversible").out
