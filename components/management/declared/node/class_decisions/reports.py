@@ -54,7 +54,7 @@ KEEPS_CHANGING = "it was corrected three times in five minutes, so something els
 MAX_NODE_DIFF_LINES = 50
 MAX_PROBLEM_LENGTH = 500
 
-MAY_BE_DAMAGED = "a failed attempt to remove it may have damaged it, and its saved copy is not restored"
+MAY_BE_DAMAGED = "an attempt to remove it may have damaged it; its copy is restored only if that attempt deletes it"
 MAY_NOT_RETURN = "it is being created with other values, and returns from its saved copy only if that fails"
 MAY_BE_OTHER_COPY = "the options of its controller have changed since its deletion, so its copy may be another's"
 
