@@ -88,6 +88,9 @@ class RemovingChange:
         if not self._pending:
             return
         hint = "see `covey cluster rollout status` and `covey cluster drift`; `covey resource keep` gives up"
+        names = _name_resources(self._pending)
+        operation.timeout_message = f"the settings were applied, but the removal of {names} has not finished in time"
+        operation.timeout_hint = f"the removal goes on; {hint}"
         if failures := await _wait_for_removals(operation, self._pending):
             with suppress(CoveyError):  # The cause may be another declaration.
                 rollout = await operation.resources().rollout_status()

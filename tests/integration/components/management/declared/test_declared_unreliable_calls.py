@@ -10,7 +10,7 @@ import pytest
 import yaml
 from covey.components.management.declared.node.execution.change_sender import ChangeSender
 from covey.components.management.declared.node.execution.surroundings import Surroundings
-from covey.errors import Failed, Refused
+from covey.errors import Failed, Refused, Timeout
 from covey.testing import clock, cluster
 from support.declared.stores import column, site
 
@@ -112,6 +112,17 @@ def test_a_rollback_waits_for_a_removal_that_has_timed_out_and_restores_the_copy
     undefine.release()
     assert site.objects["Account"]["new"] == {"Content": "ours", "mail": "unread"}
     assert (rollout_state(site), drift(site)) == ("complete", [])
+
+
+def test_a_timeout_during_a_removal_says_that_the_settings_were_applied(site, hang):
+    site.apply(site.entries("new", classes=["Account"]))
+    undefine = hang("undefine")
+    path = site.root / "cluster.yaml"
+    path.write_text("{covey: 1, resources: {}}")
+    with pytest.raises(Timeout, match="the settings were applied, but the removal of Account new on n1"):
+        site.node.run(site.node.bus.cluster.apply(path, prune=True, undefine=True, yes=True, wait=False, timeout=3))
+    undefine.release()
+    assert site.contents("new")[1] is None
 
 
 def test_keeping_a_resource_says_that_its_removal_is_in_flight(site, hang):
