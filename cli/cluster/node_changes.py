@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 undefine_option = click.option(
     "--undefine",
     is_flag=True,
-    help="Also remove the resources that are no longer declared, with their data, and wait for that even without --wait.",
+    help="Also remove the resources that are no longer declared, with their data. Waits even without --wait.",
 )
 
 

@@ -48,10 +48,6 @@ ACTOR_WAIT_SECONDS = 5.0
 MAX_RENDERED_DIFFS = 20
 """The templates of each node for which a plan shows the difference."""
 
-COPY_ADVICE = (
-    "until then, the earlier values restore the copy if the node has a record of it; "
-    "afterwards, restore it by hand, before another deletion replaces it"
-)
 
 _Declarations = dict[str, Declaration]
 
@@ -218,13 +214,12 @@ class NodePreview:
         """Return a row for each template that would change its file on a node, or that would fail there."""
         names = list(templates)
         # Other declarations lose only their diffs, since their preview has already said whether they would fail.
-        untried = [name for name in names[MAX_RENDERED_DIFFS:] if _has_content(templates[name])]
+        untried = [name for name in names[MAX_RENDERED_DIFFS:] if _list_contents(templates[name])]
         self._warn_unrendered(node, untried, f"a plan renders {MAX_RENDERED_DIFFS} at most")
         templates = {name: templates[name] for name in names[:MAX_RENDERED_DIFFS]}
         if not templates:
             return {}
-        values = [value for each in templates.values() for value in each.values.values()]
-        references = set(filter(is_content_reference, values))
+        references = {reference for each in templates.values() for reference in _list_contents(each)}
         try:
             contents = [await self._contents.read(reference) for reference in sorted(references)]
             peer = call_peer(self._apply.bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
@@ -261,7 +256,8 @@ class NodePreview:
         # A file loses nothing, because covey deletes a file only if its declaration has the content.
         has_its_data = row.note == RETURNS_FROM_COPY or self._decisions.is_file(row.cls)
         if row.action == "define" and row.has_copy:
-            yield f"{resource} is created anew, although covey has a copy from its deletion; {COPY_ADVICE}"
+            advice = "until then, declaring the earlier values may restore the copy; afterwards, restore it by hand"
+            yield f"{resource} is created anew, although covey has a copy from its deletion; {advice}"
         elif row.action == "define" and self._file.is_rollback and not has_its_data:
             yield f"{resource} is created anew: covey has no copy, so its earlier data is lost"
         elif row.action == "set" and self._file.is_rollback and row.has_copy:
@@ -280,9 +276,8 @@ class NodePreview:
         """Warn if the plan removes or restores a resource with a saved copy, and some node would repeat that."""
         classes = {cls for cls, _, _ in self._file.undefine}
         classes |= {row.cls for rows in rows_by_node.values() for row in rows if row.note == RETURNS_FROM_COPY}
-        if classes.isdisjoint(self._data_classes):
-            return
-        if not await has_feature(self._apply.bus, ResourcesCapability.SINGLE_ATTEMPTS.name):
+        has_data_step = not classes.isdisjoint(self._data_classes)
+        if has_data_step and not await has_feature(self._apply.bus, ResourcesCapability.SINGLE_ATTEMPTS.name):
             self.warnings.append(OLDER_NODES_RETRY)
 
     def _warn_about_failed_definition(self, node: str, row: DeclaredChange) -> None:
@@ -339,8 +334,8 @@ def _without_host_details(row: DeclaredChange) -> DeclaredChange:
     return replace(row, warnings=UNSET, stays=UNSET, overwritten=UNSET)
 
 
-def _has_content(declaration: Declaration) -> bool:
-    return any(map(is_content_reference, declaration.values.values()))
+def _list_contents(declaration: Declaration) -> list[str]:
+    return list(filter(is_content_reference, declaration.values.values()))
 
 
 def _concerning(node: str, declarations: Mapping[str, Declaration]) -> _Declarations:

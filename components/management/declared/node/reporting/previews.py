@@ -216,14 +216,12 @@ class NodePreview:
         creations = [row for row in rows if row.action == "define" and row.note != RETURNS_FROM_COPY]
         copies = await self._ask_for_copies(creations, declared)
         first_unknown = next((name for name, has_copy in copies.items() if has_copy is None), None)
-        marked = []
-        for row in rows:
+        marked = list(rows)
+        for index, row in enumerate(rows):
             if row.action == "define" and copies.get(row.name):
-                marked.append(replace(row, has_copy=True, note=row.note or PASSES_OVER_COPY))
+                marked[index] = replace(row, has_copy=True, note=row.note or PASSES_OVER_COPY)
             elif row.action == "define" and row.name == first_unknown:
-                marked.append(replace(row, warnings=[*(row.warnings or ()), COPY_UNKNOWN]))
-            else:
-                marked.append(row)
+                marked[index] = replace(row, warnings=[*(row.warnings or ()), COPY_UNKNOWN])
         return marked
 
     async def _mark_replaced_copies(self, rows: list[DeclaredChange], declared: DeclaredClass) -> list[DeclaredChange]:

@@ -109,10 +109,10 @@ def test_resume_with_if_reversible_keeps_the_hold_while_a_creation_may_pass_over
     (node,) = with_commands([site.node])
     for discover in (fail, site.plugin.Accounts.discover):
         monkeypatch.setattr(site.plugin.Accounts, "discover", discover)
-        site.node.clock.advance("70s")
+        site.node.call("resources", "refresh")
         refused = node.covey("cluster", "resume", "--if-reversible")
         assert (refused.code, "irreversible steps for Account new on n1" in refused.err) == (5, True)
     assert site.contents("new")[1] is None
     site.objects["Account"]["new"] = site.plugin.copies["new", "removal"]
-    site.node.clock.advance("70s")
+    site.node.call("resources", "refresh")
     assert "the cluster has resumed" in node.covey("cluster", "resume", "--if-reversible").out

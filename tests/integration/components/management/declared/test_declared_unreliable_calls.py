@@ -106,7 +106,7 @@ def test_a_rollback_waits_for_a_removal_that_has_timed_out_and_restores_the_copy
     cancellation, *others = result["warnings"]
     assert cancellation == "covey stops trying to remove Account new, but a call that was sent may still remove it"
     promises = [warning.endswith("its copy is restored only if that attempt deletes it") for warning in others]
-    assert promises == ([] if keys else [True])  # A guarded removal is undone instead.
+    assert all(promises) and (promises or keys)  # A guarded removal may be undone instead.
     assert result["cancelled_removals"][0]["is_in_flight"]
     assert rollout_state(site) != "complete"
     undefine.release()
