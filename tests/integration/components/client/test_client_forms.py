@@ -59,7 +59,8 @@ def test_both_forms_of_a_class_have_the_same_members_and_parameters(name: str) -
 
 
 def test_both_ways_to_connect_have_the_same_parameters() -> None:
-    assert parameters(covey.connect_sync) == parameters(covey.connect)
+    *shared, (last_name, _, _) = parameters(covey.connect_sync)
+    assert (shared, last_name) == (parameters(covey.connect), "loop")  # An asyncio connection has its caller's loop.
 
 
 def public_functions() -> Iterator[Any]:
