@@ -106,6 +106,7 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         ),
         (1, [*DELETED, ("pause_soon", 1168, 0), ("declare", 4, 1), step("declare")]),
         (35, [BOTH, step("edit_and_drop", 7), ("delete_by_hand", 1, 3), step("roll_back"), step("rename")]),
+        (1, [step("declare", 6), HALF_RESTORATION, step("roll_back"), step("declare"), step("roll_back")]),
     ],
     ids=[
         "a declaration is dropped during its save",
@@ -117,6 +118,7 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         "a turn fails during a call that succeeds",
         "the earlier values are declared during a creation with other ones",
         "a declaration is renamed after it was given up",
+        "a found database that has never matched returns from its copy",
     ],
 )
 def test_an_episode_that_once_broke_a_promise(variant, episode, world):

@@ -137,8 +137,9 @@ class PlannedChange:
             record.is_original_saved = True
             record.removed_digest = ""  # The new copy replaces the original that was kept from an earlier removal.
             self._has_saved_original = True
-            if record.is_new and self.assessment.state != "missing":
-                # A failed `define` may have met somebody else's resource, which a rollback now restores.
+            if (record.is_new or self._declared.restores_deleted) and self.assessment.state != "missing":
+                # A rollback now restores the resource. Neither a failed `define` that has met it, nor a later return
+                # from its copy, makes it covey's creation.
                 record.adopted_digest = self.entry.declaration.digest
 
     @property
