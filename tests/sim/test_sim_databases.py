@@ -107,6 +107,17 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         (1, [*DELETED, ("pause_soon", 1168, 0), ("declare", 4, 1), step("declare")]),
         (35, [BOTH, step("edit_and_drop", 7), ("delete_by_hand", 1, 3), step("roll_back"), step("rename")]),
         (1, [step("declare", 6), HALF_RESTORATION, step("roll_back"), step("declare"), step("roll_back")]),
+        (
+            7,
+            [
+                step("declare", 7),
+                step("edit_and_drop", 7),
+                step("roll_back"),
+                step("delete_by_hand"),
+                step("declare"),
+                step("roll_back"),
+            ],
+        ),
     ],
     ids=[
         "a declaration is dropped during its save",
@@ -119,6 +130,7 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         "the earlier values are declared during a creation with other ones",
         "a declaration is renamed after it was given up",
         "a found database that has never matched returns from its copy",
+        "a database is created after a halted return to its original",
     ],
 )
 def test_an_episode_that_once_broke_a_promise(variant, episode, world):

@@ -94,8 +94,10 @@ class PlannedChange:
         is_untrusted = self._leaves_resource or record.is_restoring
         if not self._declared.is_restorable or self.assessment.is_resend or is_untrusted:
             return points
+        # An original that is left from a halted removal would make a rollback overwrite what this creates.
+        is_creation = self._declared.restores_deleted and self.assessment.action == "define" and not record.is_new
         # A resource that covey has created before its class became restorable has no original.
-        needs_original = not record.is_original_saved and not record.is_created
+        needs_original = (is_creation or not record.is_original_saved) and not record.is_created
         # The copy before a repair would say that the resource does not exist, and a rollback would then delete it.
         is_repair = self.assessment.action == "define" and self._is_known_to_have_existed
         # Restoring data that were saved a moment ago could only lose what was written since.
