@@ -118,6 +118,7 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
                 step("roll_back"),
             ],
         ),
+        (7, [step("declare"), ("crash_soon", 1912, 0), step("roll_back"), step("declare", 4), step("roll_back")]),
     ],
     ids=[
         "a declaration is dropped during its save",
@@ -131,6 +132,7 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         "a declaration is renamed after it was given up",
         "a found database that has never matched returns from its copy",
         "a database is created after a halted return to its original",
+        "a copy replaces an original whose restoration is in doubt",
     ],
 )
 def test_an_episode_that_once_broke_a_promise(variant, episode, world):

@@ -241,6 +241,8 @@ class PlannedChange:
             record.note = ""  # It says why an earlier removal has left the resource in place.
         elif self._takes_removal_back:
             record.take_removal_back()
+        elif record.halted and record.halted.removal and record.is_restoring and not record.is_created:
+            record.adopted_digest = self.entry.declaration.digest  # Its removal has not ended, so it stays adopted.
         elif self.assessment.action == "set" and self._declared.is_restorable:
             self._keep_earlier_values(record, observation)
         elif self.assessment.action == "set":
