@@ -119,6 +119,16 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
             ],
         ),
         (7, [step("declare"), ("crash_soon", 1912, 0), step("roll_back"), step("declare", 4), step("roll_back")]),
+        (
+            8,
+            [
+                step("declare", 8),
+                fault("break_restoration", Fault.NO_EFFECT),
+                step("edit_and_drop", 6),
+                fault("break_restoration", Fault.RETRY_HALFWAY),
+                step("roll_back"),
+            ],
+        ),
     ],
     ids=[
         "a declaration is dropped during its save",
@@ -133,6 +143,7 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         "a found database that has never matched returns from its copy",
         "a database is created after a halted return to its original",
         "a copy replaces an original whose restoration is in doubt",
+        "the rollout halts before a permitted restoration is made",
     ],
 )
 def test_an_episode_that_once_broke_a_promise(variant, episode, world):

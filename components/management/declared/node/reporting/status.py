@@ -71,7 +71,8 @@ class NodeStatus:
         items = {}
         for step in reports.list_halted(self._workload.classes):
             verdict = self._workload.assignment.verdicts.get(step.id)
-            is_decided = verdict == "keep" or (verdict == "restore" and step.name in self._mirror.declarations)
+            may_go_on = step.name in self._mirror.declarations and not self._rollout_obstacle(step.name)
+            is_decided = verdict == "keep" or (verdict == "restore" and may_go_on)
             if step.is_restoring and not is_decided and step.resource not in removals:
                 items[step.resource] = DeclaredDifference(
                     step.name, *step.resource, "failed", [], step.describe(), step.hint
@@ -183,7 +184,7 @@ class NodeStatus:
         return record.undo is None or not self._is_in_turn
 
     def _rollout_obstacle(self, name: str) -> str:
-        """Return why the rollout keeps this node from carrying out a removal, or ""."""
+        """Return why the rollout keeps this node from carrying out a removal or a declaration, or ""."""
         if self._mirror.held:
             return HELD  # After a restore, nothing may change until `covey cluster resume`.
         rollout = self._mirror.rollout
