@@ -129,6 +129,16 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
                 step("roll_back"),
             ],
         ),
+        (
+            0,
+            [
+                *DELETED,
+                fault("break_restoration", Fault.NO_EFFECT),
+                step("declare"),
+                fault("break_restoration", Fault.RETRY_HALFWAY),
+                step("apply_again"),
+            ],
+        ),
     ],
     ids=[
         "a declaration is dropped during its save",
@@ -144,6 +154,7 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         "a database is created after a halted return to its original",
         "a copy replaces an original whose restoration is in doubt",
         "the rollout halts before a permitted restoration is made",
+        "a marked restoration asks for a retry after it has begun",
     ],
 )
 def test_an_episode_that_once_broke_a_promise(variant, episode, world):

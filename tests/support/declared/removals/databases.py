@@ -302,6 +302,8 @@ class DatabaseHost(ModelledNode):
             if fault not in _ENDS_HALFWAY:
                 self._do_second_half(attempt, key, copy)
         await self._pass_point()
+        if fault is Fault.RETRY_HALFWAY:
+            self._ledger.note_retry(attempt)
         if fault in _ERRORS:
             if request.what == "undefine":
                 self._expect(key, None)

@@ -49,6 +49,8 @@ class Account:
     restores_original: bool = False
     """Whether the last confirmed removal does."""
     may_undo: bool = False
+    is_overwriting_postponed: bool = False
+    """Whether the controller has asked for a retry of a marked return. That uses no attempt."""
     has_fresh_copy: bool = False
     """Whether there is a copy that no attempt and no cancellation has followed."""
     failed_step: str = ""
@@ -120,6 +122,7 @@ class Ledger:
         """A node that lags behind may still restore a database that is gone, but overwrites none."""
         account = self.accounts[host, key]
         account.promised_rows = frozenset()
+        account.is_overwriting_postponed = False
         if RETURN in account.permits:
             account.permits[RETURN] = Permit()
 
@@ -171,6 +174,9 @@ class Ledger:
         account = self.accounts[host, key]
         step = RETURN if point == "removal" else REMOVAL
         permit = account.permits.pop(step, None)
+        if step == RETURN and account.is_overwriting_postponed:
+            permit = Permit(is_marked=True)
+        account.is_overwriting_postponed = False
         if step == RETURN and account.may_undo and not permit:
             permit = Permit()
             self.unsuccessful_attempts += 1
@@ -206,6 +212,10 @@ class Ledger:
         account.promised_rows = frozenset()
         account.is_decided = account.is_declined = True
         self.unsuccessful_attempts += 1
+
+    def note_retry(self, attempt):
+        is_overwriting = attempt.step == RETURN and attempt.permit.is_marked
+        self.accounts[attempt.host, attempt.key].is_overwriting_postponed = is_overwriting
 
     def note_success(self, attempt):
         self.accounts[attempt.host, attempt.key].failed_step = ""
