@@ -29,6 +29,7 @@ from .events import EventReader
 from .handler import BodyHandler, Connections, Function, make_method, needs_blocking_connection, run_on_own_thread
 from .jobs import QueuePlan, check_can_work, working
 from .listing import list_subscriptions
+from .process import enable_loggers
 from .scheduler import Scheduler
 from .unhandled import UnhandledJobs
 
@@ -92,6 +93,7 @@ class Copy:
     @asynccontextmanager
     async def running(self, state: State, cluster: str | None, copies: list[Copy]) -> AsyncIterator[covey.Connection]:
         """Run for the duration of the context, as one of `copies`. A failure cancels the block, and is then raised."""
+        self._loop = asyncio.get_running_loop()
         copies.append(self)
         self._stack.callback(copies.remove, self)
         try:
@@ -100,7 +102,7 @@ class Copy:
                 if self._failure:
                     raise self._failure
                 log.info("the app '%s' is ready", self.name)
-                running_copies[self] = asyncio.get_running_loop()
+                running_copies[self] = self._loop
                 async with asyncio.timeout(None) as self._interruption:
                     yield self.connections.asyncio
             finally:
@@ -113,6 +115,13 @@ class Copy:
         if self._failure:
             raise self._failure
 
+    def is_on_own_loop(self) -> bool:
+        """Whether the caller runs on this copy's event loop."""
+        try:
+            return asyncio.get_running_loop() is self._loop
+        except RuntimeError:
+            return False
+
     def _fail(self, error: BaseException) -> None:
         """Stop the app, because it can no longer work."""
         if self._failure is None:
@@ -124,6 +133,7 @@ class Copy:
     # --- starting -------------------------------------------------------------------------------------------
 
     async def _start(self, state: State, cluster: str | None) -> None:
+        enable_loggers()
         if not self.handlers.functions():
             log.warning("the app '%s' has no handlers; import the modules that define them before it starts", self.name)
         threads = self._stack.enter_context(closing(covey.HandlerThreads(self.name, THREAD_COUNT)))
@@ -188,6 +198,7 @@ class Copy:
             raise covey.UsageError("`lifespan` must return an async context manager", "use @asynccontextmanager")
         stack = AsyncExitStack()
         self.exposed["context"] = await stack.enter_async_context(lifespan)
+        enable_loggers()  # The lifespan may have configured logging.
         self._stack.push_async_callback(self._leave_lifespan, stack)
 
     async def _subscribe(self, topic: str, handler: BodyHandler, threads: covey.HandlerThreads) -> EventReader:

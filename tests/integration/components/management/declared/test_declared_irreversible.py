@@ -2,9 +2,13 @@
 
 import pytest
 import yaml
+from covey.bus.rpc.client import connect
+from covey.components.interfaces.hold import HOLD_KEY
+from covey.components.management.declared.apply import section
 from covey.errors import ChangedMeanwhile, Failed, Refused
 from covey.testing import clock, cluster
 from support.declared.stores import site
+from support.nodes.hosted_commands import with_commands
 
 __all__ = ["clock", "cluster", "site"]  # fixtures
 
@@ -57,3 +61,58 @@ def test_a_pending_removal_that_replaces_a_copy_stays_marked_when_an_apply_resum
     site.apply({})
     with pytest.raises(Refused, match="irreversible steps for Account new on n1"):
         apply(site, {}, if_reversible=True)
+
+
+@pytest.mark.parametrize("obstacle", ["discovery", "offline"])
+def test_a_creation_that_cannot_be_checked_is_irreversible_but_an_edit_is_not(site, monkeypatch, obstacle):
+    async def fail(*_):
+        raise Failed("the server is down")
+
+    site.apply(site.entries("found", classes=["Account"]) | site.entries("new", classes=["Account"]))
+    site.apply(site.entries("found", classes=["Account"]))
+    if obstacle == "discovery":
+        monkeypatch.setattr(site.plugin.Accounts, "discover", fail)
+    else:
+        monkeypatch.setattr(section, "list_online", lambda *_: set())
+    harmless = site.entries("found", "edited", ["Account"]) | site.entries("new", classes=["File", "Bucket"])
+    with pytest.raises(Refused, match=r"irreversible steps for Account (Account-)?new on n1; nothing"):
+        apply(site, harmless | site.entries("new", "other", ["Account"]), if_reversible=True)
+    (node,) = with_commands([site.node])
+    shown = node.covey("cluster", "apply", str(site.root / "cluster.yaml"), "--plan").out
+    assert shown.count("irreversible: it may be created anew") == 1
+    assert apply(site, harmless, if_reversible=True, wait=False).changed
+
+
+def test_the_warning_of_a_creation_says_that_only_the_admin_can_restore_the_copy_afterwards(site):
+    site.apply(site.entries("new", classes=["Account"]))
+    site.objects["Account"]["new"]["mail"] = "unread"
+    site.apply({})
+    (warning,) = site.apply(site.entries("new", "other", ["Account"]))["warnings"]
+    assert "afterwards, restore it by hand" in warning
+    site.apply(site.entries("new", classes=["Account"]))
+    assert site.objects["Account"]["new"] == {"Content": "ours"}
+    assert site.plugin.copies["new", "removal"]["mail"] == "unread"
+
+
+def test_resume_with_if_reversible_keeps_the_hold_while_a_creation_may_pass_over_a_copy(site, monkeypatch):
+    async def hold():
+        async with connect(site.node.state, component=True) as bus:
+            await bus.call("registry", "put", key=HOLD_KEY, value={"since": "2026-01-01T00:00:00.000Z"})
+
+    async def fail(*_):
+        raise Failed("the server is down")
+
+    site.apply(site.entries("new", classes=["Account"]))
+    site.node.run(hold())
+    site.node.clock.advance("1s")
+    site.plugin.copies["new", "removal"] = site.objects["Account"].pop("new")
+    (node,) = with_commands([site.node])
+    for discover in (fail, site.plugin.Accounts.discover):
+        monkeypatch.setattr(site.plugin.Accounts, "discover", discover)
+        site.node.call("resources", "refresh")
+        refused = node.covey("cluster", "resume", "--if-reversible")
+        assert (refused.code, "irreversible steps for Account new on n1" in refused.err) == (5, True)
+    assert site.contents("new")[1] is None
+    site.objects["Account"]["new"] = site.plugin.copies["new", "removal"]
+    site.node.call("resources", "refresh")
+    assert "the cluster has resumed" in node.covey("cluster", "resume", "--if-reversible").out
