@@ -71,7 +71,8 @@ class NodeStatus:
         items = {}
         for step in reports.list_halted(self._workload.classes):
             verdict = self._workload.assignment.verdicts.get(step.id)
-            may_go_on = step.name in self._mirror.declarations and not self._rollout_obstacle(step.name)
+            is_withheld = step.name not in self._workload.entries and bool(self._rollout_obstacle(step.name))
+            may_go_on = step.name in self._mirror.declarations and not is_withheld
             is_decided = verdict == "keep" or (verdict == "restore" and may_go_on)
             if step.is_restoring and not is_decided and step.resource not in removals:
                 items[step.resource] = DeclaredDifference(
