@@ -106,6 +106,39 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         ),
         (1, [*DELETED, ("pause_soon", 1168, 0), ("declare", 4, 1), step("declare")]),
         (35, [BOTH, step("edit_and_drop", 7), ("delete_by_hand", 1, 3), step("roll_back"), step("rename")]),
+        (1, [step("declare", 6), HALF_RESTORATION, step("roll_back"), step("declare"), step("roll_back")]),
+        (
+            7,
+            [
+                step("declare", 7),
+                step("edit_and_drop", 7),
+                step("roll_back"),
+                step("delete_by_hand"),
+                step("declare"),
+                step("roll_back"),
+            ],
+        ),
+        (7, [step("declare"), ("crash_soon", 1912, 0), step("roll_back"), step("declare", 4), step("roll_back")]),
+        (
+            8,
+            [
+                step("declare", 8),
+                fault("break_restoration", Fault.NO_EFFECT),
+                step("edit_and_drop", 6),
+                fault("break_restoration", Fault.RETRY_HALFWAY),
+                step("roll_back"),
+            ],
+        ),
+        (
+            0,
+            [
+                *DELETED,
+                fault("break_restoration", Fault.NO_EFFECT),
+                step("declare"),
+                fault("break_restoration", Fault.RETRY_HALFWAY),
+                step("apply_again"),
+            ],
+        ),
     ],
     ids=[
         "a declaration is dropped during its save",
@@ -117,6 +150,11 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         "a turn fails during a call that succeeds",
         "the earlier values are declared during a creation with other ones",
         "a declaration is renamed after it was given up",
+        "a found database that has never matched returns from its copy",
+        "a database is created after a halted return to its original",
+        "a copy replaces an original whose restoration is in doubt",
+        "the rollout halts before a permitted restoration is made",
+        "a marked restoration asks for a retry after it has begun",
     ],
 )
 def test_an_episode_that_once_broke_a_promise(variant, episode, world):

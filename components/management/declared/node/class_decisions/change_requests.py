@@ -94,8 +94,10 @@ class PlannedChange:
         is_untrusted = self._leaves_resource or record.is_restoring
         if not self._declared.is_restorable or self.assessment.is_resend or is_untrusted:
             return points
+        # An original that is left from a halted removal would make a rollback overwrite what this creates.
+        is_creation = self._declared.restores_deleted and self.assessment.action == "define" and not record.is_new
         # A resource that covey has created before its class became restorable has no original.
-        needs_original = not record.is_original_saved and not record.is_created
+        needs_original = (is_creation or not record.is_original_saved) and not record.is_created
         # The copy before a repair would say that the resource does not exist, and a rollback would then delete it.
         is_repair = self.assessment.action == "define" and self._is_known_to_have_existed
         # Restoring data that were saved a moment ago could only lose what was written since.
@@ -137,8 +139,9 @@ class PlannedChange:
             record.is_original_saved = True
             record.removed_digest = ""  # The new copy replaces the original that was kept from an earlier removal.
             self._has_saved_original = True
-            if record.is_new and self.assessment.state != "missing":
-                # A failed `define` may have met somebody else's resource, which a rollback now restores.
+            if (record.is_new or self._declared.restores_deleted) and self.assessment.state != "missing":
+                # A rollback now restores the resource. Neither a failed `define` that has met it, nor a later return
+                # from its copy, makes it covey's creation.
                 record.adopted_digest = self.entry.declaration.digest
 
     @property
@@ -238,6 +241,8 @@ class PlannedChange:
             record.note = ""  # It says why an earlier removal has left the resource in place.
         elif self._takes_removal_back:
             record.take_removal_back()
+        elif record.halted and record.halted.removal and record.is_restoring and not record.is_created:
+            record.adopted_digest = self.entry.declaration.digest  # Its removal has not ended, so it stays adopted.
         elif self.assessment.action == "set" and self._declared.is_restorable:
             self._keep_earlier_values(record, observation)
         elif self.assessment.action == "set":
