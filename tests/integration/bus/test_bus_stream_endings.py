@@ -176,11 +176,12 @@ async def test_a_reader_that_disconnects_closes_its_generator(
 
 
 async def test_a_plain_generator_can_use_the_bus_after_its_reader_has_disconnected(folder: Path) -> None:
-    responses = []
+    responses, has_resumed = [], threading.Event()
 
     def make_handlers(worker: covey.SyncConnection) -> dict[str, Any]:
         def tail() -> Iterator[str]:
             yield "first"
+            has_resumed.set()
             covey.cancelled(wait=600)
             responses.append(worker.call("bus", "ping"))
 
@@ -189,6 +190,7 @@ async def test_a_plain_generator_can_use_the_bus_after_its_reader_has_disconnect
     async with cluster(folder, 1), serve_blocking(folder / "1", "logs", make_handlers):
         async with covey.connect(folder / "1") as bus, bus.stream("logs", "tail") as stream:
             await anext(stream)
+            await wait_until(has_resumed.is_set)  # Until then, the generator would be closed at its `yield`.
             await bus.close()
         await wait_until(lambda: responses)
 

@@ -68,6 +68,7 @@ async def test_groups_boot_in_order_and_the_registry_has_a_reserved_group(folder
             assert order == [9, 12, 13, 14]
         assert one.steps.index(14) < one.steps.index(15) < one.steps.index(16)
         async with client(two) as bus:
+            await wait_until(partial(bus.call, "groups", "ls"), "the second node to learn of the group")
             status = await bus.call("groups", "show", name="sys.registry")
             assert [(entry["node"], entry["member"]) for entry in status["members"]] == [(1, "registry")]
             with pytest.raises(errors.Denied):
