@@ -56,6 +56,9 @@ RESTORED_FROM_COPY = "it returns from its saved copy, which lacks anything writt
 PASSES_OVER_COPY = "irreversible: it is created anew, and not from the copy that covey saved when it deleted it"
 """The `note` of a `define` whose values the deleted resource has never had."""
 
+MAY_PASS_OVER_COPY = "irreversible: it returns from its saved copy, unless the previous values create it first"
+"""The `note` of a `define` that edits a declaration which the node has yet to carry out."""
+
 COPY_UNKNOWN = "its controller cannot tell whether creations of this class pass over copies of deleted data"
 """The warning by which a node marks a `define` that may do so."""
 

@@ -24,7 +24,14 @@ from .....config.utilities.suggestions import format_some
 from .....controllers.schema.content import is_content_reference
 from .....errors import BadAttribute, CoveyError, NoVerb, ResourceNotFound, Timeout
 from ....client.features import has_feature
-from ....interfaces.cluster_file import COPY_UNKNOWN, NODE_IS_OFFLINE, RESTORED_FROM_COPY, RETURNS_FROM_COPY, NodeChange
+from ....interfaces.cluster_file import (
+    COPY_UNKNOWN,
+    MAY_PASS_OVER_COPY,
+    NODE_IS_OFFLINE,
+    RESTORED_FROM_COPY,
+    RETURNS_FROM_COPY,
+    NodeChange,
+)
 from ....interfaces.declarations import controller_of
 from ....interfaces.resources import DeclaredChange
 from ....resources.actors.directory import ActorDirectory
@@ -304,15 +311,29 @@ class NodePreview:
         """Return each distinct row once, with the nodes that have it, in the order of the declarations' names."""
         merged: dict[tuple[str, ...], NodeChange] = {}
         for node, of_node in rows.items():
-            classes = self._data_classes if any(row.action == "unknown" for row in of_node) else {}
-            earlier, later = (declared_resources(each, classes, node) for each in (existing, self._apply.after))
-            new_names = {later[resource].name for resource in later.keys() - earlier.keys()}
+            may_create = any(row.action == "unknown" or row.note == RETURNS_FROM_COPY for row in of_node)
+            new, edited = self._compare_data(node, existing) if may_create else (set(), set())
+            unchecked = new | (edited & self._apply.unfinished)
             for row in of_node:
-                change = _as_node_change(row, node, self._decisions, is_new_data=row.name in new_names)
+                change = _as_node_change(row, node, self._decisions, is_new_data=row.name in unchecked)
+                if row.note == RETURNS_FROM_COPY and row.name in edited:  # The node's earlier turn may come first.
+                    change = replace(change, note=MAY_PASS_OVER_COPY, is_irreversible=True)
                 # `repr` makes the other fields hashable, and lets one that is unset be sorted with one that is set.
                 identity = (row.name, row.action, row.cls, row.key, row.note, repr(change))
                 merged.setdefault(identity, change).nodes.append(node)
         return [merged[identity] for identity in sorted(merged)]
+
+    def _compare_data(self, node: str, existing: _Declarations) -> tuple[set[str], set[str]]:
+        """Return the declarations that add a resource with data to a node, and those that give one other values."""
+        after = self._apply.after
+        earlier = declared_resources(existing, self._data_classes, node)
+        new, edited = set(), set()
+        for resource, (name, _) in declared_resources(after, self._data_classes, node).items():
+            if resource not in earlier:
+                new.add(name)
+            elif existing[earlier[resource].name].for_node(node).values != after[name].for_node(node).values:
+                edited.add(name)
+        return new, edited
 
 
 def _as_node_change(row: DeclaredChange, node: str, decisions: RemovalDecisions, *, is_new_data: bool) -> NodeChange:

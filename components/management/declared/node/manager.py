@@ -17,7 +17,7 @@ from .....bus.rpc.component_context import ComponentContext
 from .....bus.rpc.timing.retry_delay import RetryDelay
 from .....bus.rpc.timing.wakeups import wait_for_event
 from .....controllers.api.base import Node
-from .....controllers.schema.classes import ClassDescription
+from .....controllers.schema.classes import CLUSTER_SCOPE, ClassDescription
 from .....controllers.schema.queries import Row
 from .....errors import CoveyError, Timeout
 from ....interfaces.catch_up import DECLARATIONS_GUARD_KEY, CaughtUp, Prerequisites
@@ -310,6 +310,10 @@ class DeclaredResources:
         if self.mirror.has_lost_removals:
             # A restore may have deleted the pending removals. Their loss must not bring removed resources back.
             self._convergence.settle_removals(now())
+        if is_first and self._journal.is_lost:
+            undecided = [step for step in self.mirror.applied.halted if assignment.verdicts.get(step.id) != "keep"]
+            scope = CLUSTER_SCOPE if self._identity.controller else self._identity.number
+            self._journal.recall_halted(now(), scope, undecided)
         # The registry remembers what an earlier run has applied, which `drift: report` must not set again.
         applied = self.mirror.applied.digests if is_first else {}
         self._convergence.assign(now(), self._node_name, assignment, since, applied)

@@ -163,6 +163,10 @@ class DatabaseHost(ModelledNode):
             self._hidden_until = self._clock() + seconds
             self._discover()
 
+    @property
+    def is_hiding(self):
+        return self._clock.time < self._hidden_until
+
     def discover(self, _cls, _since):
         self._discover()
 

@@ -12,7 +12,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from covey.components.interfaces.cluster_file import PASSES_OVER_COPY
+from covey.components.interfaces.cluster_file import MAY_PASS_OVER_COPY, PASSES_OVER_COPY
 from covey.components.management.declared.apply.halted_plan import LOSES_REMAINS
 
 from support.declared.world import Broken
@@ -103,14 +103,17 @@ class Ledger:
             account.permits[REMOVAL] = Permit(is_marked, account.restores_original, saves_nothing)
         elif row.action == "undefine" and is_marked and REMOVAL in account.permits:
             account.permits[REMOVAL] = account.permits[REMOVAL]._replace(is_marked=True)
-        elif row.action == "unknown" or row.note == PASSES_OVER_COPY:
+        elif row.action == "unknown" or row.note in (PASSES_OVER_COPY, MAY_PASS_OVER_COPY):
             account.promised_rows = frozenset()
         elif row.action in ("define", "set") and is_marked:
             account.permits[RETURN] = Permit(is_marked=True)
         elif row.action == "define" and (copy := host.copies.get((key, "removal"))):
             # An original that is being restored replaces the database, as an earlier plan has said.
             is_being_replaced = account.failed_step == REMOVAL and account.restores_original
-            account.promised_rows = frozenset(() if is_being_replaced or account.is_declined else copy.rows)
+            is_hidden = key in host.databases and host.is_hiding  # It was created by hand, and must not be overwritten.
+            account.promised_rows = frozenset(
+                () if is_being_replaced or account.is_declined or is_hidden else copy.rows
+            )
 
     def _cancel_removal(self, host, key):
         account = self.accounts[host, key]

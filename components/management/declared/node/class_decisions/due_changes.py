@@ -320,7 +320,7 @@ class _Planner:
         entry.had_obstacle = bool(assessment.obstacle)
         entry.awaits_turn = assessment.obstacle == AWAITS_TURN
         # The deciding discovery must begin after the declaration has arrived, and for a change after the back-off.
-        not_before = entry.declared_at
+        not_before = self._declared.decisive_from(entry)
         if assessment.action:
             not_before = max(not_before, entry.retry_at)
         if not self._awaits_discovery(not_before) and assessment.action:

@@ -404,8 +404,6 @@ class _Review:
         elif not self._awaits_discovery(since) and not observation.is_settling(self._id):
             if observation.is_gone(self._id):
                 return True
-            if record.attempts.failures:  # The controller has asked for a retry, but perhaps only after it had begun.
-                self._halt_undo(APPEARED)
             _drop_undo(self._now, record, LEFT_AS_IT_IS)
         return False
 

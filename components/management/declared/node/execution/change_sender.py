@@ -165,7 +165,7 @@ class ChangeSender:
             except CoveyError as error:
                 if was_unavailable(error) or isinstance(error, Retry | ResourceStays):  # Nothing was done.
                     record.data_step = earlier
-                    if isinstance(error, Retry) and not removal and not record.is_restoring:
+                    if isinstance(error, Retry) and request.action == "removal" and not record.is_restoring:
                         record.data_step = DataStep(request.values, "", is_restoring=True)  # A discovery must agree.
                 elif not isinstance(error, Timeout | ServiceDied):
                     record.note_step_result(f"{request.what} failed: {error.message}")

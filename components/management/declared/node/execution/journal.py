@@ -7,7 +7,7 @@ import base64
 import logging
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from pathlib import Path
 from typing import Final, Literal, TypeVar
@@ -18,6 +18,7 @@ from ......bus.rpc.client import Client
 from ......bus.rpc.timing.retry_delay import RetryDelay
 from ......config.capabilities import ResourcesCapability
 from ......config.utilities.atomic_files import write_atomic
+from ......controllers.schema.classes import resource_id
 from ......errors import ChangedMeanwhile
 from .....client.features import has_feature
 from .....interfaces.registry import Comparison, Operation, call_registry
@@ -26,6 +27,7 @@ from .....sections.service import read_stored, revision_of
 from ...model.actors import JOURNALS_PREFIX
 from ...model.compatibility import ReleasedJournal, upgrade_journal
 from ...model.declaration import FILE_CLASS, source_name
+from ...model.halts import HaltedStep
 from ..state.record import Record, Records
 from ..state.states import UNKNOWN_OUTCOME, Applying, DataStep, Restore, Reverting
 
@@ -103,12 +105,12 @@ def _infer_data_steps(records: Records) -> None:
     An unfinished restoration of a declared resource needs no conversion: the next discovery shows what it has left.
     """
     for cls in records.keys() - {FILE_CLASS}:
-        for resource_id, record in records[cls].items():
+        for record_id, record in records[cls].items():
             was_undone = bool(record.copy_digests) and not record.removed  # It may be settled, and still be pending.
             is_removal = source_name(record.name) != record.name and (record.change is not None or was_undone)
             is_restorable = bool(record.copy_digests) or record.is_original_saved
             if is_removal and is_restorable and not record.note and record.data_step is None:
-                record.begin_data_step(0.0, resource_id, _infer_removal(record))
+                record.begin_data_step(0.0, record_id, _infer_removal(record))
 
 
 def _infer_removal(record: Record) -> DataStep:
@@ -139,6 +141,8 @@ class Journal(ABC):
     def __init__(self, place: str) -> None:
         """`place` says in messages where the journal is stored."""
         self.records: Records = {}
+        self.is_lost = True
+        """Whether `load` has found no readable journal."""
         self._place = place
         self._saved = encode_records({})
         """The records as they were last read or written, so that unchanged ones are not written again."""
@@ -159,9 +163,20 @@ class Journal(ABC):
         try:
             if (data := await self._read()) is not None:
                 self.records.update(decode_records(data))
+                self.is_lost = False
         except (OSError, ValueError, KeyError, zlib.error, msgspec.MsgspecError) as error:
             log.warning("cannot read %s, so unfinished changes are neither finished nor undone: %s", self._place, error)
         self._saved = encode_records(self.records)
+
+    def recall_halted(self, now: float, node: int, steps: Iterable[HaltedStep]) -> None:
+        """Halt the steps again that a lost journal had, so that a failed restoration's remains are not adopted.
+
+        Each step gets a new id, since nobody knows whether a verdict about the old one has been used.
+        """
+        for step in steps:
+            record_id = resource_id(node, step.values)
+            record = self.records.setdefault(step.cls, {}).setdefault(record_id, Record(name=step.removal or step.name))
+            record.begin_data_step(now, record_id, DataStep(step.values, step.problem, step.removal, step.is_restoring))
 
     async def save(self) -> str:
         """Make the records durable. Return why that has failed, or ""."""

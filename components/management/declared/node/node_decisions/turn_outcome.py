@@ -127,8 +127,11 @@ class LocalTurn:
             return observation.expects_controller
         if observation.expects_controller or declared.awaits_contents or declared.copying:
             return True
-        may_lag = declared.description is not None and bool(declared.description.settle) and not observation.problem
-        return may_lag and any(map(observation.is_in_doubt, declared.names_by_id))
+        if declared.description is None or not declared.description.settle or observation.problem:
+            return False
+        entries = declared.entries.values()
+        is_returning = any(each.declared_at <= observation.listed_at < declared.decisive_from(each) for each in entries)
+        return is_returning or any(map(observation.is_in_doubt, declared.names_by_id))
 
     def _has_settling_change(self) -> bool:
         """Return whether a change of the turn has succeeded, and a discovery has yet to show it.

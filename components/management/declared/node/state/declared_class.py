@@ -354,6 +354,15 @@ class DeclaredClass:
         has_existed_again = not (record.removed or record.is_removing) and bool(record.matched_digests)
         return not has_existed_again
 
+    def decisive_from(self, entry: Entry) -> float:
+        """Return the earliest start of a discovery that may decide what to do about a declaration.
+
+        A restoration waits for the class's `settle` time, since a listing may lack what somebody has just created.
+        """
+        if self.description and entry.action == "define" and self.restores_deleted and self.has_copy_for(entry):
+            return entry.declared_at + (self.description.settle or 0.0)
+        return entry.declared_at
+
     def has_unused_copy(self, resource_id: str) -> bool:
         """Return whether the next removal would replace the only copy of deleted data. Files keep several copies."""
         return self.restores_deleted and self.records.get(resource_id, _NO_RECORD).has_unused_copy

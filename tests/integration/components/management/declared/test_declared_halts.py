@@ -5,6 +5,7 @@ import pytest
 import yaml
 from covey.components.management.declared.apply import halted_plan, node_preview
 from covey.components.management.declared.apply.halted_plan import LOSES_REMAINS, OVERWRITES, REPLACES_COPY
+from covey.components.management.declared.node.execution import journal
 from covey.controllers.runtime.operations import Operations
 from covey.errors import Denied, Failed, Refused
 from covey.testing import clock, cluster
@@ -156,6 +157,29 @@ def test_the_remains_of_a_failed_restore_are_not_adopted_after_a_rollback(site, 
         apply(site, renamed)
     apply(site, renamed, yes=True)
     assert mail(site) == "unread"
+
+
+@pytest.mark.parametrize("halt", [halt_restore, halt_removal])
+def test_a_step_stays_halted_if_the_node_loses_its_journal(site, monkeypatch, halt):
+    halt(site, monkeypatch)
+    left = mail(site)
+    site.node.clock.advance("3s")
+    site.node.call("dcm", "node_offline")
+    site.node.clock.advance("3s")
+    (path,) = site.node.state.rglob(journal.FILE_NAME)
+    path.unlink()
+    site.node.call("dcm", "node_online")
+    site.node.clock.advance("15s")
+    assert count_reports(site, "is halted") == 3
+    assert mail(site) == left
+
+    if halt is halt_restore:
+        apply(site, account(site), yes=True)
+        assert mail(site) == "unread"
+    else:
+        apply(site, {}, undefine=True, yes=True)
+        assert "new" not in site.objects["Account"]
+    assert count_reports(site, "is halted") == 0
 
 
 def test_removing_the_remains_of_a_failed_restore_keeps_the_copy(site, monkeypatch):
