@@ -216,7 +216,7 @@ def test_a_plan_marks_a_copy_that_the_node_has_forgotten(site, loss, monkeypatch
 
 
 @pytest.mark.parametrize(
-    ("loss", "reason"), [("deleted", "never completed its adoption"), ("reverted", "an attempt before its restart")]
+    ("loss", "reason"), [("deleted", "failed halfway"), ("reverted", "an attempt before its restart")]
 )
 def test_a_node_keeps_the_copy_from_an_attempt_that_it_has_forgotten(site, loss, reason, monkeypatch):
     async def damage(*_):
