@@ -19,7 +19,7 @@ from ....interfaces.resources import call_resources
 from ....sections.plan import ClusterFile, Plan
 from ...declared.model.declaration import SECTION
 from ...declared.model.endings import ENDINGS_KEY
-from ...declared.store.endings import read_endings
+from ...declared.store.removals import read_endings
 from .recorder import SettingsHistory
 
 

@@ -44,7 +44,7 @@ from ..model.actors import assign_to_actors
 from ..model.declaration import GUARD_KEY, PREFIX, SECTION
 from ..model.selectors import LabelsByNode, bind_selectors
 from ..rollouts.driver import RolloutDriver, list_online
-from ..store.actors import fetch_actors, plan_actors, with_present_scopes
+from ..store.actors import fetch_actors, list_writes, with_present_scopes
 from ..store.content_store import ContentStore
 from ..store.removals import read_removals
 from .cluster_check import ClusterCheck
@@ -179,7 +179,9 @@ class DeclarationSection(SectionPlanner):
         if changes_resources:
             await plan_leftovers(apply, claims, removals.allowed)
         if changes_resources or attempts:
-            plan_actors(plan, apply.stored_actors, apply.actors)
+            puts, deletions = list_writes(apply.stored_actors, apply.actors)
+            plan.put |= puts
+            plan.delete += deletions
             await plan_rollout(apply, removals, halted_rows)
         plan.node_changes = [*halted.correct_rows([*plan.node_changes, *pending_rows]), *halted_rows]
 

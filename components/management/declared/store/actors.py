@@ -6,14 +6,14 @@ resources, and its journal is kept in the registry.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from .....bus.rpc.client import Client
 from .....controllers.schema.classes import from_wire
 from ....interfaces.registry import Operation, RegistryEntry, call_registry
 from ....resources.model.class_table import VersionTable
-from ....sections.plan import Plan, PlannedClass
+from ....sections.plan import PlannedClass
 from ....sections.service import read_stored
 from ..model.actors import ACTORS_PREFIX, JOURNALS_PREFIX, Actors
 
@@ -52,13 +52,6 @@ def with_actors(entries: Iterable[RegistryEntry], actors: Actors) -> dict[str, A
     return values | {ACTORS_PREFIX + cls: controller for cls, controller in actors.items()}
 
 
-def plan_actors(plan: Plan, before: Actors, after: Actors) -> None:
-    """Add a change of the actors to the transaction of an apply."""
-    puts, deletions = list_writes(before, after)
-    plan.put |= puts
-    plan.delete += deletions
-
-
 def list_writes(before: Actors, after: Actors) -> tuple[dict[str, Any], list[str]]:
     """Return the values to put and the keys to delete. An actor without classes loses its journal."""
     puts = {ACTORS_PREFIX + cls: controller for cls, controller in after.items() if before.get(cls) != controller}
@@ -70,9 +63,7 @@ def list_writes(before: Actors, after: Actors) -> tuple[dict[str, Any], list[str
 async def store_actors(bus: Client, before: Actors, after: Actors) -> None:
     """Store a change of the actors, if there is one. Raises CoveyError."""
     puts, deletions = list_writes(before, after)
-    operations: Collection[Operation] = (
-        *(Operation("put", key, value) for key, value in puts.items()),
-        *(Operation("delete", key) for key in deletions),
-    )
+    operations = [Operation("put", key, value) for key, value in puts.items()]
+    operations += [Operation("delete", key) for key in deletions]
     if operations:
         await call_registry(bus).txn(then=tuple(operations))

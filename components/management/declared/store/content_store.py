@@ -194,7 +194,9 @@ class ContentStore:
             if fits:
                 remaining -= needed
             for place in places:
-                text = await self._read_text(place.value) if fits else None
+                text = None
+                with suppress(CoveyError):
+                    text = as_text(await self.read(place.value)) if fits else None
                 summary = f"{place.value} ({sizes[place.value]} bytes)"
                 place.holder[place.attribute] = summary if text is None else text
         return shown
@@ -241,12 +243,6 @@ class ContentStore:
         """Forget a finished read that no caller has taken. A later read of the same content is left alone."""
         if reference in self._reads and self._reads[reference] is read():
             del self._reads[reference]
-
-    async def _read_text(self, reference: str) -> str | None:
-        """Return a content as text, or None if it is binary or cannot be read."""
-        with suppress(CoveyError):
-            return as_text(await self.read(reference))
-        return None
 
     async def _write(self, reference: str) -> None:
         """Store a staged content together with its size. Raises Busy if it has expired or been displaced."""

@@ -65,14 +65,13 @@ def resolve_contents(
             continue
         if given.problem:
             result.problems.append(place.problem(f"{place.attribute}: {given.problem}"))
-            # A valid placeholder keeps the check of the values from reporting the same problem again.
-            place.holder[place.attribute] = given.reference or content_reference(b"")
-            continue
-        is_inline_text = isinstance(place.value, str) and place.value != given.reference
-        if is_inline_text:
-            result.texts[given.reference] = place.value.encode()
+        else:
+            result.places.append(place)
+            is_inline_text = isinstance(place.value, str) and place.value != given.reference
+            if is_inline_text:
+                result.texts[given.reference] = place.value.encode()
+        # After a problem, a valid placeholder keeps the check of the values from reporting it again.
         place.holder[place.attribute] = given.reference or content_reference(b"")
-        result.places.append(place)
     # Only the contents of changed entries need to be staged and checked.
     result.places = [place for place in result.places if result.entries[place.name] != stored.get(place.name)]
     return result

@@ -1,10 +1,15 @@
-"""Reads the pending removals, and drops those that are done or given up."""
+"""Reads the pending removals, drops those that are done or given up, and notes the skipped ones in the endings.
+
+Each apply that changes the settings makes a new version of them. An *ending* is the final state of one version's
+rollout, such as "complete" or "halted".
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from typing import TypeVar
 
 import msgspec
 
@@ -20,9 +25,11 @@ from ....interfaces.registry import Comparison, Operation, call_registry
 from ....interfaces.resources import DeclaredDifference, KeptResource, call_resources
 from ....sections.service import read_stored
 from ....sections.versions import SUMMARIES_PREFIX
+from ..model.endings import ENDINGS_KEY, Endings
 from ..model.removals import Removal, Removals
-from .endings import note_skipped
 from .halts import read_halted, store_verdicts
+
+T = TypeVar("T", Removals, Endings)
 
 STATUS_TIMEOUT_SECONDS = 3.0
 """How long a cancellation waits for a node to tell whether it comes too late."""
@@ -30,9 +37,29 @@ STATUS_TIMEOUT_SECONDS = 3.0
 
 async def read_removals(bus: Client) -> tuple[Removals, int]:
     """Return the pending removals and the revision of their key, which is 0 if there is no such key."""
-    stored = await read_stored(bus, REMOVALS_KEY)
+    return await _read(bus, REMOVALS_KEY, Removals)
+
+
+async def read_endings(bus: Client) -> tuple[Endings, int]:
+    """Return the endings and the revision of their key, which is 0 if there is no such key."""
+    return await _read(bus, ENDINGS_KEY, Endings)
+
+
+async def _read(bus: Client, key: str, kind: type[T]) -> tuple[T, int]:
+    stored = await read_stored(bus, key)
     # The values are listed by what follows the prefix, and here the prefix is the whole key.
-    return msgspec.convert(stored.values.get("", {}), Removals), stored.revisions.get("", 0)
+    return msgspec.convert(stored.values.get("", {}), kind), stored.revisions.get("", 0)
+
+
+async def _amend(bus: Client, key: str, kind: type[T], amended: Callable[[T], T]) -> None:
+    """Replace the value of a key, if it exists. This starts over if another node writes it meanwhile."""
+    while True:
+        before, revision = await _read(bus, key, kind)
+        if not revision or (after := amended(before)) == before:
+            return
+        put = Operation("put", key, msgspec.to_builtins(after))
+        if (await call_registry(bus).txn(compare=(Comparison(key, revision),), then=(put,))).succeeded:
+            return
 
 
 async def is_from_rollback(bus: Client, removal: Removal) -> bool:
@@ -53,18 +80,16 @@ async def is_from_rollback(bus: Client, removal: Removal) -> bool:
 
 
 async def drop_removals(bus: Client, is_over: Callable[[Removal, int], bool]) -> None:
-    """Drop each stored removal from the nodes for which `is_over(removal, node)` holds. Raises CoveyError.
+    """Drop each stored removal from the nodes for which `is_over(removal, node)` holds. Raises CoveyError."""
+    await _amend(bus, REMOVALS_KEY, Removals, lambda removals: removals.without(is_over))
 
-    This starts over if another node writes the removals meanwhile.
+
+async def note_skipped(bus: Client, removals: Collection[Removal], *, is_final: bool) -> None:
+    """Store that these removals were skipped, as `Endings.with_skipped` describes. Raises CoveyError.
+
+    Nothing is stored until an apply has created the key, which it does once no node runs 0.6.0 or older.
     """
-    while True:
-        before, revision = await read_removals(bus)
-        if (after := before.without(is_over)) == before:
-            return
-        put = Operation("put", REMOVALS_KEY, msgspec.to_builtins(after))
-        written = await call_registry(bus).txn(compare=(Comparison(REMOVALS_KEY, revision),), then=(put,))
-        if written.succeeded:
-            return
+    await _amend(bus, ENDINGS_KEY, Endings, lambda endings: endings.with_skipped(removals, is_final))
 
 
 async def find_in_flight(bus: Client, removals: Collection[Removal]) -> set[tuple[str, str]]:
