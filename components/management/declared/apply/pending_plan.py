@@ -10,7 +10,7 @@ has confirmed it, since they may take the place of its resource.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from msgspec import UNSET
@@ -23,7 +23,6 @@ from ..model.declaration import FILE_CLASS, SECTION
 from ..model.removal_table import Decision, Origin, Reason, ability_of, decide, mark_lost_copies
 from ..model.removals import Removal, Removals
 from .context import Apply, PlacedResource
-from .open_rollout import OpenRollout
 from .removal_decisions import with_decision
 from .removal_plan import note_cancelled
 
@@ -34,7 +33,6 @@ class PendingRemovals:
 
     apply: Apply
     stored: Removals
-    rollout: OpenRollout
 
     def list_newly_confirmed(self, rows: Sequence[NodeChange]) -> list[PlacedResource]:
         """Return the resources whose removal the user has confirmed, except those with a pending removal.
@@ -58,7 +56,6 @@ class PendingRemovals:
             return removals, []
         nodes_use_table = await has_feature(self.apply.bus, ResourcesCapability.REMOVAL_TABLE.name)
         changed = {change.name for change in self.apply.plan.changes}
-        stopped = self.rollout.list_stopped()
         confirmed = set(self.apply.file.undefine)
         kept = []
         cancelled = []
@@ -67,7 +64,7 @@ class PendingRemovals:
             if item.tombstone_name not in earlier:  # This apply has added the removal.
                 kept.append(item)
                 continue
-            reason = self._find_reason(item, changed, stopped)
+            reason = self._find_reason(item, changed)
             if reason is None:  # The removal is not in question.
                 kept.append(item)
                 rows += self._list_continuing(item)
@@ -87,24 +84,34 @@ class PendingRemovals:
             self.apply.plan.must_commit = True
         return replace(removals, items=kept), rows
 
-    def _find_reason(self, item: Removal, changed: set[str], stopped: Collection[str]) -> Reason | None:
+    def _find_reason(self, item: Removal, changed: set[str]) -> Reason | None:
         """Return the `Reason` with which to look a pending removal up in `removal_table.py` again.
 
         Return None if the removal is not in question, and so simply continues. `changed` names the declarations that
-        this apply changes, and `stopped` the changes that a failure has stopped.
+        this apply changes.
         """
         # A rollback puts later removals in question, except those that a rollback has confirmed (`restores`).
         if self.apply.rolls_back_past(item) and not item.restores:
             return Reason.ROLLED_BACK
         if not changed or not self.apply.file.may_change(item.owner):
             return None  # This apply changes nothing, or the removal belongs to another owner (such as a team).
-        replacements = self.rollout.list_replacements(item)
+        replacements = self._list_replacements(item)
         if self._has_unmatched_successor(replacements, changed):
             return Reason.SLIP  # The selector probably has a typo.
         # A removal that a failure has stopped is in question if this apply retries one of its replacements.
-        if self._retries_any(replacements, changed) and item.tombstone_name in stopped:
+        if self._retries_any(replacements, changed) and item.tombstone_name in self.apply.stopped:
             return Reason.ROLLED_BACK if self.apply.file.is_rollback or item.restores else Reason.DROPPED
         return None
+
+    def _list_replacements(self, removal: Removal) -> set[str]:
+        """Return the unfinished *companions* of a removal, which are the declarations that its apply has changed."""
+        changes = self.apply.open_changes
+        own = changes.get(removal.tombstone_name)
+        if own is None:  # The removal is not part of the present rollout.
+            return set()
+        # A large apply records no companions, so assume all changes of the same owner.
+        companions = own.companions or [name for name, change in changes.items() if change.owner == own.owner]
+        return self.apply.unfinished.intersection(companions)
 
     def _has_unmatched_successor(self, replacements: set[str], changed: set[str]) -> bool:
         """Return whether a successor of the `replacements` has a selector that matches no node.
@@ -134,7 +141,7 @@ class PendingRemovals:
         There is a row only if this apply may resume the removal, or rolls back to a version from before the removal.
         """
         has_work = self.apply.plan.changes or self.apply.plan.unfinished.get(SECTION) or self.apply.file.is_rollback
-        may_resume = has_work and item.name in self.rollout.unfinished and self.apply.file.may_change(item.owner)
+        may_resume = has_work and item.name in self.apply.unfinished and self.apply.file.may_change(item.owner)
         if may_resume or self.apply.rolls_back_past(item):
             note = f"pending from an earlier apply; `covey resource keep {item.cls} {item.key}` prevents it"
             row = NodeChange(SECTION, item.name, self._node_names(item), item.cls, item.key, "undefine", note)

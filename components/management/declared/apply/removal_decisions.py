@@ -32,7 +32,8 @@ from ..model.removal_table import (
     has_missed_release,
     mark_lost_copies,
 )
-from .context import Classes, PlacedResource
+from ..model.selectors import bind_selectors
+from .context import Apply, Classes, PlacedResource, declared_resources
 
 SAVED_FIRST = "covey saves a copy first, but anything written after the save is lost"
 
@@ -162,3 +163,20 @@ def with_decision(row: NodeChange, decision: Decision) -> NodeChange:
     """Return a `release` row with what `--undefine` would do with its resource."""
     note = decision.explanation or UNSET
     return replace(row, removal=decision.outcome, removal_note=note, is_irreversible=decision.is_irreversible or UNSET)
+
+
+def find_failed_additions(apply: Apply) -> set[PlacedResource]:
+    """Return the class, key and node of each resource that a stopped change has added, and an apply replaces.
+
+    A change has *added* a resource if no earlier version of the same declaration had that resource on that node.
+    """
+    found: set[PlacedResource] = set()
+    for name in apply.stopped & apply.replaced.keys():
+        declaration = apply.before[name]
+        versions = apply.open_changes[name].earlier_versions
+        earlier = bind_selectors({str(index): each for index, each in enumerate(versions)}, apply.labels)
+        for node in declaration.nodes or apply.nodes:  # No `nodes` means all nodes.
+            resources = declared_resources({name: declaration}, apply.classes, node).keys()
+            added = resources - declared_resources(earlier, apply.classes, node).keys()
+            found.update((cls, key, node) for cls, key in added)
+    return found

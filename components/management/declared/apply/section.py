@@ -40,10 +40,12 @@ from ....resources.rpc.class_variants import ClassVariants
 from ....sections.node_names import find_former_names, warn_of_former_names
 from ....sections.plan import ClusterFile, Plan
 from ....sections.section import Section, SectionPlanner, StoredSections
+from ....sections.service import read_stored
 from ..model.actors import assign_to_actors
 from ..model.declaration import GUARD_KEY, PREFIX, SECTION
 from ..model.selectors import LabelsByNode, bind_selectors
 from ..rollouts.driver import RolloutDriver, list_online
+from ..rollouts.stored import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
 from ..store.actors import fetch_actors, list_writes, with_present_scopes
 from ..store.content_store import ContentStore
 from ..store.removals import read_removals
@@ -54,12 +56,11 @@ from .effects import declared_effects
 from .halted_plan import Halt, HaltedSteps, read_halts
 from .leftover_plan import plan_leftovers, resume_rollback
 from .node_preview import NodePreview, call_peer
-from .open_rollout import OpenRollout
 from .parsing import as_declarations, parse_section, problem_at
 from .pending_plan import PendingRemovals
 from .protection import refuse_protected_dependants, refuse_protected_removals
 from .redeclarations import find_last_undeclared
-from .removal_decisions import RemovalDecisions
+from .removal_decisions import RemovalDecisions, find_failed_additions
 from .removal_plan import RemovalUpdate, plan_removals
 from .review import Review, as_written
 from .rollout_plan import plan_rollout
@@ -156,16 +157,15 @@ class DeclarationSection(SectionPlanner):
         claims = await plan_claims(apply, listed)
         slips = explain_slips(find_unmatched(apply), claims)
 
-        rollout = await OpenRollout.read(self._bus, apply.unfinished)
-        failed_additions = rollout.find_failed_additions(apply)
+        await _note_open_changes(apply)
         last_undeclared = await find_last_undeclared(apply)
-        decisions = RemovalDecisions(apply.file, apply.classes, slips, failed_additions, last_undeclared)
+        decisions = RemovalDecisions(apply.file, apply.classes, slips, find_failed_additions(apply), last_undeclared)
         preview = NodePreview(apply, self._contents, self._directory, decisions)
         rows = [row for row in await preview.run(is_held=self._rollouts.is_held) if row.name not in hidden]
 
         halts = await read_halts(self._bus)
         await apply.add_classes({halt.step.cls for halt in halts})
-        removals, pending_rows = await _plan_removals(apply, rollout, decisions, rows, halts)
+        removals, pending_rows = await _plan_removals(apply, decisions, rows, halts)
         plan.warnings += preview.warnings
         _add_rows(plan, _mark_corrections(apply, rows), apply.file.role)
 
@@ -266,10 +266,8 @@ class DeclarationSection(SectionPlanner):
 
     async def dump(self) -> dict[str, dict[str, Any]]:
         """Return the section as a cluster file would have it, or nothing if it is empty."""
-        entries = (await super().dump()).get(SECTION, {})
-        if not entries:
-            return {}
-        return {SECTION: {name: as_written(entry) for name, entry in entries.items()}}
+        entries = (await super().dump()).get(SECTION)
+        return {SECTION: {name: as_written(entry) for name, entry in entries.items()}} if entries else {}
 
 
 def _plan_entries(current: StoredSections, parsed: Sections, after: dict[str, Any]) -> Plan:
@@ -295,6 +293,19 @@ async def _note_left_alone(apply: Apply) -> None:
         names.update(each.name for each in removals.items if each.owner != file.owner and each.name not in declared)
 
 
+async def _note_open_changes(apply: Apply) -> None:
+    """Fill in `apply.open_changes` and `apply.stopped`."""
+    if not apply.unfinished:
+        return
+    # Each key is the whole prefix, which leaves "".
+    progress = decode_progress((await read_stored(apply.bus, PROGRESS_KEY)).values.get(""))
+    if progress.is_open:
+        changes = apply.open_changes = decode_changes((await read_stored(apply.bus, CHANGES_KEY)).values.get(""))
+        has_failed = progress.state in FAILED_STATES
+        owners = {change.owner for name, change in changes.items() if has_failed and name in apply.unfinished}
+        apply.stopped = {name for name, change in changes.items() if change.parked or change.owner in owners}
+
+
 def _find_rescoped(apply: Apply) -> set[str]:
     """Return the remaining declarations that differ from what the nodes enforce only because of their scope."""
     rescoped = assign_to_actors(apply.stored, apply.actors)
@@ -302,14 +313,14 @@ def _find_rescoped(apply: Apply) -> set[str]:
 
 
 async def _plan_removals(
-    apply: Apply, rollout: OpenRollout, decisions: RemovalDecisions, rows: Sequence[NodeChange], halts: Sequence[Halt]
+    apply: Apply, decisions: RemovalDecisions, rows: Sequence[NodeChange], halts: Sequence[Halt]
 ) -> tuple[RemovalUpdate, list[NodeChange]]:
     """Step 5: plan the new removals, and review those that are pending from earlier applies.
 
     `rows` are those of the nodes' preview. Return the removals, and the plan's rows about the earlier ones.
     """
     stored, revision = await read_removals(apply.bus)
-    pending = PendingRemovals(apply, stored, rollout)
+    pending = PendingRemovals(apply, stored)
     allowed = decisions.list_allowed(pending.list_newly_confirmed(rows), rows)
     refuse_protected_removals(apply, allowed)
     # A user repeats a rollback to confirm another attempt at its halted removal, so that must not cancel it.

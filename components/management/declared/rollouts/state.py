@@ -117,9 +117,10 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
                 return received.declaration
         return self.previous
 
-    def has_reached(self, node: Node) -> bool:
-        """Return whether an earlier rollout has given the wanted version to a node."""
-        return node.id in self.done or node.id in self.begun
+    @property
+    def earlier_versions(self) -> list[Declaration]:
+        """The versions that any node has before its turn."""
+        return [each for each in (self.previous, *(group.declaration for group in self.received)) if each]
 
     def needs_turn(self, wanted: Declaration, node: Node) -> bool:
         """Return whether a node must take a turn to get the wanted version."""
@@ -232,10 +233,8 @@ class Rollout:
     @cached_property
     def _selector_keys(self) -> set[str]:
         """The keys that the selectors of all versions use."""
-        versions: list[Declaration | None] = list(self.wanted.values())
-        for change in self.changes.values():
-            versions += [change.previous, *(each.declaration for each in change.received)]
-        return {key for version in versions if version for key in version.selector}
+        earlier = [version for change in self.changes.values() for version in change.earlier_versions]
+        return {key for version in (*self.wanted.values(), *earlier) for key in version.selector}
 
     def selecting_labels(self, node: Node) -> dict[str, str] | None:
         """Return those of a node's labels that matter to some selector, or None if there is no selector."""
@@ -346,9 +345,8 @@ class Rollout:
         It may not if it is no part of this rollout, or if it is proved and an earlier rollout has given it to the node.
         The node then keeps it, as it keeps the changes that came with it.
         """
-        if removal not in self.changes:
-            return False
-        return removal in self.unproved or not self.changes[removal].has_reached(node)
+        change = self.changes.get(removal)
+        return change is not None and (removal in self.unproved or node.id not in (*change.done, *change.begun))
 
     def pending(self, node: Node) -> frozenset[str]:
         """Return the declarations for which a node needs a turn in this rollout, even if it has had that turn.

@@ -165,8 +165,7 @@ class _Succession:
 
         It is if nodes have had it before, as when a rollback returns to it, or if it is unchanged and was not unproved.
         """
-        earlier_versions = [change.previous, *(each.declaration for each in change.received)]
-        if self._wanted[name] in earlier_versions:
+        if self._wanted[name] in change.earlier_versions:
             return True
         return name not in self._changed and name not in self._present.unproved
 
