@@ -24,8 +24,8 @@ from ...sections.owners import entry_path
 from ...sections.plan import MAX_AUDITED_CHANGES, ClusterFile
 from .apply.ansible_variables import without_key_order
 from .apply.review import Review
-from .apply.scope_checks import describe_ignored_nodes
 from .apply.section import DeclarationSection
+from .apply.validation import describe_ignored_nodes
 from .model.declaration import SECTION, Declaration
 from .model.removals import Removal
 from .node.enforcement import Enforcement

@@ -7,14 +7,13 @@ from typing import TYPE_CHECKING
 
 from .....controllers.schema.classes import ClassDescription, from_wire
 from .....controllers.schema.queries import AssignedResource
-from .....controllers.schema.values import octal_warnings
-from ....interfaces.declarations import list_places
 from ....sections.plan import ClusterFile
 from ....sections.section import unverified
 from ..model.declaration import Declaration
 from ..store.content_values import resolve_contents, warn_about_secrets
-from .parsing import Entries, as_declarations, parse_section
+from .parsing import as_declarations, parse_section
 from .resource_checks import ClassVersion, find_problems
+from .validation import warn_about_octal_numbers
 from .validators import as_problems, list_candidates
 
 if TYPE_CHECKING:
@@ -36,7 +35,7 @@ def check_declarations(file: ClusterFile, contents: Mapping[str, bytes], validat
         *resolved.problems,
         *warn_about_secrets(resolved, file.sources),
         *_check_against_classes(declarations, descriptions),
-        *_warn_about_octal_numbers(entries, descriptions),
+        *warn_about_octal_numbers(entries, {cls: [each] for cls, each in descriptions.items()}),
     ]
     # The second part of a path is the name of its declaration.
     invalid = {each.path[1] for each in problems if each.severity == "error" and len(each.path) > 1}
@@ -65,12 +64,3 @@ def _check_against_classes(
                 yield unverified(problem.path, f"the declaration '{declarations[name].after[index]}'")
             case _:
                 yield problem
-
-
-def _warn_about_octal_numbers(entries: Entries, descriptions: Mapping[str, ClassDescription]) -> Iterator[Problem]:
-    """Yield a warning for each integer that is written like 0644, since it is read as decimal and not as octal."""
-    for place in list_places(entries):
-        if description := descriptions.get(place.cls):
-            field = description.attribute(description.current_name(place.attribute))
-            for warning in octal_warnings(place.value, field):
-                yield place.problem(warning, severity="warning")

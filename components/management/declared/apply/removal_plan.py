@@ -22,11 +22,14 @@ from ....client.features import has_feature, require_feature
 from ....client.registry.listing import read_prefix
 from ....interfaces.cluster_file import CancelledRemoval, NodeChange
 from ....interfaces.registry_keys import NODES_PREFIX
+from ....resources.messages import APPLIED_PREFIX
 from ....sections.service import read_stored
 from ..model.actors import actor_definitions
 from ..model.compatibility import is_restorable
 from ..model.declaration import GUARD_KEY, MAX_DECLARATIONS, SECTION, Declaration
 from ..model.removals import CONTROLLERS_PREFIX, Removal, Removals
+from ..model.selectors import bind_to
+from ..rollouts.stored import Applied
 from ..store.removals import find_in_flight
 from .context import Apply, Classes, DeclaredKey, PlacedResource, Resource, declared_resources
 
@@ -37,6 +40,32 @@ class RemovalUpdate(NamedTuple):
     before: Removals
     after: Removals
     allowed: Sequence[PlacedResource]
+
+
+async def bind_to_appliers(apply: Apply) -> None:
+    """Bind each replaced selector in `apply.before` to only those of its nodes that have applied the declaration.
+
+    A node can match without that, as when it gets its labels during a halt or a hold. A resource with the same key is
+    then the host's own, and `--undefine` must not remove it.
+    """
+    replaced = {name: each for name, each in apply.before.items() if each.selector and each != apply.after.get(name)}
+    if not replaced:
+        return
+    entries = await read_prefix(apply.bus, APPLIED_PREFIX)
+    selected = {entry.value["node"]: set(entry.value_as(Applied).selected) for entry in entries}
+    spared: dict[str, list[str]] = {}
+    for name, declaration in replaced.items():
+        appliers = []
+        for node in declaration.named_nodes:
+            if name in selected.get(apply.nodes[node], ()):
+                appliers.append(node)
+            elif name not in apply.after or not apply.after[name].concerns(node):
+                spared.setdefault(node, []).append(f"resources/{name}")
+        apply.before[name] = bind_to(declaration, appliers)
+    for node, names in spared.items():
+        apply.plan.warnings.append(
+            f"{node} is not known to have applied {format_some(names)}, so --undefine does not apply there"
+        )
 
 
 async def plan_removals(

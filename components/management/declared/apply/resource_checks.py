@@ -12,7 +12,6 @@ from .....controllers.schema.file_declarations import find_forbidden_overrides
 from .....errors import BadAttribute
 from ..model.declaration import Declaration, interpret, split_by_node
 from .parsing import problem_at, warning_at
-from .scope_checks import find_scope_mistakes
 from .validation import find_mistakes
 
 if TYPE_CHECKING:
@@ -51,11 +50,7 @@ def find_problems(
     `known_classes` serves only to suggest a name.
     """
     descriptions = {cls: [each.description for each in versions] for cls, versions in classes.items()}
-    actors = {
-        cls: each.controller for cls, versions in descriptions.items() for each in versions if each.cluster_scoped
-    }
     yield from find_mistakes(declarations, changed, descriptions, nodes)
-    yield from find_scope_mistakes(declarations, changed, actors)
 
     # The unchanged declarations only fill `owners`. They go first, so that a duplicate is reported at the changed one.
     owners: _Owners = {}

@@ -21,7 +21,7 @@ from .....config.capabilities import ResourcesCapability
 from .....controllers.schema.classes import ClassDescription, Field, from_wire
 from .....controllers.schema.file_declarations import is_absence, without_empty_bodies
 from .....controllers.schema.key_notation import key_text
-from .....controllers.schema.values import format_value, octal_warnings
+from .....controllers.schema.values import format_value
 from .....errors import Refused
 from ....client.features import has_feature, require_feature
 from ....interfaces.declarations import attributes_by_node
@@ -37,7 +37,7 @@ from ..model.selectors import LabelsByNode, bind_selectors, decode_selector
 from ..model.units import UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
 from ..store.removals import read_removals
 from .parsing import Entries, as_declarations, problem_at
-from .validation import needs_admin
+from .validation import needs_admin, warn_about_octal_numbers
 
 if TYPE_CHECKING:
     from .....config.loading.error_locator import Problem
@@ -106,7 +106,8 @@ class Review:
         for name, entry in wanted.items():
             explicit = self.spell_out_units(entry)
             before = self.spell_out_units(_without_added_keys(stored[name])) if name in stored else None
-            self._warn_about_octal_numbers(name, entry)
+            for problem in warn_about_octal_numbers({name: entry}, self.classes):
+                self._warnings.append(f"resources/{name}: {problem.message}")
             self._check_units(name, entry, explicit, before)
             if explicit != before:
                 revised[name] = explicit
@@ -244,17 +245,6 @@ class Review:
             if revised[name] == stored.get(name):
                 self._warnings.append(f"this approves resources/{name}, which requires the role admin now")
             revised[name] = revised[name] | {"approval": "required" if self._requires_admin(revised[name]) else "given"}
-
-    def _warn_about_octal_numbers(self, name: str, entry: Mapping[str, Any]) -> None:
-        """Warn about each integer that is written like 0644, since it is read as decimal and not as octal."""
-        versions = self.classes[entry["class"]]
-        if not versions:
-            return
-        description = versions[0]  # One version is enough to tell which attributes are integers.
-        for values in attributes_by_node(entry).values():
-            for attribute, value in values.items():
-                field = description.attribute(description.current_name(attribute))
-                self._warnings += [f"resources/{name}: {warning}" for warning in octal_warnings(value, field)]
 
     def _check_units(
         self, name: str, entry: Mapping[str, Any], explicit: Mapping[str, Any], before: Mapping[str, Any] | None

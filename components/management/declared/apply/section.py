@@ -61,13 +61,11 @@ from .pending_plan import PendingRemovals
 from .protection import refuse_protected_dependants, refuse_protected_removals
 from .redeclarations import find_last_undeclared
 from .removal_decisions import RemovalDecisions, find_failed_additions
-from .removal_plan import RemovalUpdate, plan_removals
+from .removal_plan import RemovalUpdate, bind_to_appliers, plan_removals
 from .review import Review, as_written
 from .rollout_plan import plan_rollout
-from .scope_checks import describe_ignored_nodes
-from .selector_plan import bind_to_appliers, warn_of_unmatched
 from .slips import explain_slips, find_unmatched, plan_claims, warn_of_slips
-from .validation import needs_admin
+from .validation import describe_ignored_nodes, needs_admin, warn_of_unmatched
 
 if TYPE_CHECKING:
     from .....config.cluster_file import Sections

@@ -1,20 +1,29 @@
-"""Checks the keys `per_node`, `after`, `on_change` and `rollout` of the declarations in a file."""
+"""Checks the keys `nodes`, `per_node`, `after`, `on_change` and `rollout` of the declarations in a file.
+
+A cluster-scoped class has its resources on no particular node. One node at a time, the *actor* of its controller,
+changes them. `actors` maps each such class to its controller. The selectors here are bound: see `model/selectors.py`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from .....config.utilities.suggestions import closest_match
+from .....config.labels import explain_no_match
+from .....config.utilities.suggestions import closest_match, format_some
 from .....controllers.schema.classes import ClassDescription
 from .....controllers.schema.conformance import checked_arguments, unknown_action_error
 from .....controllers.schema.key_notation import OTHER_UNIT_SUFFIXES, UNIT_CLASS
+from .....controllers.schema.values import octal_warnings
 from .....errors import BadAttribute, CoveyError
+from ....interfaces.declarations import list_places
+from ..model.actors import Actors
 from ..model.declaration import Declaration, Trigger, has_reference
 from ..model.order import find_cycle
+from ..model.selectors import LabelsByNode
 from ..node.reporting.controller_view import parse_key
 from .context import Classes
-from .parsing import problem_at
+from .parsing import Entries, problem_at, warning_at
 
 if TYPE_CHECKING:
     from .....config.loading.error_locator import Problem
@@ -47,12 +56,76 @@ def find_mistakes(
     nodes: Sequence[str],
 ) -> Iterator[Problem]:
     """Check the changed declarations, and the order of all."""
+    actors = {cls: each.controller for cls, versions in classes.items() for each in versions if each.cluster_scoped}
     for name in changed:
         declaration = declarations[name]
         yield from _check_unit_names(name, declaration)
         yield from _check_per_node(name, declaration, nodes)
         yield from _check_on_change(name, declaration, classes)
     yield from _check_order(declarations, classes)
+    for name in changed:
+        yield from _check_scopes(name, declarations, actors)
+
+
+def warn_of_unmatched(
+    declarations: Mapping[str, Declaration], names: Iterable[str], labels: LabelsByNode
+) -> Iterator[Problem]:
+    """Warn about the named declarations whose selectors match no node, or not one that their `per_node` names.
+
+    Neither is an error, because a node may get the labels later.
+    """
+    warned: list[dict[str, str]] = []
+    for name in names:
+        declaration = declarations[name]
+        if not declaration.selector:
+            continue
+        if declaration.named_nodes:
+            for node in sorted((declaration.per_node.keys() & labels.keys()) - set(declaration.nodes)):
+                yield warning_at((name, "per_node", node), f"{node} lacks the labels in `nodes`, so this has no effect")
+        elif declaration.selector not in warned:
+            warned.append(declaration.selector)
+            yield warning_at((name, "nodes"), "; ".join(explain_no_match(declaration.selector, labels.values())))
+
+
+def _check_scopes(name: str, declarations: Mapping[str, Declaration], actors: Actors) -> Iterator[Problem]:
+    """Yield the errors in a declaration that come from the scopes of its classes.
+
+    A declaration and its `on_change` need the same actor, or none. A cluster-scoped declaration also cannot name nodes,
+    or come `after` one that its actor does not apply, because an actor takes its turn alone.
+    """
+    declaration = declarations[name]
+    own_actor = actors.get(declaration.cls)
+    for index, trigger in enumerate(declaration.on_change):
+        if actors.get(trigger.cls) != own_actor:
+            message = f"{name} and this action of {trigger.cls} are not carried out by the same node"
+            hint = "with `scope: cluster`, both need classes of that scope and of one controller"
+            yield problem_at((name, "on_change", index), message, hint)
+    if own_actor is None:
+        return
+    for key in ("nodes", "per_node"):
+        if getattr(declaration, key):
+            message = f"{declaration.cls} has `scope: cluster`, so its resources are on no particular node"
+            yield problem_at((name, key), message, f"remove `{key}`")
+    for index, other in enumerate(declaration.after):
+        if other in declarations and actors.get(declarations[other].cls) != own_actor:
+            message = f"{name} has `scope: cluster`, so it can come only after others of that scope and controller"
+            yield problem_at((name, "after", index), message, f"apply {other} first, and remove it from `after`")
+
+
+def describe_ignored_nodes(declarations: Mapping[str, Declaration], actors: Actors) -> list[str]:
+    """Return a warning if some declarations name nodes although their classes are cluster-scoped."""
+    names = sorted(name for name, each in declarations.items() if each.cls in actors and (each.nodes or each.per_node))
+    message = "`nodes` and `per_node` are ignored for a class with `scope: cluster`; remove them from"
+    return [f"{message} {format_some(names)}"] if names else []
+
+
+def warn_about_octal_numbers(entries: Entries, classes: Classes) -> Iterator[Problem]:
+    """Yield a warning for each integer that is written like 0644, since it is read as decimal and not as octal."""
+    for place in list_places(entries):
+        for description in classes.get(place.cls, ())[:1]:  # One version tells which attributes are integers.
+            field = description.attribute(description.current_name(place.attribute))
+            for warning in octal_warnings(place.value, field):
+                yield place.problem(warning, severity="warning")
 
 
 def _check_unit_names(name: str, declaration: Declaration) -> Iterator[Problem]:

@@ -19,7 +19,6 @@ from covey.components.management.declared.apply import (
     review,
     rollout_plan,
     section,
-    selector_plan,
 )
 from covey.components.management.declared.apply.context import Apply
 from covey.components.management.declared.apply.parsing import as_declarations
@@ -69,7 +68,7 @@ def connect_plans(monkeypatch):
         return set()
 
     monkeypatch.setattr(asyncio, "to_thread", call_at_once)
-    for module in (service, removal_plan, selector_plan, halted_plan, halts):
+    for module in (service, removal_plan, halted_plan, halts):
         monkeypatch.setattr(module, "read_prefix", Cluster.read_prefix)
     for module in (features, removal_plan, review):
         monkeypatch.setattr(module, "require_feature", do_nothing)
