@@ -209,12 +209,7 @@ class RolloutDriver:
         findings = list(_find_failing_nodes(self._mirror.rollout, members))
         findings += _describe_halted(await read_halted(self._bus), members)
         findings += _find_standstill(self._mirror.rollout, members, status)
-        # A node without `ResourcesCapability.ROLLOUTS` matters only during a rollout, or if some declaration has a key
-        # that it would ignore.
-        if status.is_open or any(each.needs_rollouts for each in self._mirror.declarations.values()):
-            findings += _find_outdated_nodes(status)
-        if any(each.selector for each in self._mirror.declarations.values()):
-            findings += _find_nodes_without_selectors(members)
+        findings += _find_older_nodes(members, self._mirror.declarations.values(), status.is_open)
         return findings
 
     async def retry(self, *states: RolloutState, names: Collection[str] | None = None) -> bool:
@@ -479,21 +474,19 @@ def _find_standstill(rollout: Rollout, members: list[Member], status: RolloutSta
         yield Finding("doctor.rollout", "warning", None, status.message, status.hint)
 
 
-def _find_outdated_nodes(status: RolloutStatus) -> Iterator[Finding]:
-    """Yield a warning for each node without `ResourcesCapability.ROLLOUTS`."""
-    for row in status.nodes:
-        if row.state == "unsupported":
+def _find_older_nodes(members: list[Member], declarations: Collection[Declaration], is_open: bool) -> Iterator[Finding]:
+    """Yield a finding for each node whose release lacks what the declarations or an open rollout need."""
+    needs_rollouts = is_open or any(each.needs_rollouts for each in declarations)
+    for member in members:
+        if needs_rollouts and member.is_outdated:  # It lacks `ResourcesCapability.ROLLOUTS`.
             message = (
-                f"{row.name} runs an older release, which applies every change at once and ignores `rollout`, "
+                f"{member.node.name} runs an older release, which applies every change at once and ignores `rollout`, "
                 "`per_node`, `after` and `on_change`"
             )
-            yield Finding("doctor.rollout", "warning", row.number, message, "upgrade it")
-
-
-def _find_nodes_without_selectors(members: Iterable[Member]) -> Iterator[Finding]:
-    """Yield an error for each node without `DcmCapability.LABELS`. To it, no node needs a turn for such a change."""
+            yield Finding("doctor.rollout", "warning", member.number, message, "upgrade it")
     for member in members:
-        if member.ignores_selectors:
+        # To a node without `DcmCapability.LABELS`, no node needs a turn for a change with a selector.
+        if member.ignores_selectors and any(each.selector for each in declarations):
             message = (
                 f"{member.node.name} runs an older release, which ignores the declarations that select nodes by "
                 "labels, and may end their rollouts early"

@@ -34,6 +34,7 @@ from ..model.linked_secrets import with_shared_rollouts
 from ..model.removals import Removal, Removals
 from ..model.selectors import list_unmatched
 from ..store.leftovers import LEFTOVERS_KEY
+from .services import values_under
 from .state import Node, Progress, Report, Rollout
 from .stored import CHANGES_KEY, PROGRESS_KEY, Applied, decode_changes, decode_progress, read_owners
 
@@ -83,10 +84,8 @@ class DeclarationMirror:
         self._caught_up_key = f"{CAUGHT_UP_PREFIX}{node}"
         self._caught_up = RegistryMirror[CaughtUp](self._caught_up_key, CaughtUp)
         self._prerequisites = RegistryMirror[Prerequisites](PREREQUISITES_PREFIX, Prerequisites)
-        self._owners = RegistryMirror[Any](OWNERS_KEY)
-        self._leftovers = RegistryMirror[Any](LEFTOVERS_KEY)
+        self._others = RegistryMirror[Any]((OWNERS_KEY, LEFTOVERS_KEY, NODES_PREFIX))
         self._history = RegistryMirror[Head](HEAD_KEY, Head)
-        self._definitions = RegistryMirror[Any](NODES_PREFIX)
         self._unmatched: tuple[Declaration, ...] = ()  # At the last assignment.
         self.removals: dict[str, Removal] = {}
         """One of the pending removals that each tombstone stands for, by its name."""
@@ -148,10 +147,8 @@ class DeclarationMirror:
     @property
     def service_owners(self) -> dict[str, str | None]:
         """For each failover service, the team that its cluster file names as `owner`, or None if there is none."""
-        owners = self._owners.values.get("", {})  # Keys lack the mirrored prefix, which here is the whole key.
-        # `_fencing` mirrors several registry prefixes, including that of the services' definitions.
-        keys = [key for key in self._fencing.values if key.startswith(failover.SERVICES)]
-        names = [key.removeprefix(failover.SERVICES) for key in keys]
+        owners = self._others.values.get(OWNERS_KEY, {})
+        names = values_under(failover.SERVICES, self._fencing.values)
         return {name: owners.get(entry_path("failover", name)) for name in names}
 
     @property
@@ -175,10 +172,10 @@ class DeclarationMirror:
     def assignment(self, node_name: str) -> Assignment:
         """Return what this node must enforce now."""
         self._assigned = Node(self._definition_id, node_name, labels=self.labels)
-        owners = read_owners({OWNERS_KEY: self._owners.values.get("", {})})  # The key is the whole prefix.
+        owners = read_owners(self._others.values)
         removal_owners = {name: removal.owner for name, removal in self.removals.items()}
         assignment = self.rollout.assignment(self._assigned)
-        token = self.revision(GUARD_KEY) if self._leftovers.values else None
+        token = self.revision(GUARD_KEY) if LEFTOVERS_KEY in self._others.values else None
         self._unmatched = self._list_unmatched()
         version = self._history.values.get("", Head()).newest or None
         return assignment._replace(
@@ -191,7 +188,7 @@ class DeclarationMirror:
 
     def _list_unmatched(self) -> tuple[Declaration, ...]:
         """Return the declarations whose selectors match none of the defined nodes."""
-        labels = [definition.get("labels", {}) for definition in self._definitions.values.values()]
+        labels = [each.get("labels", {}) for each in values_under(NODES_PREFIX, self._others.values).values()]
         return list_unmatched(self.declarations.values(), labels)
 
     def withheld(self, node_name: str) -> list[str]:
@@ -228,10 +225,8 @@ class DeclarationMirror:
             self._declarations.apply(batch)
             self._fencing.apply(batch)
             self._changes.apply(batch)
-            self._owners.apply(batch)
-            self._leftovers.apply(batch)
+            self._others.apply(batch)
             self._history.apply(batch)
-            self._definitions.apply(batch)
             self._caught_up.apply(batch)
             self._prerequisites.apply(batch)
             written = self.applied

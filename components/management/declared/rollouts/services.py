@@ -24,7 +24,7 @@ from ....interfaces.failover import (
     State,
 )
 from ....interfaces.label_states import read_label_states
-from ..model.declaration import Declaration
+from ..model.declaration import Declaration, Trigger
 
 SERVICE_PREFIXES = (SERVICES, STATES, MEMBERS, STANDBY, CAUGHT_UP_PREFIX)
 
@@ -71,12 +71,12 @@ class Service(NamedTuple):
 
 def read_services(entries: Mapping[str, Any]) -> list[Service]:
     """Return the services, given the values under `SERVICE_PREFIXES` and the definitions of the nodes."""
-    names = sorted(_under(SERVICES, entries))
+    names = sorted(values_under(SERVICES, entries))
     if not names:
         return []
-    members = msgspec.convert(_under(MEMBERS, entries), dict[str, MemberSummary])
+    members = msgspec.convert(values_under(MEMBERS, entries), dict[str, MemberSummary])
     labels = read_label_states(entries)
-    standby = frozenset(_under(STANDBY, entries))
+    standby = frozenset(values_under(STANDBY, entries))
     services = []
     for name in names:
         definition = msgspec.convert(entries[SERVICES + name], Definition)
@@ -85,7 +85,8 @@ def read_services(entries: Mapping[str, Any]) -> list[Service]:
     return services
 
 
-def _under(prefix: str, entries: Mapping[str, Any]) -> dict[str, Any]:
+def values_under(prefix: str, entries: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the registry values under a prefix, by the rest of their keys."""
     return {key.removeprefix(prefix): value for key, value in entries.items() if key.startswith(prefix)}
 
 
@@ -149,7 +150,7 @@ def _find_state(records: ServiceRecords, *, can_run: bool, has_failed: bool) -> 
     return "changing" if phase in ("starting", "stopping") else "vacant"
 
 
-def _identify(references: Iterable[ResourceRef]) -> Resources:
+def _identify(references: Iterable[ResourceRef | Trigger]) -> Resources:
     return frozenset((each.cls, to_key_text(each.cls, each.key)) for each in references)
 
 
@@ -158,7 +159,7 @@ def services_of(declaration: Declaration, services: Iterable[Service]) -> list[S
 
     These are the services that start and stop a target of its `on_change`, or its own resource if it has a check.
     """
-    subjects = _action_targets(declaration)
+    subjects = _identify(declaration.on_change)
     if declaration.rollout and declaration.rollout.check:
         subjects |= _possible_resources(declaration)
     return [service for service in services if not subjects.isdisjoint(service.resources)]
@@ -166,12 +167,8 @@ def services_of(declaration: Declaration, services: Iterable[Service]) -> list[S
 
 def services_relying_on(declaration: Declaration, services: Iterable[Service]) -> list[Service]:
     """Return the services that require or check a declaration's resource, or one on which its actions run."""
-    subjects = _action_targets(declaration) | _possible_resources(declaration)
+    subjects = _identify(declaration.on_change) | _possible_resources(declaration)
     return [service for service in services if not subjects.isdisjoint(service.watched)]
-
-
-def _action_targets(declaration: Declaration) -> Resources:
-    return frozenset((each.cls, to_key_text(each.cls, each.key)) for each in declaration.on_change)
 
 
 def _possible_resources(declaration: Declaration) -> Resources:

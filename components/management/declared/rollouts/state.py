@@ -124,14 +124,11 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def needs_turn(self, wanted: Declaration, node: Node) -> bool:
         """Return whether a node must take a turn to get the wanted version."""
-        if not concerns(wanted, node) or node.id in self.done:
+        if node.id in self.done or (own_wanted := own_version(wanted, node)) is None:
             return False
-        if node.id in self.doubtful:
+        own_earlier = own_version(self.earlier(node), node)  # None if the declaration is new on this node.
+        if own_earlier is None or node.id in self.doubtful:
             return True
-        own_earlier = own_version(self.earlier(node), node)
-        own_wanted = own_version(wanted, node)
-        if own_earlier is None or own_wanted is None:
-            return True  # The declaration is new on this node. `own_wanted` exists, since `wanted` concerns the node.
         # Which other nodes have the declaration makes no difference on this one.
         return replace(own_earlier, nodes=own_wanted.nodes, selector=own_wanted.selector) != own_wanted
 

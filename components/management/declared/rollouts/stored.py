@@ -17,7 +17,7 @@ from ....sections.owners import OWNERS_KEY, split_path
 from ..model.actors import ACTORS_PREFIX, actor_definitions, read_actors
 from ..model.declaration import SECTION, Declaration
 from ..model.halts import HaltedStep
-from .services import SERVICE_PREFIXES
+from .services import SERVICE_PREFIXES, values_under
 from .state import Change, Node, Progress, Rollout
 
 PROGRESS_KEY = ROLLOUT_KEY
@@ -82,13 +82,13 @@ def read_members(
     entries: Mapping[str, Any], online: Collection[int], wanted: Mapping[str, Declaration]
 ) -> list[Member]:
     """Return the actors and the nodes in order, given the values under `CLUSTER_PREFIXES` and who is `online`."""
-    advertised = {value["definition_id"]: value["features"] for value in _values_under(FEATURES_PREFIX, entries)}
-    stored_work = {value["node"]: value for value in _values_under(APPLIED_PREFIX, entries)}
+    advertised = {each["definition_id"]: each["features"] for each in values_under(FEATURES_PREFIX, entries).values()}
+    stored_work = {value["node"]: value for value in values_under(APPLIED_PREFIX, entries).values()}
     actors = actor_definitions(read_actors(entries))
     # There are actors only if all nodes are upgraded.
     advertised |= {each["definition_id"]: _ACTOR_FEATURES for each in actors}
     members = []
-    for definition in (*actors, *_values_under(NODES_PREFIX, entries)):
+    for definition in (*actors, *values_under(NODES_PREFIX, entries).values()):
         number = definition["number"]
         features = advertised.get(definition["definition_id"])
         # Releases before 0.3.0 advertise no features, but neither does a node that has never been online. So a node
@@ -120,10 +120,6 @@ def read_owners(entries: Mapping[str, Any]) -> dict[str, str | None]:
         if section == SECTION:
             owners[name] = owner
     return owners
-
-
-def _values_under(prefix: str, entries: Mapping[str, Any]) -> list[Any]:
-    return [value for key, value in entries.items() if key.startswith(prefix)]
 
 
 def _still_given_up(applied: Applied, node: Node, wanted: Mapping[str, Declaration]) -> dict[str, str]:

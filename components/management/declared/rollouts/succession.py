@@ -127,7 +127,8 @@ class _Succession:
         if self._is_upgraded and listed is not None:
             retried = self._changed | {name for name in wanted if source_name(name) in listed}
             self._parked = _park(present, nodes, retried, {self._owners.get(name) for name in retried})
-            nodes = [_with_only_retried(node, retried) for node in nodes]
+            # What a node has given up and is not retried must give it no turn.
+            nodes = [each._replace(given_up=dict.fromkeys(retried & {*each.given_up}, _NO_REASON)) for each in nodes]
         self.nodes = [_with_its_removals(node, wanted) for node in nodes]
         """The nodes, whose `given_up` now has what they are to try again."""
 
@@ -329,11 +330,6 @@ def _with_trial_labels(present: Rollout, wanted: Mapping[str, Declaration], node
     return former if lost & present.pending(node) & present.unproved else node
 
 
-def _with_only_retried(node: Node, retried: set[str]) -> Node:
-    """Return a node whose `given_up` has only what is `retried`, so that its other failures give it no turn."""
-    return node._replace(given_up=dict.fromkeys(node.given_up.keys() & retried, _NO_REASON))
-
-
 def _with_its_removals(node: Node, wanted: Mapping[str, Declaration]) -> Node:
     """Return a node with its pending removals added to `given_up`, if it has given up any declaration.
 
@@ -406,7 +402,15 @@ def _inherited(
     One continues another if it has the same resource, as after a rename. The node goes on enforcing the old values,
     under the new name, until its turn.
     """
-    released = _released(present, wanted, node, identify)
+    released: dict[Hashable, Declaration | None] = {}  # What `wanted` takes from the node, by its resource.
+    for name, declaration in present.wanted.items():
+        is_still_wanted = name in wanted and concerns(wanted[name], node)
+        if declaration.tombstone or is_still_wanted:
+            continue
+        version = _proved_version(present, name, node)
+        own = own_version(version, node)
+        if own is not None and (resource := identify(own)) is not None:
+            released[resource] = version
     if not released:
         return {}
     inherited = {}
@@ -417,22 +421,6 @@ def _inherited(
         if own is not None and (version := released.get(identify(own))):
             inherited[name] = version
     return inherited
-
-
-def _released(
-    present: Rollout, wanted: Mapping[str, Declaration], node: Node, identify: Identify
-) -> dict[Hashable, Declaration | None]:
-    """Return the declarations that a node has now and that `wanted` takes from it, by what identifies the resource."""
-    released = {}
-    for name, declaration in present.wanted.items():
-        is_still_wanted = name in wanted and concerns(wanted[name], node)
-        if declaration.tombstone or is_still_wanted:
-            continue
-        version = _proved_version(present, name, node)
-        own = own_version(version, node)
-        if own is not None and (resource := identify(own)) is not None:
-            released[resource] = version
-    return released
 
 
 def _rank(present: Rollout, node: Node) -> int:

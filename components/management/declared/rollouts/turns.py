@@ -22,7 +22,6 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -66,13 +65,6 @@ def advance(
     step.replace_relabelled_turns()
     step.issue_turns()
     return step.conclude()
-
-
-class _Pace(NamedTuple):
-    """How many nodes may try the same unproved change at once, and how many may take their turn at once."""
-
-    max_trying: float
-    max_active: float
 
 
 class _Step:
@@ -234,7 +226,8 @@ class _Step:
         All nodes may then have such a change, because there is no running service to protect. A service that is moving
         or restarting is waited for instead.
         """
-        being_checked = {name for node in self.nodes if self._is_checking(node) for name in self.rollout.pending(node)}
+        checking = [node for node in self.nodes if self._is_active(node) and self.turns[node.id].run]
+        being_checked = {name for node in checking for name in self.rollout.pending(node)}
         for name in sorted((self._untried() & self.services.keys()) - being_checked):
             services = self.services[name]
             if any(service.is_on_its_way for service in services) or self._checkers(name):
@@ -267,14 +260,14 @@ class _Step:
         active = [node for node in self.nodes if self._is_active(node)]
         untried = self._untried()
         unfinished = self.order.sort(self._unfinished(), untried)
-        pace = self._pace()
+        max_trying, max_active = self._pace()
         nodes_trying = Counter(name for node in active for name in self.rollout.pending(node) & untried)
         removals = set(filter(self.rollout.is_removal, self.rollout.changes))
         working = [node for node in (*active, *unfinished) if not self._needs_removal_turn(node)]
         # What one node removes may be what another is about to take over, so the other changes are tried first.
         goes_before_removals = self._needing_online(untried - removals, working) if removals else []
         for node in unfinished:
-            if not node.is_online or len(active) >= pace.max_active:
+            if not node.is_online or len(active) >= max_active:
                 continue
             only_removes = self.rollout.pending(node) <= removals or self._needs_removal_turn(node)
             # A node that only removes waits for those nodes, unless all of them are waiting for it as their checker.
@@ -285,7 +278,7 @@ class _Step:
             if self._waits_for_services(node) or self._waits_for_actor(node, working):
                 continue
             own_untried = (self.rollout.pending(node) | self.rollout.newly_selected(node)) & untried
-            if any(nodes_trying[name] >= pace.max_trying for name in own_untried):
+            if any(nodes_trying[name] >= max_trying for name in own_untried):
                 continue
             if any(nodes_trying[name] and self.order.must_await_proof(name, node) for name in own_untried):
                 continue
@@ -361,10 +354,11 @@ class _Step:
         """Return the online ones of some nodes that need a turn for one of these changes."""
         return [node for node in nodes if node.is_online and not self.rollout.pending(node).isdisjoint(names)]
 
-    def _pace(self) -> _Pace:
-        """Return the slowest pace among the changes. Without `at_once`, one node goes first and then all others.
+    def _pace(self) -> tuple[float, float]:
+        """Return how many nodes may try the same unproved change at once, and how many may take their turn at once.
 
-        Parked and unchecked changes do not count. `math.inf` means no limit.
+        The slowest pace among the changes counts, apart from parked and unchecked ones. Without `at_once`, one node
+        goes first and then all others. `math.inf` means no limit.
         """
         max_trying = math.inf
         max_active = math.inf
@@ -374,7 +368,7 @@ class _Step:
                 max_trying = 1
             elif policy.at_once != "all":
                 max_active = min(max_active, policy.at_once)
-        return _Pace(max_trying, max_active)
+        return max_trying, max_active
 
     def _unfinished(self) -> list[Node]:
         """Return the nodes that still need a turn.
@@ -440,11 +434,7 @@ class _Step:
         """Return the checkers of a change that have not passed a turn since their services started."""
         owners = {service.owner for service in self.services[name] if service.state == "running"}
         nodes = [node for node in self.nodes if node.name in owners and name in self.rollout.pending(node)]
-        return [node for node in nodes if not self._has_checked(node)]
-
-    def _has_checked(self, node: Node) -> bool:
-        """Return whether a node has passed a turn with the services that run there now."""
-        return self._has_passed(node) and self.turns[node.id].run == self._run_on(node)
+        return [node for node in nodes if not self._has_passed(node) or self.turns[node.id].run != self._run_on(node)]
 
     def _run_on(self, node: Node) -> str:
         """Return a text that identifies the runs of the services of a node's changes on that node, or "" if none runs.
@@ -461,10 +451,6 @@ class _Step:
 
     def _has_passed(self, node: Node) -> bool:
         return node.id in self.turns and self.turns[node.id].state == "done"
-
-    def _is_checking(self, node: Node) -> bool:
-        """Return whether a node is taking a turn that began while one of its services ran there."""
-        return self._is_active(node) and bool(self.turns[node.id].run)
 
     # --- The state of the rollout ---
 

@@ -84,7 +84,7 @@ def test_finding_a_nodes_pending_declarations_skips_those_of_other_nodes() -> No
     rollout = rollout_on(nodes)
     with count_calls(Change, "earlier") as compared, count_calls(Declaration, "concerns") as visited:
         assert [len(rollout.pending(node)) for node in nodes] == [11] * 20
-    assert (visited.call_count, compared.call_count) == (2 * 11 * 20, 11 * 20)
+    assert (visited.call_count, compared.call_count) == (11 * 20, 11 * 20)
 
 
 def test_a_node_is_reassigned_only_when_one_of_its_own_declarations_is_proved() -> None:
