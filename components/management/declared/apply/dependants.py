@@ -37,12 +37,8 @@ class Dependant(NamedTuple):
         return self.cls, self.key, self.node
 
 
-class _Index(NamedTuple):
-    """The dependants of one class's resources on one node."""
-
-    by_key: dict[str, list[Dependant]]
-    unattributed: list[Dependant]
-    """Those that name no resource of the class, and so may belong to any."""
+_Index = dict[str | None, list[Dependant]]
+"""The dependants of one class's resources on one node, by key. Those under None name none, and may belong to any."""
 
 
 @dataclass
@@ -71,7 +67,7 @@ class Dependants:
             if (cls, node) not in self._indexes:
                 self._indexes[cls, node] = self._build_index(cls, node)
             index = self._indexes[cls, node]
-            for each in (*index.by_key.get(key, ()), *index.unattributed):
+            for each in (*index.get(key, ()), *index.get(None, ())):
                 if each not in found and each.placed not in self._deleted:
                     found[each] = None
                     parents.append(each.placed)
@@ -87,7 +83,10 @@ class Dependants:
             nodes_by_note: dict[str, list[str]] = {}
             for node in row.nodes:
                 nodes_by_note.setdefault(self._describe_loss((row.cls, row.key, node)), []).append(node)
-            marked += [_with_loss(replace(row, nodes=nodes), note) for note, nodes in nodes_by_note.items()]
+            for note, nodes in nodes_by_note.items():
+                notes = f"{row.removal_note}; {note}" if row.removal_note else note
+                part = replace(row, removal_note=notes, is_irreversible=True) if note else row
+                marked.append(replace(part, nodes=nodes))
         return marked
 
     def _describe_loss(self, removed: PlacedResource) -> str:
@@ -112,17 +111,17 @@ class Dependants:
         return {(row.cls, row.key, node) for row in rows if row.removal == outcome for node in row.nodes}
 
     def _build_index(self, cls: str, node: str) -> _Index:
-        index = _Index({}, [])
+        index: _Index = {}
         candidates = list(self._list_candidates(cls, node))
         keys = self._list_keys(cls, node) if candidates else {}
         for candidate, values in candidates:
             texts = _as_texts(values)
             named = [key for key, parts in keys.items() if parts <= texts]
             for key in named:
-                index.by_key.setdefault(key, []).append(candidate)
+                index.setdefault(key, []).append(candidate)
             is_known_to_depend = bool(self.apply.classes.get(candidate.cls))
             if not named and is_known_to_depend:
-                index.unattributed.append(candidate)
+                index.setdefault(None, []).append(candidate)
         return index
 
     def _list_keys(self, cls: str, node: str) -> dict[str, set[str]]:
@@ -162,13 +161,6 @@ class Dependants:
         if controller_of(node):
             return sorted(self.apply.nodes_and_actors)
         return [node, *sorted(filter(controller_of, self.apply.nodes_and_actors))]
-
-
-def _with_loss(row: NodeChange, note: str) -> NodeChange:
-    if not note:
-        return row
-    notes = [row.removal_note, note] if row.removal_note else [note]
-    return replace(row, removal_note="; ".join(notes), is_irreversible=True)
 
 
 def _as_texts(value: Any) -> set[str]:

@@ -82,8 +82,8 @@ async def plan_removals(
     among those that the rollout has left `unfinished`.
     """
     file = apply.file
-    absences = {name: each for name, each in apply.before.items() if _has_absence(each)}
-    ended_absences = {name: each for name, each in absences.items() if each != apply.after.get(name)}
+    ended = [(name, each) for name, each in apply.before.items() if each != apply.after.get(name)]
+    ended_absences = {name: each for name, each in ended for node in ("", *each.per_node) if is_absent_on(node, each)}
     may_add = bool(allowed or ended_absences)
     may_cancel = bool(stored.items) and (apply.before != apply.after or file.is_rollback)
     if not may_add and not may_cancel:
@@ -308,11 +308,6 @@ class _RemovalPlanner:
             follows=file.version,
             owner=file.owner or file.owner_of(SECTION, declared.name),
         )
-
-
-def _has_absence(declaration: Declaration) -> bool:
-    """Return whether the common values, or those of any node, declare a file absent."""
-    return any(is_absent_on(node, declaration) for node in ("", *declaration.per_node))
 
 
 def is_absent_on(node: str, declaration: Declaration) -> bool:

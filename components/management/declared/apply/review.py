@@ -9,7 +9,7 @@ nodes set back to the values that they had found. Any other dropped attribute ke
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -92,7 +92,10 @@ class Review:
         """Return an entry with the unit added to each plain number that some version of its class would misread."""
         result = dict(entry)
         for description in self.classes[entry["class"]]:
-            result = _map_values(result, partial(with_units, description, units=self._units[entry["class"]]))
+            convert = partial(with_units, description, units=self._units[entry["class"]])
+            result["values"] = convert(result["values"])
+            if "per_node" in result:
+                result["per_node"] = {node: convert(values) for node, values in result["per_node"].items()}
         return result
 
     async def revise(self, bus: Client, wanted: Entries, stored: Entries) -> dict[str, Any]:
@@ -125,7 +128,7 @@ class Review:
         """Add `gives_back` to the changed entries of restorable classes, unless some node is older than 0.6.0."""
         # `revise` keeps the stored object itself for an entry that is unchanged.
         changed = [name for name, entry in revised.items() if entry is not stored.get(name)]
-        restorable = [name for name in changed if self._is_restorable(revised[name]["class"])]
+        restorable = [name for name in changed if any(map(is_restorable, self.classes[revised[name]["class"]][:1]))]
         if not restorable:
             return
         removals, _ = await read_removals(bus)
@@ -140,10 +143,6 @@ class Review:
         if given_back and await has_feature(bus, ResourcesCapability.RESTORE.name):
             for name, names in given_back.items():
                 revised[name] = revised[name] | {"gives_back": names}
-
-    def _is_restorable(self, cls: str) -> bool:
-        """Return whether a class is known, and its controller can save and restore a resource."""
-        return bool(self.classes[cls]) and is_restorable(self.classes[cls][0])
 
     def _list_left_by_removal(self, entry: Mapping[str, Any], being_restored: Collection[tuple[str, str]]) -> set[str]:
         """Return the attributes to give back because an entry declares a resource that a rollback is still restoring.
@@ -312,7 +311,8 @@ class Review:
             keys = set(places.values())
             resource = keys.pop() if len(keys) == 1 else "KEY"
             if (field := description.attribute(attribute)) is not None and field.writable:
-                default = f" (its default is {format_value(field.default)})" if _has_plain_default(field) else ""
+                has_plain_default = field.has_default and not (field.many or field.parts or field.sensitive)
+                default = f" (its default is {format_value(field.default)})" if has_plain_default else ""
                 yield (
                     f"resources/{name} no longer declares {attribute}, so its present value stays on "
                     f"{', '.join(places)}; to set it back{default}, declare the value, or run "
@@ -333,16 +333,3 @@ def _dropped_attributes(
     # `replaced_by` names the attributes that end this one's effect when they are declared without it.
     replaced = {each.name for each in description.attributes if declared.intersection(each.replaced_by)}
     return set(map(description.current_name, earlier)) - declared - replaced
-
-
-def _has_plain_default(field: Field) -> bool:
-    """Return whether a field has a default that a message can show: a single value that is not secret."""
-    return field.has_default and not (field.many or field.parts or field.sensitive)
-
-
-def _map_values(entry: dict[str, Any], convert: Callable[[Mapping[str, Any]], dict[str, Any]]) -> dict[str, Any]:
-    """Return an entry with `convert` applied to its common values, and to those of each node in `per_node`."""
-    result = entry | {"values": convert(entry["values"])}
-    if "per_node" in entry:
-        result["per_node"] = {node: convert(values) for node, values in entry["per_node"].items()}
-    return result

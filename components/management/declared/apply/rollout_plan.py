@@ -166,16 +166,11 @@ async def _make_identifier(variants: ClassVariants, classes: Collection[str]) ->
 
     def identify(declaration: Declaration) -> Hashable:
         if (digest := declaration.digest) not in known:
-            known[digest] = _identify(descriptions, declaration)
+            known[digest] = None
+            if description := descriptions.get(declaration.cls):
+                with suppress(BadAttribute):  # Invalid values identify nothing.
+                    key = interpret(description, declaration.values).key
+                    known[digest] = declaration.cls, resource_id(node=0, key=key)  # It is the same for every node.
         return known[digest]
 
     return identify
-
-
-def _identify(descriptions: Mapping[str, ClassDescription], declaration: Declaration) -> Hashable:
-    """Return a declaration's class and a digest of its key, or None if the class is unknown or the values invalid."""
-    if description := descriptions.get(declaration.cls):
-        with suppress(BadAttribute):
-            key = interpret(description, declaration.values).key
-            return declaration.cls, resource_id(node=0, key=key)  # The result must be the same for every node.
-    return None

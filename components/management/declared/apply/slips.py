@@ -12,12 +12,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from .....bus.messages import Role
-from .....bus.rpc.client import Client
 from .....config.capabilities import ResourcesCapability
 from .....controllers.schema.key_notation import key_text
 from ....client.features import has_feature
 from ....sections.owners import entry_path
-from ....sections.plan import ClusterFile, Plan
+from ....sections.plan import Plan
 from ....sections.service import read_stored
 from ..model.declaration import SECTION, Declaration, declared_key
 from ..model.selectors import bind_to
@@ -96,7 +95,8 @@ def list_resources(declaration: Declaration, classes: Classes) -> set[Resource]:
 async def plan_claims(apply: Apply, listed: Collection[str]) -> Claims:
     """Add the updated claims to the plan. Return the claims of other owners on the declarations that it changes.
 
-    `listed` names the declarations in the file. A claim follows a rename, and ends when the declaration is deleted.
+    `listed` names the declarations in the file. Its owner claims one by listing it, and withdraws the claim by omitting
+    it with `--prune`, but not in a rollback. A claim follows a rename, and ends when the declaration is deleted.
     """
     file = apply.file
     plan = apply.plan
@@ -108,39 +108,23 @@ async def plan_claims(apply: Apply, listed: Collection[str]) -> Claims:
     after = {}
     for name in apply.after:
         claimants = {owner for each in (name, *renames.get(name, ())) for owner in before.get(each, ())}
-        _update_claimants(claimants, file, entry_path(SECTION, name), forbidden_paths, is_listed=name in listed)
+        path = entry_path(SECTION, name)
+        if file.owner and not file.is_rollback and path not in forbidden_paths:
+            if name in listed:
+                claimants.add(file.owner)
+            elif file.prune:
+                claimants.discard(file.owner)
+        if name in listed:  # An owner needs no claim on its own declaration.
+            claimants -= {file.assign_owner(path, file.owners.get(path))}
         if claimants:
             after[name] = sorted(claimants)
     if file.owners or before:
         plan.rely_on(stored, "")  # The apply is planned again if the claims change before its commit.
-    await _plan_storing_claims(apply.bus, plan, file.owner, before, after)
-    others = {change.name: set(before.get(change.name, ())) - {file.owner} for change in plan.changes}
-    return {name: sorted(owners) for name, owners in others.items() if owners}
-
-
-def _update_claimants(
-    claimants: set[str], file: ClusterFile, path: str, forbidden_paths: Collection[str], *, is_listed: bool
-) -> None:
-    """Update, in place, the owners that claim the declaration at `path`.
-
-    The file's owner claims a declaration by listing it, and withdraws the claim by omitting it with `--prune`. Neither
-    happens in a rollback, or for the `forbidden_paths`, which the caller's role may not change.
-    """
-    if file.owner and not file.is_rollback and path not in forbidden_paths:
-        if is_listed:
-            claimants.add(file.owner)
-        elif file.prune:
-            claimants.discard(file.owner)
-    if is_listed:
-        owner_after_apply = file.assign_owner(path, file.owners.get(path))
-        claimants -= {owner_after_apply}  # An owner needs no claim on its own declaration.
-
-
-async def _plan_storing_claims(bus: Client, plan: Plan, owner: str | None, before: Claims, after: Claims) -> None:
-    """Make the plan store changed claims. If `owner` adds a claim while a node is older than 0.7.0, only warn."""
-    has_new_claim = any(owner in after[name] and after[name] != before.get(name) for name in after)
-    if has_new_claim and not await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name):
+    has_new_claim = any(file.owner in after[name] and after[name] != before.get(name) for name in after)
+    if has_new_claim and not await has_feature(apply.bus, ResourcesCapability.REMOVAL_TABLE.name):
         plan.warnings.append("until all nodes are upgraded, an owner's --undefine also removes what this file lists")
     elif after != before:
         plan.put[CLAIMS_KEY] = after
         plan.must_commit = True
+    others = {change.name: set(before.get(change.name, ())) - {file.owner} for change in plan.changes}
+    return {name: sorted(owners) for name, owners in others.items() if owners}

@@ -43,24 +43,17 @@ async def run_validator(
     messages: list[str] = []
     unchecked = []
     try:
-        # There is one message for each candidate, so their number shows how far the validator has got.
+        # Each candidate gets a message, empty without an objection, so their number shows how far the validator is.
         while batch := candidates[len(messages) : len(messages) + BATCH_SIZE]:
-            messages += await _validate_batch(bus, description, batch, node, deadline)
+            timeout = deadline - asyncio.get_running_loop().time()
+            if timeout <= 0:
+                raise Timeout(f"the validators of a file may take {VALIDATION_SECONDS:g} s in all")
+            validator = call_controller(bus, service=f"controller.{description.controller}", node=node, timeout=timeout)
+            messages += await validator.validate(cls=description.name, items=[each.resource for each in batch])
     except CoveyError as error:
         names = [candidate.name for candidate in candidates[len(messages) :]]
         unchecked.append(warn_unchecked(description.name, names, error.message))
     return as_problems(candidates[: len(messages)], messages, declarations) + unchecked
-
-
-async def _validate_batch(
-    bus: Client, description: ClassDescription, batch: Sequence[Candidate], node: int, deadline: float
-) -> list[str]:
-    """Return the validator's message for each candidate, which is empty if it has no objection. Raises CoveyError."""
-    timeout = deadline - asyncio.get_running_loop().time()
-    if timeout <= 0:
-        raise Timeout(f"the validators of a file may take {VALIDATION_SECONDS:g} s in all")
-    controller = call_controller(bus, service=f"controller.{description.controller}", node=node, timeout=timeout)
-    return await controller.validate(cls=description.name, items=[each.resource for each in batch])
 
 
 def warn_unchecked(cls: str, names: Sequence[str], reason: str) -> Problem:

@@ -41,7 +41,8 @@ def replace_quantities(description: ClassDescription, values: Mapping[str, Any],
             item_field = msgspec.structs.replace(field, many=False)
             return [replace(path, item, item_field) for item in value]
         if field.parts and isinstance(value, Mapping):
-            return {name: replace(_part_path(path, field, name), value[name], field.field(name)) for name in value}
+            part = "{0}.{1}" if field.fields else "{0}.*"  # The values of a mapping without fixed fields share a path.
+            return {name: replace(part.format(path, name), value[name], field.field(name)) for name in value}
         if unit_of(field) and not field.many:
             return visit(path, value, field)
         return value
@@ -50,11 +51,6 @@ def replace_quantities(description: ClassDescription, values: Mapping[str, Any],
         name: replace(name, value, description.attribute(description.current_name(name)))
         for name, value in values.items()
     }
-
-
-def _part_path(path: str, field: Field, name: str) -> str:
-    """Return the path of a part of a value. All values of a mapping without fixed fields share one."""
-    return f"{path}.{name}" if field.fields else f"{path}.*"
 
 
 def unit_of(field: Field) -> str:

@@ -40,15 +40,10 @@ class UnitRecord:
             self._known[cls] = stored.values.get(cls, {})
             if needed <= self._known[cls].keys() or not complete:
                 break
-            await self._record_missing(description, all_values, stored.revisions.get(cls, 0))
+            # The oldest version of the class supplies the units, unless another node records them first.
+            await self._variants.wait_for_reports()
+            versions = [variant.description for variant in await self._variants.fetch_variants(cls)]
+            units = units_in_use([*versions, description], all_values) | self._known[cls]
+            unchanged = Comparison(UNITS_PREFIX + cls, stored.revisions.get(cls, 0))
+            await call_registry(self._bus).txn(compare=(unchanged,), then=(Operation("put", unchanged.key, units),))
         return self._known[cls]
-
-    async def _record_missing(
-        self, description: ClassDescription, all_values: Sequence[Mapping[str, Any]], revision: int
-    ) -> None:
-        """Add the units of the oldest version of the class to its record, unless another node has been faster."""
-        await self._variants.wait_for_reports()
-        versions = [variant.description for variant in await self._variants.fetch_variants(description.name)]
-        units = units_in_use([*versions, description], all_values) | self._known[description.name]
-        key = UNITS_PREFIX + description.name
-        await call_registry(self._bus).txn(compare=(Comparison(key, revision),), then=(Operation("put", key, units),))
