@@ -67,7 +67,7 @@ class DeclaredHandlers:
     @verb()
     async def declaration(self, *, cls: str, resource: str) -> DeclaredValues | None:
         """Return `{name, values, difference}` for the id of a resource on this node, or None if it is not declared."""
-        return await self._declared.describe(cls, resource)
+        return await self._declared.for_class(cls).describe(cls, resource)
 
     @verb(Role.COMPONENT)
     async def rollout_after_hold(self, *, names: list[str], nodes: list[str]) -> dict[str, Any]:

@@ -30,6 +30,6 @@ def extend_resources(host: ResourcesHost) -> None:
     host.duties.serve.append(declared.serve_term)
     host.finding_checks.append(handlers.rollout_findings)
     host.misfit_checks.insert(0, find_misfits)  # Only the first few are shown, and these matter most.
-    host.router.note_change = declared.note_manual_change
+    host.router.note_change = lambda change, result: declared.for_class(change.cls).note_manual_change(change, result)
     host.enforced_labels = lambda: declared.own.mirror.enforced_labels
-    host.list_declared = declared.list_for_controller
+    host.list_declared = lambda of_class, known: declared.for_class(of_class.name).view.listing(of_class, known)

@@ -13,15 +13,13 @@ from functools import partial
 from pathlib import Path
 
 from .....bus.rpc.component_context import ComponentContext
-from .....controllers.schema.classes import ClassDescription
-from .....controllers.schema.queries import AssignedResources, Row
 from .....errors import Retry
 from ....interfaces.registry import Comparison
-from ....interfaces.resources import ActionOutcome, DeclaredDifference, DeclaredStatus, DeclaredValues
+from ....interfaces.resources import DeclaredDifference, DeclaredStatus
 from ....resources.actors.directory import ActorDirectory
 from ....resources.effects import EffectRunner
 from ....resources.machine import ResourcesMachine
-from ....resources.messages import ChangeRequest, ClassesDeclared, Term
+from ....resources.messages import ClassesDeclared, Term
 from ....resources.rpc.class_variants import ClassVariants
 from ..model.actors import actor_name, actor_number
 from ..model.declaration import source_name
@@ -111,7 +109,7 @@ class Enforcement:
             raise Retry(f"this node is not the actor of the controller {controller}")
         return self._as_actor[controller]
 
-    def _for_class(self, cls: str) -> DeclaredResources:
+    def for_class(self, cls: str) -> DeclaredResources:
         """Return the actor's declarations if this node is the actor for a class, and otherwise the node's own."""
         return self._as_actor.get(self._machine.versions.controller_with_actor(cls), self.own)
 
@@ -150,19 +148,7 @@ class Enforcement:
                 items.append(DeclaredDifference(source_name(name), cls, "", "unknown", [], message, hint))
         return items
 
-    async def describe(self, cls: str, resource_id: str) -> DeclaredValues | None:
-        """Return the declaration that this node enforces for a resource, if there is one."""
-        return await self._for_class(cls).describe(cls, resource_id)
-
-    async def list_for_controller(self, description: ClassDescription, known: str) -> AssignedResources:
-        """Return the declared resources of a class for its controller, which has version `known`. Raises CoveyError."""
-        return await self._for_class(description.name).view.listing(description, known)
-
     def start_over(self) -> None:
         """Compare all declarations with a new discovery, and retry failed changes now."""
         for each in self._all:
             each.start_over()
-
-    def note_manual_change(self, change: ChangeRequest, outcome: Row | ActionOutcome) -> list[str]:
-        """Take account of an operator's completed change, and return the warnings about it."""
-        return self._for_class(change.cls).note_manual_change(change, outcome)

@@ -232,7 +232,5 @@ def _new_contents(entry: Entry, observation: Observation) -> list[str]:
         return []
     names = [each.name for each in observation.description.attributes if each.type == "content"]
     wanted = {name: entry.target.values[name] for name in names if is_content_reference(entry.target.values.get(name))}
-    if not wanted:
-        return []
     actual = observation.attributes(entry.id) or {}
     return [reference for name, reference in wanted.items() if reference != actual.get(name)]

@@ -105,7 +105,9 @@ async def _run_action(job: Job, trigger: Trigger, surroundings: Surroundings, no
     resource_id = await _find_target(trigger, surroundings)
     observation = surroundings.observe(trigger.cls)
     request = _action_request(trigger, resource_id, observation, node)
-    _refuse_if_paused(trigger, observation)
+    for resource in observation.managed:
+        if resource.key == to_key_text(trigger.cls, trigger.key) and resource.state.paused:
+            raise Refused(f"the failover service {resource.service} is paused")
     # If failover manages resources of this class, the action must obey its rules like a manual one. `check_change`
     # raises if it does not, and is None only until the Resource Manager has installed it.
     if observation.managed and surroundings.runner.check_change:
@@ -150,13 +152,6 @@ def _choose_process_tag(resource_id: str, observation: Observation, node: Node) 
         if found and found[0] == resource_id:
             return service_tag(Path(node.state, GUARD_DIRECTORY), resource.service)
     return ""
-
-
-def _refuse_if_paused(trigger: Trigger, observation: Observation) -> None:
-    """Raise Refused if the resource of an action belongs to a failover service that an operator has paused."""
-    for resource in observation.managed:
-        if resource.key == to_key_text(trigger.cls, trigger.key) and resource.state.paused:
-            raise Refused(f"the failover service {resource.service} is paused")
 
 
 async def _find_target(trigger: Trigger, surroundings: Surroundings) -> str:

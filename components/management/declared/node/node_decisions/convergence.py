@@ -23,8 +23,8 @@ from ..class_decisions.reports import KEEPS_CHANGING
 from ..state.declared_class import DeclaredClass
 from ..state.entries import CLOCK_TICK_SECONDS, Observation, Work
 from ..state.record import Records
-from ..state.states import Applying, Failure, Passed, Restore, Settled, Undefine, Verifying
-from ..state.transitions import UndoReplaced, is_undo_unverified, missed_of
+from ..state.states import Applying, Changing, Failure, Ineffective, Passed, Restore, Settled, Undefine, Verifying
+from ..state.transitions import UndoReplaced, is_undo_unverified
 from ..state.workload import Workload
 from .actions_and_checks import CHECK_INTERVAL_SECONDS, Job, JobScheduler
 from .turn_outcome import LocalTurn, blame
@@ -67,8 +67,12 @@ class Convergence:
         self.workload.add_classes(assignment)
         self._close_reported_changes(now, assignment, is_other_turn)
         self.workload.assign(node_name, assignment, since, applied)
-        if is_other_turn:
-            self._begin_turn(now, since, assignment.turn)
+        if assignment.turn is None:
+            self._turn = None
+        elif is_other_turn:  # It needs new discoveries too.
+            self._turn = LocalTurn(now, assignment.turn, self.workload)
+            for declared in self.workload.classes.values():
+                declared.begin_turn(since, assignment.turn.names, assignment.turn.id)
         # In a guarded turn, every change gets an undo, even if its own declaration has no `rollout:`.
         guarded = {}
         if self._turn and self._turn.is_guarded:
@@ -97,15 +101,6 @@ class Convergence:
             is_removed_later = name in being_removed and is_other_turn
             if is_kept or is_dropped or is_removed_later:
                 declared.close(now, resource_id)
-
-    def _begin_turn(self, now: float, since: float, turn: Turn | None) -> None:
-        """Replace the present turn by another or by none. The new one needs discoveries begun at `since` or later."""
-        if turn is None:
-            self._turn = None
-            return
-        self._turn = LocalTurn(now, turn, self.workload)
-        for declared in self.workload.classes.values():
-            declared.begin_turn(since, turn.names, turn.id)
 
     def settle_removals(self, now: float) -> None:
         """Drop the undo of each removal that has been carried out, but whose record is not closed yet.
@@ -282,10 +277,11 @@ class Convergence:
         reasons = {}
         for declared in self.workload.classes.values():
             for name, entry in declared.entries.items():
+                state = declared.record_of(entry).state
                 if entry.rival and not entry.declaration.tombstone:
                     reasons[name] = f"{entry.declaration.cls} '{entry.key}' {entry.invalid}"
-                elif missed := missed_of(declared.record_of(entry).state):
-                    reasons[name] = missed
+                elif isinstance(state, Changing | Verifying | Ineffective) and state.missed:
+                    reasons[name] = state.missed
                 elif now < entry.fights_until:
                     reasons[name] = KEEPS_CHANGING
         return {name: reason for name, reason in reasons.items() if name not in self._names_in_turn}

@@ -137,8 +137,7 @@ class NodePreview:
         changes = await self._with_warnings(changes, new, new, is_removal=False)
         releases = await self._with_warnings(releases, old, new, is_removal=True)
         if releases and observation.description:
-            ability = await self._fetch_ability(observation.description)
-            releases = [_with_ability(row, ability) if row.action == "release" else row for row in releases]
+            releases = await self._with_ability(releases, observation.description)
         return changes + releases
 
     def _list_maintained(self, cls: str) -> set[str]:
@@ -248,14 +247,19 @@ class NodePreview:
                 responses = await controller.has_removal_copy(cls=description.name, items=_as_items(asked.values()))
         return dict.fromkeys(entries) | dict(zip(asked, responses, strict=False))  # The responses may end early.
 
-    async def _fetch_ability(self, description: ClassDescription) -> Ability:
-        """Find out whether a class can delete and restore its resources, and return that as an `Ability`."""
+    async def _with_ability(self, rows: list[DeclaredChange], description: ClassDescription) -> list[DeclaredChange]:
+        """Note in each `release` row whether its class can delete and restore resources.
+
+        If it cannot delete, the `note` says so too, because a planning node of 0.6.0 or older ignores `ability`.
+        """
         can_undefine = True  # This is assumed if the controller does not respond.
         service = f"controller.{description.controller}"
         controller = call_controller(self._surroundings.bus, service=service, timeout=PREVIEW_TIMEOUT_SECONDS)
         with suppress(CoveyError):
             can_undefine = await controller.can_undefine(cls=description.name)
-        return ability_of(description.name, can_restore=description.is_restorable, can_undefine=can_undefine)
+        ability = ability_of(description.name, can_restore=description.is_restorable, can_undefine=can_undefine)
+        note = {"note": NOT_REMOVABLE} if ability is Ability.NONE else {}
+        return [replace(row, ability=ability.value, **note) if row.action == "release" else row for row in rows]
 
     async def _check_targets(self, cls: str, declarations: Iterable[Declaration]) -> tuple[list[str], bool]:
         """Check the resources of a previewable class that `on_change` names.
@@ -291,7 +295,8 @@ def _with_preview(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChan
     origin, its answer replaces the row's. But the answer "created" is ignored if it is about an earlier declaration of
     the same resource.
     """
-    row = replace(row, warnings=[*(row.warnings or ()), *_warnings_of(preview)] or UNSET)
+    failure = [f"it will fail: {preview.failure}"] if preview.failure else []
+    row = replace(row, warnings=[*(row.warnings or ()), *preview.warnings, *failure] or UNSET)
     if row.action != "release":
         return row
     # The controller's answer comes from the *original*, the state that it saved before covey's first change. If the
@@ -301,14 +306,6 @@ def _with_preview(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChan
         origin = Origin.CREATED if preview.is_created else Origin.ADOPTED
         row = replace(row, origin=origin.value, is_adopted=origin is Origin.ADOPTED or UNSET)
     return replace(row, stays=preview.stays or UNSET)
-
-
-def _with_ability(row: DeclaredChange, ability: Ability) -> DeclaredChange:
-    """Return a `release` row with the `ability` of its class to delete and restore resources.
-
-    If the class cannot delete, the `note` says so too, because a planning node of 0.6.0 or older ignores `ability`.
-    """
-    return replace(row, ability=ability.value, note=NOT_REMOVABLE if ability is Ability.NONE else row.note)
 
 
 def _with_target_warning(row: DeclaredChange, declaration: Declaration | None, cls: str) -> DeclaredChange:
@@ -350,17 +347,12 @@ async def preview_diffs(
     targets = [interpret(description, declaration.values) for declaration in declarations.values()]
     items = [AssignedResource(target.key, target.values) for target in targets]
     previews = await _ask(bus, description, items, wants_diffs=True)
-    return [
-        _with_diffs(DeclaredChange(name, description.name, key_text(item.key), "set", ""), preview)
-        for name, item, preview in zip(declarations, items, previews, strict=True)
-    ]
-
-
-def _with_diffs(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChange:
-    if preview.failure:
-        return replace(row, note=f"will fail: {preview.failure}")
-    diffs = {attribute: _shorten(lines) for attribute, lines in preview.diffs.items() if any(lines)}
-    return replace(row, diffs=diffs or UNSET)
+    rows = []
+    for name, item, preview in zip(declarations, items, previews, strict=True):
+        note = f"will fail: {preview.failure}" if preview.failure else ""
+        diffs = {attribute: _shorten(lines) for attribute, lines in preview.diffs.items() if any(lines) and not note}
+        rows.append(DeclaredChange(name, description.name, key_text(item.key), "set", note, diffs or UNSET))
+    return rows
 
 
 async def _ask(
@@ -407,11 +399,6 @@ def _may_be_previewed(entry: Entry, description: ClassDescription) -> bool:
 def _as_items(entries: Iterable[Entry]) -> list[AssignedResource]:
     """Return the keys and values of valid declarations, as a controller receives them."""
     return [AssignedResource(entry.target.key, entry.target.values) for entry in entries if entry.target]
-
-
-def _warnings_of(preview: ReportedPreview) -> list[str]:
-    """Return a controller's warnings, including the one that it expects the change to fail."""
-    return [*preview.warnings, f"it will fail: {preview.failure}"] if preview.failure else preview.warnings
 
 
 def _shorten(lines: list[str]) -> list[str]:

@@ -387,11 +387,6 @@ def actions_of(state: State) -> tuple[Trigger, ...]:
     return state.actions if isinstance(state, Changing | RunningActions | Undoing) else ()
 
 
-def missed_of(state: State) -> str:
-    """Return what the last verification has shown instead of the declared values, or ""."""
-    return state.missed if isinstance(state, Changing | Verifying | Ineffective) else ""
-
-
 def is_undo_unverified(state: State) -> bool:
     """Return whether the call of an undo has succeeded, and no discovery has shown its result yet."""
     return isinstance(state, GivenUp) and state.expected is not None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import NamedTuple
 
 from ......controllers.schema.key_notation import names_resource, to_key_text
 from ...model.assignment import Assignment
@@ -17,14 +16,6 @@ from .transitions import is_undo_unverified
 
 RUNNING_ATTRIBUTE = "ShouldRun"
 """A resource of any class is meant to be stopped where this is declared as false."""
-
-
-class ActiveRecord(NamedTuple):
-    """A record that is not settled, with its class and the id of its resource."""
-
-    declared: DeclaredClass
-    id: str
-    record: Record
 
 
 class Workload:
@@ -131,10 +122,10 @@ class Workload:
         """Return the record of a declaration's resource, or a blank one that must not be changed."""
         return self.class_of(name).record_of(self.entries[name])
 
-    def active(self) -> list[ActiveRecord]:
-        """Return the records that are not settled."""
+    def active(self) -> list[tuple[DeclaredClass, str, Record]]:
+        """Return the records that are not settled, each after its class and the id of its resource."""
         return [
-            ActiveRecord(declared, resource_id, record)
+            (declared, resource_id, record)
             for declared in self.classes.values()
             for resource_id, record in declared.records.items()
             if not isinstance(record.state, Settled)
