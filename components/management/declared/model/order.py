@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
-from typing import Literal, NamedTuple
+from typing import Literal
 
 from .declaration import Declaration
 
@@ -13,31 +13,23 @@ Depends = Mapping[str, Iterable[str]]
 """The `depends` of each class whose description is known."""
 
 
-class _Vertex(NamedTuple):
-    """A declaration, or a class, which stands for all its declarations so that the graph stays small."""
-
-    kind: Literal["declaration", "class"]
-    name: str
+_Vertex = tuple[Literal["declaration", "class"], str]
+"""A declaration, or a class, which stands for all its declarations so that the graph stays small."""
 
 
-def stages(declarations: Mapping[str, Declaration], depends: Depends) -> list[list[str]]:
-    """Group the names so that each comes in a later stage than its predecessors.
+def sort_declarations(declarations: Mapping[str, Declaration], depends: Depends) -> list[str]:
+    """Return the names so that each comes after its predecessors.
 
-    A predecessor that is not among `declarations` is ignored. Those in or after a cycle form the last stage.
+    A predecessor that is not among `declarations` is ignored. Those in or after a cycle come last.
     """
     sorter = TopologicalSorter(_graph(declarations, depends))
     with suppress(CycleError):  # The sorter still yields what precedes the cycle.
         sorter.prepare()
-    result = []
-    unsorted = set(declarations)
+    names: list[str] = []
     while ready := sorter.get_ready():
-        if stage := sorted(vertex.name for vertex in ready if vertex.kind == "declaration"):
-            result.append(stage)
-            unsorted.difference_update(stage)
+        names += sorted(name for kind, name in ready if kind == "declaration")
         sorter.done(*ready)
-    if unsorted:
-        result.append(sorted(unsorted))
-    return result
+    return names + sorted(declarations.keys() - names)
 
 
 def find_cycle(declarations: Mapping[str, Declaration], depends: Depends) -> list[str]:
@@ -47,7 +39,7 @@ def find_cycle(declarations: Mapping[str, Declaration], depends: Depends) -> lis
     except CycleError as error:
         # The error lists each vertex before the one that waits for it, and repeats the first at the end.
         cycle = error.args[1][1:]
-        return [vertex.name for vertex in reversed(cycle) if vertex.kind == "declaration"]
+        return [name for kind, name in reversed(cycle) if kind == "declaration"]
     return []
 
 
@@ -59,8 +51,8 @@ def _graph(declarations: Mapping[str, Declaration], depends: Depends) -> dict[_V
     """
     graph: dict[_Vertex, list[_Vertex]] = {}
     for name, declaration in declarations.items():
-        vertex = _Vertex("declaration", name)
-        graph[vertex] = [_Vertex("declaration", other) for other in declaration.after if other in declarations]
-        graph[vertex] += [_Vertex("class", cls) for cls in depends.get(declaration.group, ())]
-        graph.setdefault(_Vertex("class", declaration.group), []).append(vertex)
+        vertex: _Vertex = ("declaration", name)
+        graph[vertex] = [("declaration", other) for other in declaration.after if other in declarations]
+        graph[vertex] += [("class", cls) for cls in depends.get(declaration.group, ())]
+        graph.setdefault(("class", declaration.group), []).append(vertex)
     return graph

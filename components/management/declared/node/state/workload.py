@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping
 from ......controllers.schema.key_notation import names_resource, to_key_text
 from ...model.assignment import Assignment
 from ...model.declaration import Declaration, removal_group, source_name
-from ...model.order import stages
+from ...model.order import sort_declarations
 from .declared_class import DeclaredClass
 from .entries import Entry, Observation
 from .record import Record, Records
@@ -88,9 +88,8 @@ class Workload:
         declarations = {name: entry.declaration for name, entry in self.entries.items()}
         self.removals = [name for name, declaration in declarations.items() if declaration.tombstone]
         linked = self._find_linked()
-        in_order = list(declarations)
-        if linked:  # Otherwise any order will do.
-            in_order = [name for stage in stages(declarations, self.depends) for name in stage]
+        # If nothing is linked, any order will do.
+        in_order = sort_declarations(declarations, self.depends) if linked else list(declarations)
         self.ordered = sorted(in_order, key=lambda name: not declarations[name].tombstone)
         self.linked = [name for name in self.ordered if name in linked]
 
