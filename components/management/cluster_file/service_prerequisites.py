@@ -250,7 +250,7 @@ def _has_applied(rollout: Rollout, name: str, wanted: Declaration, node: Node) -
     if name not in rollout.wanted or not concerns(rollout.wanted[name], node):
         return False
     change = rollout.changes.get(name)
-    if change is None or node.id in change.done or name in rollout.kept(node):
+    if change is None or node.id in change.done or name in rollout.last_turn(node).kept:
         return True
     earlier = change.earlier(node)
     if earlier and concerns(earlier, node):

@@ -33,7 +33,7 @@ from ....interfaces.health import Finding
 from ....interfaces.hold import HELD
 from ....interfaces.registry import Comparison, Operation, call_registry
 from ....interfaces.resources import DeclaredDifference
-from ....interfaces.rollouts import FAILED_STATES, RolloutNode, RolloutStatus
+from ....interfaces.rollouts import FAILED_STATES, RolloutStatus
 from ....resources.actors.directory import ActorDirectory
 from ....resources.messages import SERVICE
 from ....resources.model.class_table import VersionTable
@@ -151,19 +151,15 @@ class RolloutDriver:
         status = self._describe(members)
         if not self.is_held and has_held_up_changes(self._mirror.rollout, [member.node for member in members]):
             status = as_continuing(status)
-        status = replace(status, nodes=[await self._with_real_number(row) for row in status.nodes])
+        for index, row in enumerate(status.nodes):
+            if controller := controller_of(row.name):  # An actor gets the number of the node that plays it, or 0.
+                status.nodes[index] = replace(row, number=await self._actors.find_holder(controller) or 0)
         if all(row.state != "offline" for row in status.nodes):
             return status
         # A node may be offline because it is in another cluster now, which its row then says.
         clusters = {node.number: node.other_cluster for node in await call_dcm(self._bus).node_ls()}
         rows = [replace(row, other_cluster=clusters.get(row.number, UNSET)) for row in status.nodes]
         return replace(status, nodes=rows)
-
-    async def _with_real_number(self, row: RolloutNode) -> RolloutNode:
-        """Give the row of an actor the number of the real node that plays it, or 0 if none does. Other rows stay."""
-        if controller := controller_of(row.name):
-            return replace(row, number=await self._actors.find_holder(controller) or 0)
-        return row
 
     def _describe(self, members: list[Member]) -> RolloutStatus:
         """Return the status. During a hold, what would be running is waiting, since no node changes anything."""

@@ -158,6 +158,9 @@ class TurnRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """The changes that the node has lost with its labels while it was failing. They count as `doubtful` there."""
 
 
+NO_TURN = TurnRecord(id="", state="offline")
+
+
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     """The `Outcome` of a turn, as it is stored. `failed` names the declaration at fault, and is "" after a success."""
 
@@ -241,17 +244,14 @@ class Rollout:
 
     def with_turn_labels(self, node: Node, states: Collection[str] = ACTIVE) -> Node:
         """Return a node with the labels of its last turn if that is in one of `states`, and otherwise unchanged."""
-        record = self.progress.turns.get(node.id)
-        if record is None or record.labels is None or record.state not in states:
-            return node
-        return node._replace(labels=record.labels)
+        record = self.last_turn(node)
+        return node._replace(labels=record.labels) if record.labels is not None and record.state in states else node
 
     def newly_selected(self, node: Node) -> frozenset[str]:
         """Return the changes that a node needs only because its labels have changed since its last turn began."""
-        record = self.progress.turns.get(node.id)
-        if record is None or record.labels is None:
+        if (labels := self.last_turn(node).labels) is None:
             return frozenset()
-        return self._needed(node) - self._needed(node._replace(labels=record.labels))
+        return self._needed(node) - self._needed(node._replace(labels=labels))
 
     def assignment(self, node: Node) -> Assignment:
         """Return what a node must enforce now."""
@@ -287,14 +287,14 @@ class Rollout:
 
         A node that has tried another version without success must repeat `on_change`, even if no value differs.
         """
-        turn_id = self.progress.active_turn(node.id)
-        if not turn_id:
+        record = self.last_turn(node)
+        if record.state not in ACTIVE:
             return None
         names = self.turn_names(node)
-        repeated = names.intersection(self.abandoned(node))
-        if not self.progress.turns[node.id].is_further:  # Otherwise it has repeated the actions in its first turn.
+        repeated = names.intersection(record.abandoned)
+        if not record.is_further:  # Otherwise it has repeated the actions in its first turn.
             repeated |= {name for name in names if node.id in self.changes[name].doubtful}
-        return Turn(turn_id, names, repeated)
+        return Turn(record.id, names, repeated)
 
     def _premature_removals(self, declarations: Mapping[str, Declaration], node: Node) -> list[str]:
         """Return the tombstones among `declarations` that a node must not get yet.
@@ -319,8 +319,7 @@ class Rollout:
         new resources before they can stop using the old ones. So the actor creates in its first turn, the other nodes
         take theirs, and the actor removes in its second. The result is empty for a real node, and in that second turn.
         """
-        record = self.progress.turns.get(node.id)
-        if not node.is_actor or (record and record.is_further):  # `is_further` marks the second turn.
+        if not node.is_actor or self.last_turn(node).is_further:  # `is_further` marks the second turn.
             return frozenset()
         pending = self.pending(node)
         tombstones = {name: tombstone for name in pending if (tombstone := self.wanted[name].tombstone)}
@@ -351,7 +350,7 @@ class Rollout:
         Parked changes are left out, as are those that the node has `kept` from a turn before its last one.
         """
         needed = self._needed(self.with_turn_labels(node, (*ACTIVE, *HALTING)))
-        if kept := self.kept(node):
+        if kept := self.last_turn(node).kept:
             return needed.difference(kept)
         return needed
 
@@ -363,15 +362,9 @@ class Rollout:
             self._pending_cache[key] = frozenset(name for name in unparked if self._needs_turn(name, node))
         return self._pending_cache[key]
 
-    def kept(self, node: Node) -> tuple[str, ...]:
-        """Return the changes that a node has finished before a failover service's check reopened its turn."""
-        record = self.progress.turns.get(node.id)
-        return record.kept if record else ()
-
-    def abandoned(self, node: Node) -> tuple[str, ...]:
-        """Return the changes of a node's failing turn that new labels have taken from it."""
-        record = self.progress.turns.get(node.id)
-        return record.abandoned if record else ()
+    def last_turn(self, node: Node) -> TurnRecord:
+        """Return a node's last turn. If it has had none, that is `NO_TURN`, which `turn_state` tells apart."""
+        return self.progress.turns.get(node.id, NO_TURN)
 
     def turn_names(self, node: Node) -> frozenset[str]:
         """Return the declarations of a node's last turn.
@@ -379,8 +372,7 @@ class Rollout:
         An unchecked change that the node has already needs only a check, so it is left out unless a service runs there.
         A `skipped` one has no service to wait for, so it is never left out.
         """
-        record = self.progress.turns.get(node.id)
-        if record and record.run:  # A failover service of its changes ran on the node when the turn began.
+        if self.last_turn(node).run:  # A failover service of its changes ran on the node when the turn began.
             return self.pending(node)
         unchecked = (self.changes.keys() & self.progress.unchecked.keys()).difference(self.progress.skipped)
         already_there = {name for name in unchecked if node.id in self.changes[name].begun}
@@ -434,7 +426,7 @@ class Rollout:
         state = None if name in self.parked else self.turn_state(node)  # A parked change is part of no turn.
         if state in ACTIVE:
             return True
-        if node.id in change.done or name in self.kept(node):
+        if node.id in change.done or name in self.last_turn(node).kept:
             return True
         is_not_known_to_work = name in self.unproved or state in HALTING
         if is_not_known_to_work and name not in self.progress.unchecked:

@@ -132,8 +132,12 @@ def _member_row(rollout: Rollout, member: Member, parked: TurnRecord | None) -> 
         return RolloutNode(number, node.name, "unsupported", message="it runs an older release")
     record = rollout.progress.turns.get(node.id)
     has_nothing_to_show = record is None or record.state in ("done", "offline")
-    if has_nothing_to_show and (earlier_failure := _given_up(node) or parked):
-        return _row(number, node.name, earlier_failure)
+    if has_nothing_to_show and node.given_up:  # The first one is shown like a failed turn.
+        name = min(node.given_up)
+        message = f"it was given up outside a turn: {node.given_up[name]}"
+        return RolloutNode(number, node.name, "failed", source_name(name), message)
+    if has_nothing_to_show and parked:
+        return _row(number, node.name, parked)
     # The rollout has gone on without the node, which has returned since.
     if record and record.state == "offline" and node.is_online:
         return RolloutNode(number, node.name, "late", message="it was offline, and catches up by itself")
@@ -142,15 +146,6 @@ def _member_row(rollout: Rollout, member: Member, parked: TurnRecord | None) -> 
     if rollout.pending(node):
         return RolloutNode(number, node.name, "waiting" if node.is_online else "offline")
     return None
-
-
-def _given_up(node: Node) -> TurnRecord | None:
-    """Return the first declaration that a node has given up, in the form of a failed turn."""
-    if not node.given_up:
-        return None
-    name = min(node.given_up)
-    message = f"it was given up outside a turn: {node.given_up[name]}"
-    return TurnRecord(id="", state="failed", declaration=name, message=message)
 
 
 def _source_names(names: Iterable[str]) -> list[str]:

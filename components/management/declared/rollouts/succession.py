@@ -260,7 +260,7 @@ class _Succession:
             return _Position(version)  # It has yet to get the wanted version, or to apply a changed secret.
         has_passed_turn = present.turn_state(node) == "done" and not old.parked
         # It has succeeded in its last turn, in an earlier rollout, or in a turn that a service's check has reopened.
-        if has_passed_turn or node.id in old.done or name in present.kept(node):
+        if has_passed_turn or node.id in old.done or name in present.last_turn(node).kept:
             return _Position(version, "done")
         # The node has the wanted version but no outcome, so a failure still takes it back to its earlier one.
         return _Position(old.earlier(node), "begun")
@@ -354,7 +354,7 @@ def _doubtful(present: Rollout, name: str, nodes: Sequence[Node], is_interrupted
     def is_doubtful(node: Node) -> bool:
         state = present.turn_state(node) if name in present.pending(node) else None
         # The doubt from an earlier rollout lasts until the node passes a turn.
-        was_doubtful = node.id in old.doubtful or name in present.abandoned(node)
+        was_doubtful = node.id in old.doubtful or name in present.last_turn(node).abandoned
         if was_doubtful and state != "done":
             return True
         if not is_interrupted:

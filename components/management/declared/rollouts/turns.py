@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from .order import TurnOrder
 from .services import Service, services_of
-from .state import ACTIVE, HALTING, Node, Progress, Report, Rollout, RolloutState, TurnRecord, concerns
+from .state import ACTIVE, HALTING, NO_TURN, Node, Progress, Report, Rollout, RolloutState, TurnRecord, concerns
 
 STUCK_AFTER_SECONDS = 10.0
 """How long a turn may have lasted before a failure that the node retries makes the rollout stuck."""
@@ -162,10 +162,8 @@ class _Step:
 
         That halts the rollout, which would otherwise follow the service to its next node and give the change to that.
         """
-        for node in self.nodes:
-            record = self.turns.get(node.id)
-            if record is None or record.state != "done":
-                continue
+        for node in filter(self._has_passed, self.nodes):
+            record = self.turns[node.id]
             for name in sorted(self.rollout.pending(node) & self.unproved & self.services.keys()):
                 for service in self.services[name]:
                     if node.name in service.failures and self._is_to_blame(name, service, record):
@@ -208,13 +206,10 @@ class _Step:
             if any(service.state == "failed" for service in services):
                 suspects.add(name)
         for node in self.nodes:
-            record = self.turns.get(node.id)
-            if record is None or record.state not in HALTING:
-                continue
-            if record.run:  # The running service has loaded all changes of the node.
-                suspects |= rollout.pending(node)
-            else:
-                suspects.add(record.declaration)
+            record = self.turns.get(node.id, NO_TURN)
+            if record.state in HALTING:
+                # A running service has loaded all changes of the node.
+                suspects |= rollout.pending(node) if record.run else {record.declaration}
         # A suspect may have replaced a removed resource, which must then come back too.
         if not suspects.isdisjoint(self.unchecked):
             suspects.update(filter(rollout.is_removal, self.unchecked))
@@ -343,7 +338,7 @@ class _Step:
             is_further=self._has_passed(node),
             kept=self._changes_to_keep(node),
             labels=self.rollout.selecting_labels(node),
-            abandoned=tuple(sorted({*self.rollout.abandoned(node), *abandoned})),
+            abandoned=tuple(sorted({*self.rollout.last_turn(node).abandoned, *abandoned})),
         )
 
     def _untried(self) -> set[str]:
@@ -391,7 +386,7 @@ class _Step:
 
         These are the proved ones of its passed turn, unless they share a failover service with an unproved one.
         """
-        kept = self.rollout.kept(node)
+        kept = self.rollout.last_turn(node).kept
         if not self._has_passed(node):
             return kept
         pending = self.rollout.pending(node)
@@ -479,7 +474,7 @@ class _Step:
             started=self.rollout.progress.started,
             state="complete",
             # The nodes that still need a turn are offline. They catch up by themselves, so they get no real turn.
-            turns=self.turns | {node.id: TurnRecord(id="", state="offline") for node in unfinished},
+            turns=self.turns | {node.id: NO_TURN for node in unfinished},
             completed=tuple(sorted(self.rollout.changes)),
         )
 
