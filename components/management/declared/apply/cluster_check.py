@@ -27,7 +27,6 @@ from ..model.selectors import LabelsByNode, bind_selectors
 from .ansible_variables import has_syntax
 from .parsing import Entries, as_declarations, problem_at
 from .resource_checks import NO_CLASS, ClassVersion, find_problems
-from .validation import classes_to_know
 from .validators import run_validator, warn_unchecked
 
 if TYPE_CHECKING:
@@ -112,8 +111,12 @@ class ClusterCheck:
     async def _fetch_classes(self, nodes: Mapping[str, int]) -> _Classes:
         """Return the classes that the check needs, as they will be once the file's controller settings apply."""
         names = {number: name for name, number in nodes.items()}
+        changed = [self._declarations[name] for name in self.changed]
+        needed = {each.cls for each in changed} | {trigger.cls for each in changed for trigger in each.on_change}
+        if any(each.after for each in self._declarations.values()):  # A cycle may lead through any class.
+            needed |= {each.cls for each in self._declarations.values()}
         classes = {}
-        for cls in classes_to_know(self._declarations, self.changed):
+        for cls in needed:
             if planned := self.file.classes.get(cls):
                 classes[cls] = [ClassVersion(from_wire(planned.description), set(nodes))]
             elif cls in self.variants.table.variants():

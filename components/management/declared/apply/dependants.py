@@ -54,10 +54,6 @@ class Dependants:
     confirmed: set[PlacedResource]
     _indexes: dict[tuple[str, str], _Index] = field(default_factory=dict, init=False)
 
-    def list_removals(self) -> list[PlacedResource]:
-        """Return the confirmed removals, except those that leave their resources in place."""
-        return sorted(self.confirmed - self._list_with_outcome("leave"))
-
     def find(self, removed: PlacedResource) -> list[Dependant]:
         """Return the dependants of a resource, and theirs in turn, except those that the apply deletes first."""
         found: dict[Dependant, None] = {}
@@ -103,10 +99,11 @@ class Dependants:
     @cached_property
     def _deleted(self) -> set[PlacedResource]:
         """The resources with a deletion of their own. A plan without confirmations shows what all of them would do."""
-        deletions = self._list_with_outcome("delete")
+        deletions = self.list_with_outcome("delete")
         return deletions & self.confirmed if self.confirmed else deletions
 
-    def _list_with_outcome(self, outcome: str) -> set[PlacedResource]:
+    def list_with_outcome(self, outcome: str) -> set[PlacedResource]:
+        """Return the resources whose rows say that `--undefine` would have this outcome."""
         rows = self.apply.plan.node_changes
         return {(row.cls, row.key, node) for row in rows if row.removal == outcome for node in row.nodes}
 

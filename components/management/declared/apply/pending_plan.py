@@ -98,8 +98,10 @@ class PendingRemovals:
         replacements = self._list_replacements(item)
         if self._has_unmatched_successor(replacements, changed):
             return Reason.SLIP  # The selector probably has a typo.
-        # A removal that a failure has stopped is in question if this apply retries one of its replacements.
-        if self._retries_any(replacements, changed) and item.tombstone_name in self.apply.stopped:
+        # A removal that a failure has stopped is in question if this apply retries one of its replacements. A rollback
+        # retries only those that it changes, and any other apply all that it does not leave alone.
+        retried = replacements & changed if self.apply.file.is_rollback else replacements - self.apply.left_alone
+        if retried and item.tombstone_name in self.apply.stopped:
             return Reason.ROLLED_BACK if self.apply.file.is_rollback or item.restores else Reason.DROPPED
         return None
 
@@ -124,16 +126,6 @@ class PendingRemovals:
         successors = changed & replacements if keeps_all_replacements else changed & after.keys()
         # `named_nodes` has the nodes to which the selector was resolved.
         return any(after[name].selector and not after[name].named_nodes for name in successors)
-
-    def _retries_any(self, names: set[str], changed: set[str]) -> bool:
-        """Return whether this apply retries any of the unfinished declarations in `names`.
-
-        A rollback retries only those that it changes. Any other apply retries all except the `left_alone` ones: those
-        of other owners, and those that its file omits without deleting them.
-        """
-        if self.apply.file.is_rollback:
-            return bool(names & changed)
-        return bool(names.difference(self.apply.left_alone))
 
     def _list_continuing(self, item: Removal) -> Iterator[NodeChange]:
         """Yield a row that reminds the user of a removal which stays pending.

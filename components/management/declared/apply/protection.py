@@ -37,7 +37,7 @@ def refuse_protected_dependants(dependants: Dependants) -> None:
     protected = {name for name, each in dependants.apply.before.items() if each.protect}
     if not protected:
         return
-    for cls, key, node in dependants.list_removals():
+    for cls, key, node in sorted(dependants.confirmed - dependants.list_with_outcome("leave")):
         for each in dependants.find((cls, key, node)):
             if each.name in protected:
                 resource = f"{each.cls} {each.key}".strip()

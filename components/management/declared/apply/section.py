@@ -220,7 +220,9 @@ class DeclarationSection(SectionPlanner):
             # If the apply changes nothing, the method `applied` retries these: the unfinished declarations that the
             # file covers, and those whose class has changed its scope.
             covered = {name for name in apply.unfinished - apply.left_alone if file.prune or name in apply.after}
-            apply.plan.unfinished[SECTION] = sorted(covered | _find_rescoped(apply))
+            assigned = assign_to_actors(apply.stored, apply.actors)
+            rescoped = {name for name in assigned.keys() & apply.wanted if assigned[name] != apply.enforced[name]}
+            apply.plan.unfinished[SECTION] = sorted(covered | rescoped)
         if self._rollouts.is_held:  # The end of a hold retries everything, whoever owns it.
             return set()
         omitted = apply.unfinished & apply.left_alone
@@ -302,12 +304,6 @@ async def _note_open_changes(apply: Apply) -> None:
         has_failed = progress.state in FAILED_STATES
         owners = {change.owner for name, change in changes.items() if has_failed and name in apply.unfinished}
         apply.stopped = {name for name, change in changes.items() if change.parked or change.owner in owners}
-
-
-def _find_rescoped(apply: Apply) -> set[str]:
-    """Return the remaining declarations that differ from what the nodes enforce only because of their scope."""
-    rescoped = assign_to_actors(apply.stored, apply.actors)
-    return {name for name, each in rescoped.items() if name in apply.wanted and each != apply.enforced[name]}
 
 
 async def _plan_removals(

@@ -40,15 +40,6 @@ def needs_admin(before: Mapping[str, Any] | None, after: Mapping[str, Any] | Non
     return any(has_reference(value) for values in all_values for value in values.values())
 
 
-def classes_to_know(declarations: Mapping[str, Declaration], changed: Collection[str]) -> set[str]:
-    """Return the classes whose descriptions are needed to check the changed declarations."""
-    classes = {declarations[name].cls for name in changed}
-    classes |= {trigger.cls for name in changed for trigger in declarations[name].on_change}
-    if any(each.after for each in declarations.values()):  # A cycle may lead through any class.
-        classes |= {each.cls for each in declarations.values()}
-    return classes
-
-
 def find_mistakes(
     declarations: Mapping[str, Declaration],
     changed: Collection[str],

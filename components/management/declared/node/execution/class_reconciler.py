@@ -169,8 +169,8 @@ class ClassReconciler:
                 batch = unsent[: self._batch_size()]
                 del unsent[: len(batch)]
                 await self._sender.send(batch, self._observe_again(planned_with), journal_problem)
-                if not unsent or self._has_failure_to_undo():
-                    break
+                if not unsent or any(isinstance(each.state, Failed) for each in self.declared.records.values()):
+                    break  # The undo of a failed change goes before any further change.
                 await self._wait_for_discovery()
                 await self._surroundings.mirror.catch_up()
         finally:
@@ -205,10 +205,6 @@ class ClassReconciler:
             else:
                 changes.append(change)
         return changes
-
-    def _has_failure_to_undo(self) -> bool:
-        """Return whether a guarded change has failed, whose undo goes before any further change."""
-        return any(isinstance(record.state, Failed) for record in self.declared.records.values())
 
     async def _wait_for_discovery(self) -> None:
         """Let a running discovery finish before the next batch of changes.

@@ -194,7 +194,9 @@ class JobScheduler:
         # The record with the most actions goes first. Another record's first action may be its last one, and running
         # that for both now would break its order.
         for record in sorted(ready, key=lambda each: -len(each.actions)):
-            if id(record) in served or not self._has_capacity(is_check=not record.actions):
+            is_check = not record.actions
+            running = sum((job.trigger is None) == is_check for job in self._running)
+            if id(record) in served or running >= (MAX_RUNNING_CHECKS if is_check else MAX_RUNNING_ACTIONS):
                 continue
             if record.actions:
                 trigger = record.actions[0]
@@ -206,13 +208,6 @@ class JobScheduler:
             self._running.append(job)
             started.append(job)
         return started
-
-    def _has_capacity(self, is_check: bool) -> bool:
-        """Return whether one more check, or else one more action, may run."""
-        checks = sum(job.trigger is None for job in self._running)
-        if is_check:
-            return checks < MAX_RUNNING_CHECKS
-        return len(self._running) - checks < MAX_RUNNING_ACTIONS
 
     def finish(self, now: float, job: Job, error: str) -> None:
         """Note the result of a job. `error` is empty after a success."""

@@ -100,7 +100,9 @@ class ControllerView:
         admin_keys: set[str] = set()
         operator_keys: set[str] = set()
         for _, declaration in sorted(self._declarations.items()):
-            keys = admin_keys if _is_from_admin(declaration) else operator_keys
+            # An admin has confirmed the removal, or has applied the declaration.
+            is_from_admin = declaration.tombstone.role >= Role.ADMIN if declaration.tombstone else declaration.approval
+            keys = admin_keys if is_from_admin else operator_keys
             keys.update(trigger.key for trigger in declaration.on_change if trigger.cls == cls)
             if declaration.cls == cls and declaration.tombstone:
                 # The resource must stay listed until it is removed, whoever has confirmed the removal.
@@ -112,13 +114,6 @@ class ControllerView:
             elif declaration.cls == cls:
                 declarations.append(declaration)
         return _Inputs(declarations, sorted(admin_keys | operator_keys), operator_keys - admin_keys)
-
-
-def _is_from_admin(declaration: Declaration) -> bool:
-    """Return whether an admin has applied a declaration (its `approval`), or has confirmed its removal."""
-    if declaration.tombstone:
-        return declaration.tombstone.role >= Role.ADMIN
-    return bool(declaration.approval)
 
 
 def _list_resources(description: ClassDescription, inputs: _Inputs, units: Units) -> AssignedResources:

@@ -350,7 +350,10 @@ async def preview_diffs(
     rows = []
     for name, item, preview in zip(declarations, items, previews, strict=True):
         note = f"will fail: {preview.failure}" if preview.failure else ""
-        diffs = {attribute: _shorten(lines) for attribute, lines in preview.diffs.items() if any(lines) and not note}
+        diffs = {attribute: lines for attribute, lines in preview.diffs.items() if any(lines) and not note}
+        for attribute, lines in diffs.items():
+            if len(lines) > reports.MAX_NODE_DIFF_LINES:
+                diffs[attribute] = [*lines[: reports.MAX_NODE_DIFF_LINES], "…"]
         rows.append(DeclaredChange(name, description.name, key_text(item.key), "set", note, diffs or UNSET))
     return rows
 
@@ -399,10 +402,3 @@ def _may_be_previewed(entry: Entry, description: ClassDescription) -> bool:
 def _as_items(entries: Iterable[Entry]) -> list[AssignedResource]:
     """Return the keys and values of valid declarations, as a controller receives them."""
     return [AssignedResource(entry.target.key, entry.target.values) for entry in entries if entry.target]
-
-
-def _shorten(lines: list[str]) -> list[str]:
-    """Cut a diff to the length that a plan shows."""
-    if len(lines) <= reports.MAX_NODE_DIFF_LINES:
-        return lines
-    return [*lines[: reports.MAX_NODE_DIFF_LINES], "…"]
