@@ -27,7 +27,13 @@ def declared_effects(
     for row in rows:
         for node in row.nodes:
             if row.action in ("define", "set", "unknown") and row.name in after:
-                effects += _effects_on(node, row, before.get(row.name), after[row.name])
+                wanted = after[row.name]
+                effects += action_effects(node, wanted)
+                was_kept_stopped = row.name in before and _keeps_stopped(before[row.name], node)
+                if _keeps_stopped(wanted, node) and not was_kept_stopped:
+                    unit = f"{wanted.cls} {wanted.for_node(node).values.get('Name', row.key)}"
+                    note = "if it runs, since ShouldRun is false"
+                    effects.append(Effect(unit, node, "stop", certain=False, note=note))
             elif row.action == "release" and (row.cls, row.key, node) in removals:
                 effects += action_effects(node, before[row.name])  # A removal runs its declaration's `on_change`.
     return sorted(set(effects), key=lambda effect: (effect.service, effect.node, effect.action, effect.note))
@@ -39,15 +45,6 @@ def action_effects(node: str, declaration: Declaration) -> Iterator[Effect]:
         action = INTERRUPTING_ACTIONS.get(trigger.action, "run")
         note = f"{trigger.action} by `on_change`, unless it is meant to be stopped there"
         yield Effect(f"{trigger.cls} {trigger.key}".strip(), node, action, certain=False, note=note)
-
-
-def _effects_on(node: str, row: NodeChange, before: Declaration | None, after: Declaration) -> Iterator[Effect]:
-    """Yield the effects of changing one resource on one node: its `on_change`, and the stop of a systemd unit."""
-    yield from action_effects(node, after)
-    was_kept_stopped = before is not None and _keeps_stopped(before, node)
-    if _keeps_stopped(after, node) and not was_kept_stopped:
-        unit = after.for_node(node).values.get("Name", row.key)
-        yield Effect(f"{after.cls} {unit}", node, "stop", certain=False, note="if it runs, since ShouldRun is false")
 
 
 def _keeps_stopped(declaration: Declaration, node: str) -> bool:

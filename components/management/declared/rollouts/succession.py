@@ -237,7 +237,10 @@ class _Succession:
             if position.reached == "begun":
                 begun.append(node.id)
             if own_version(position.version, node) != own_version(previous, node):
-                _add_received(received, position.version, node)
+                if group := next((each for each in received if each.declaration == position.version), None):
+                    group.nodes.append(node.id)
+                else:
+                    received.append(Received(position.version, [node.id]))
         return Change(previous, tuple(received), tuple(done), tuple(begun))
 
     def _position(self, name: str, old: Change, node: Node) -> _Position:
@@ -277,15 +280,6 @@ class _Succession:
             return earlier
         names = self._changed_declarations.union(remaining)
         return tuple(sorted(names)) if len(names) <= MAX_COMPANIONS else ()
-
-
-def _add_received(received: list[Received], version: Declaration | None, node: Node) -> None:
-    """Add a node to the group of those that have a version."""
-    for group in received:
-        if group.declaration == version:
-            group.nodes.append(node.id)
-            return
-    received.append(Received(version, [node.id]))
 
 
 def _park(
