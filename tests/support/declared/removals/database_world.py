@@ -264,7 +264,8 @@ class DatabaseWorld:
                 return
             self._decide()
             self._settle()
-        raise Broken("progress", "; ".join(self._list_problems()))
+        if problems := self._list_problems():
+            raise Broken("progress", "; ".join(problems))
 
     def _settle(self):
         self.run(UNTIL_SETTLED)
