@@ -16,8 +16,7 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-import psutil
-from lib.bus_systems import measure_events, start_covey, start_worker
+from lib.bus_systems import list_descendants, measure_events, start_covey, start_worker
 from lib.costs import CostMeter
 from lib.registry_covey import start_cluster
 from lib.rounds import name_list_parser, ratios_to
@@ -107,10 +106,6 @@ class Installation:
         if "cpu" not in result:  # Events have new clients in each round, and come with their own costs.
             result |= meter.read().per_request(result["total"])
         return result
-
-
-def list_descendants() -> set[int]:
-    return {process.pid for process in psutil.Process().children(recursive=True)}
 
 
 def compare(installations: dict[str, Installation], row: str, options: argparse.Namespace) -> list[str]:

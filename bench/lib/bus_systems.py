@@ -334,9 +334,13 @@ def running_system(name: str, directory: Path, uvloop: bool) -> Iterator[tuple[E
     shutil.rmtree(directory)
 
 
+def list_descendants() -> set[int]:
+    return {process.pid for process in psutil.Process().children(recursive=True)}
+
+
 def start_cost_meter() -> CostMeter:
     """Count what the running system uses: its servers, or every process of its nodes, and its clients."""
-    return CostMeter(process.pid for process in psutil.Process().children(recursive=True))
+    return CostMeter(list_descendants())
 
 
 def measure_requests(
