@@ -6,7 +6,8 @@ untrusted, so envelope size and decompressed size are bounded.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate, pairwise
 from typing import Any
 
 import lz4.block
@@ -15,7 +16,7 @@ import msgspec
 from ..config.utilities.known_secrets import scrub, scrub_data
 from ..errors import CoveyError, Malformed, TooLarge, UsageError, custom_attributes, from_wire
 from . import models, nesting
-from .messages import MAX_NAME_LENGTH, PROTOCOL, RESPONSE_KINDS, Envelope, ErrorBody, Kind
+from .messages import MAX_NAME_LENGTH, PROTOCOL, RESPONSE_KINDS, Envelope, ErrorBody, ItemVariant, Kind
 
 MAX_ENVELOPE_BYTES = 16 * 1024
 """Maximum envelope size in bytes."""
@@ -182,21 +183,28 @@ def _array_length(body: bytes | memoryview) -> int | None:
     return int.from_bytes(body[1 : sizes[first]], "big") if first in sizes else None
 
 
-def split_message(envelope: Envelope, body: Any) -> Iterator[tuple[Envelope, Any]]:
-    """Yield each item of a batch as a message of its own; raises Malformed."""
-    items = split_items(unpack_body(body, envelope.compressed), envelope.count)
-    kind, topic, cluster, budget = envelope.kind, envelope.topic, envelope.cluster, envelope.budget
-    for index, item in enumerate(items):
-        if envelope.abouts:
-            kind, topic, cluster, budget = envelope.item_variant(index)
+def split_message(envelope: Envelope, body: Any, sizes: Sequence[int] = ()) -> Iterator[tuple[Envelope, Any]]:
+    """Yield messages with `sizes` items of a batch, and then one for each remaining item; raises Malformed."""
+    items: list[Any] = split_items(unpack_body(body, envelope.compressed), envelope.count)
+    bounds = [*accumulate(sizes, initial=0), *range(sum(sizes) + 1, envelope.count + 1)]
+    for start, end in pairwise(bounds):
+        kind, topic, cluster, budget = envelope.kind, envelope.topic, envelope.cluster, envelope.budget
+        abouts: tuple[ItemVariant, ...] = ()
+        which, ids = b"", envelope.ids[start:end]
+        if envelope.abouts and end - start == 1:
+            kind, topic, cluster, budget = envelope.item_variant(start)
+        elif envelope.abouts:  # This part is a mixed batch too, and lists only its own variants.
+            variants = [envelope.item_variant(index) for index in range(start, end)]
+            abouts = tuple(dict.fromkeys(variants))
+            which = bytes(map(abouts.index, variants))
         yield (
             Envelope(
                 kind,
-                envelope.ids[index : index + 1] if envelope.ids and envelope.ids[index] else (),
+                ids if any(ids) else (),
                 envelope.source,
                 envelope.destination,
                 topic,
-                1,
+                end - start,
                 cluster or envelope.cluster,
                 envelope.role,
                 envelope.uid,
@@ -204,12 +212,14 @@ def split_message(envelope: Envelope, body: Any) -> Iterator[tuple[Envelope, Any
                 0,
                 False,
                 False,
-                envelope.causes[index : index + 1] if len(envelope.causes) > 1 else envelope.causes,
-                envelope.request_ids[index : index + 1],
+                envelope.causes[start:end] if len(envelope.causes) > 1 else envelope.causes,
+                envelope.request_ids[start:end],
                 envelope.key,
-                headers=envelope.headers[index : index + 1] if len(envelope.headers) > 1 else envelope.headers,
+                abouts=abouts,
+                which=which,
+                headers=envelope.headers[start:end] if len(envelope.headers) > 1 else envelope.headers,
             ),
-            item,
+            join_items(items[start:end]),
         )
 
 

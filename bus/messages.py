@@ -212,12 +212,13 @@ class WorkerOptions(msgspec.Struct, frozen=True):
 
     `concurrency` is the number of requests that it takes at once (0: unstated). If it is `balanced`, requests for
     `service@any` are spread over the nodes. With `receipts`, one-way requests get ids and occupy slots even though no
-    concurrency is stated.
+    concurrency is stated. With `batches`, a message may have several calls.
     """
 
     concurrency: Annotated[int, msgspec.Meta(ge=0, le=MAX_CONCURRENT_REQUESTS)] = 0
     balanced: bool = False
     receipts: bool | msgspec.UnsetType = msgspec.UNSET
+    batches: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Hello(msgspec.Struct, frozen=True):

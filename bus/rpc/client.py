@@ -675,9 +675,9 @@ class Client:
         self._pending_hellos.append(waiter)
         services = self._registrar.offered()
         shared = {
-            service.name: WorkerOptions(service.concurrency or 0, service.shared == "cluster", receipts=True)
-            for service in services
-            if service.shared
+            each.name: WorkerOptions(each.concurrency or 0, each.shared == "cluster", receipts=True, batches=True)
+            for each in services
+            if each.shared
         }
         hello = Hello(
             self._requested_name,

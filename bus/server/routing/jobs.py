@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import msgspec
 
@@ -21,7 +21,7 @@ JobKey = tuple[str, int]
 
 @dataclass(eq=False, slots=True)
 class Job:
-    """One request, with its sender's verified identity. Times are on the monotonic clock."""
+    """A request with its sender's verified identity, or a batch, which is never held. Times are monotonic."""
 
     origin: Endpoint
     source: str
@@ -56,16 +56,13 @@ class Job:
         """Return the request's envelope, with the timeout that remains at `now`."""
         return with_remaining_timeout(self.envelope, self.expires_at, now)
 
-
-def split_into_jobs(
-    origin: Endpoint, source: str, role: int, uid: int, public_key: str, envelope: Envelope, body: Any, now: float
-) -> list[Job]:
-    """Return the requests of a message, so that they can go to different workers; raises Malformed."""
-    items = [(envelope, body)] if envelope.count == 1 else codec.split_message(envelope, body)
-    return [
-        Job(origin, source, role, uid, public_key, item_envelope, bytes(item), now, expiry_of(item_envelope, now))
-        for item_envelope, item in items
-    ]
+    def split(self, sizes: Sequence[int] = ()) -> list[Job]:
+        """Return batches of `sizes` requests, and then each remaining request by itself; raises Malformed."""
+        if self.envelope.count == 1 or self.envelope.count in sizes:
+            return [self]
+        sender, now = (self.origin, self.source, self.role, self.uid, self.public_key), self.arrived_at
+        parts = codec.split_message(self.envelope, self.body, sizes)
+        return [Job(*sender, envelope, bytes(body), now, expiry_of(envelope, now)) for envelope, body in parts]
 
 
 def clamp_timeout(timeout: float) -> float:

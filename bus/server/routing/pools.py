@@ -1,7 +1,8 @@
 """Assignment of requests to the workers of shared services, by free capacity. Pure: no I/O.
 
 A *worker* is a local client that serves a shared name. A request occupies one of the worker's *slots* until the worker
-responds. Requests for which there is no free slot wait in this broker's queue, oldest first.
+responds. Requests for which there is no free slot wait in this broker's queue, oldest first. If none waits,
+a batch of calls is divided among the free slots, and each worker gets its share in one message.
 
 A *balanced* request is addressed to `service@any`, and the service's workers accept requests from the whole cluster.
 The caller's broker knows another node's capacity, but not how many slots other brokers have filled there. So:
@@ -350,9 +351,21 @@ class Pools:
 
     # --- requests -------------------------------------------------------------------------------------------
 
-    def submit(self, service: str, job: Job, now: float, is_balanced: bool = False) -> list[Output]:
-        """Give a request to a worker, or queue it. The service must have local workers or be balanced."""
+    def submit(self, service: str, message: Job, now: float, is_balanced: bool = False) -> list[Output]:
+        """Assign a message's requests, or queue them. The service must have local workers or be balanced."""
         pool = self.by_service[service]
+        must_take_turns = pool.queued or pool.declined or pool.reserved or (is_balanced and self._is_surveying(now))
+        shares = {} if must_take_turns else _share_batch(pool, message.envelope, is_balanced)
+        try:
+            jobs = message.split(list(shares.values()))
+        except Malformed as error:
+            return self._failures.reject_job(message, error)
+        outputs: list[Output] = []
+        for job, worker in itertools.zip_longest(jobs, shares):
+            outputs += self._assign_locally(job, worker, now) if worker else self._enqueue(pool, job, is_balanced, now)
+        return outputs
+
+    def _enqueue(self, pool: Pool, job: Job, is_balanced: bool, now: float) -> list[Output]:
         if job.envelope.topic.endswith(_BUILTIN_METHODS):
             targets: list[Target] = list(pool.workers)
             if is_balanced:
@@ -360,14 +373,17 @@ class Pools:
             return self._assign(job, pool, min(targets, key=_rank_for_builtin), now)
         share = ROLE_SHARES[min(job.role, Role.COMPONENT)]
         if pool.queued >= MAX_QUEUED_REQUESTS * share or self._held_bytes + job.size > MAX_HELD_BYTES * share:
-            error = Overloaded(f"too many requests are waiting for a worker of '{service}'", "try again later")
+            error = Overloaded(f"too many requests are waiting for a worker of '{pool.service}'", "try again later")
             return self._failures.reject_job(job, error)
         self._hold(job)
         (pool.balanced_queue if is_balanced else pool.local_queue).append(job)
         return self._dispatch(pool, now)
 
-    def offer(self, service: str, job: Job, now: float) -> list[Output]:
-        """Accept another node's request if a worker can start it now."""
+    def offer(self, service: str, message: Job, now: float) -> list[Output]:
+        """Accept each of another node's requests that a worker can start now; raises Malformed."""
+        return [output for job in message.split() for output in self._answer_offer(service, job, now)]
+
+    def _answer_offer(self, service: str, job: Job, now: float) -> list[Output]:
         pool = self.by_service.get(service)
         invites = INVITE in job.origin.accepts
         if pool is None or not (pool.balanced_capacity or (invites and pool.drains_callers)):
@@ -620,9 +636,9 @@ class Pools:
         receipt = FIRST_RECEIPT_ID + 2 * worker.last_turn if gives_receipts and not job.envelope.ids else 0
         outputs = self._send_job(job, job.envelope_at(now), now, worker.client, receipt)
         if _was_sent(outputs) and not job.envelope.topic.endswith(_BUILTIN_METHODS):
-            worker.requests += 1
-            if receipt or job.envelope.ids:
-                worker.active[job.source, receipt or job.envelope.ids[0]] = job.expires_at
+            worker.requests += job.envelope.count
+            for number in (receipt,) if receipt else job.envelope.ids:
+                worker.active[job.source, number] = job.expires_at
         return outputs
 
     def _assign_remotely(self, job: Job, pool: Pool, node: RemoteNode, is_offer: bool, now: float) -> list[Output]:
@@ -675,6 +691,23 @@ class Pools:
             jobs += map(self._unhold, queue)
             queue.clear()
         return sorted(jobs, key=lambda job: job.arrived_at)
+
+
+def _share_batch(pool: Pool, batch: Envelope, is_balanced: bool) -> dict[Worker, int]:
+    """Return how many calls of a batch each worker gets in one message: as many as it would get one by one."""
+    has_only_calls = batch.ids and all(batch.ids)  # A one-way request needs a receipt of its own.
+    if batch.count == 1 or not has_only_calls or any(topic.endswith(_BUILTIN_METHODS) for topic in batch.topics()):
+        return {}
+    nodes = pool.available_nodes if is_balanced else []
+    targets: list[Target] = sorted([*pool.responsive_workers, *nodes], key=lambda target: target.last_turn)
+    used = {target: len(target.active) for target in targets}
+    for _ in range(batch.count):
+        target = min(used, key=lambda each: used[each] / each.capacity, default=None)
+        if target is None or used[target] >= target.capacity:
+            break
+        used[target] = used.pop(target) + 1  # It moves to the end, so equally loaded targets take turns.
+    workers = [target for target in used if isinstance(target, Worker) and target.options.batches]
+    return {worker: share for worker in workers if (share := used[worker] - len(worker.active))}
 
 
 def _is_free(target: Target, limit: int | None) -> bool:

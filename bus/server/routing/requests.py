@@ -15,7 +15,6 @@ import msgspec
 
 from ....errors import (
     CoveyError,
-    Malformed,
     Overloaded,
     UnknownNode,
     UsageError,
@@ -45,7 +44,7 @@ from ..grants import Grants
 from .client_queues import admit_request, would_flood_component
 from .directory import Directory
 from .failures import Failures
-from .jobs import Job, expiry_of, split_into_jobs, with_remaining_timeout
+from .jobs import Job, expiry_of, with_remaining_timeout
 from .locator import Locator, Unrouted
 from .pending import PendingRequests
 from .pools import Pools
@@ -123,9 +122,9 @@ class Requests:
                 # A peer uses `any` to offer a balanced request.
                 target = None if node == ANY_NODE else directory.find_target(origin, envelope, may_cache=may_cache)
                 if target is None or (isinstance(target, LocalClient) and service in target.shared):
+                    message = Job(origin, source, role, uid, key, envelope, bytes(body), now, expiry_of(envelope, now))
                     accept = self.pools.submit if target else self.pools.offer
-                    jobs = split_into_jobs(origin, source, role, uid, key, envelope, body, now)
-                    return [output for job in jobs for output in accept(service, job, now)]
+                    return accept(service, message, now)
             if origin.in_flight + len(ids) > MAX_IN_FLIGHT * ROLE_SHARES[min(role, COMPONENT)]:
                 raise Overloaded(f"{origin.in_flight} requests are already in flight", "reduce concurrency")
             window, cluster, compressed = target.window, envelope.cluster, envelope.compressed
@@ -228,10 +227,7 @@ class Requests:
         envelope = with_remaining_timeout(request.envelope, request.expires_at, now)
         if not self._is_balanced(service):
             return self._send_to_number(origin, service, node, envelope, request.body, now)
-        try:
-            return self._balance(origin, service, envelope, request.body, now)
-        except Malformed as error:
-            return self._failures.reject(origin, origin.source, envelope, error)
+        return self._balance(origin, service, envelope, request.body, now)
 
     def send_own(self, envelope: Envelope, body: bytes, now: float, role: Role = Role.LOOK) -> list[Output]:
         """Send a request of this broker to another one. The locator gets the response."""
@@ -254,11 +250,9 @@ class Requests:
         )
 
     def _balance(self, origin: LocalClient, service: str, envelope: Envelope, body: Any, now: float) -> list[Output]:
-        jobs = split_into_jobs(origin, origin.source, origin.role, origin.uid, "", envelope, body, now)
-        outputs = self.locator.survey(now)
-        for job in jobs:
-            outputs += self.pools.submit(service, job, now, is_balanced=True)
-        return outputs
+        sender = origin, origin.source, origin.role, origin.uid, ""
+        message = Job(*sender, envelope, bytes(body), now, expiry_of(envelope, now))
+        return self.locator.survey(now) + self.pools.submit(service, message, now, is_balanced=True)
 
     def send_job(
         self, job: Job, envelope: Envelope, now: float, target: Endpoint | None = None, receipt: int = 0

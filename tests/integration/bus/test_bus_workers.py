@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import covey
+import msgspec
 import pytest
 from covey import errors
 from support.bus.brokers import cluster
@@ -81,6 +82,23 @@ async def test_a_busy_worker_gets_no_requests(folder: Path, operation: str) -> N
         await held
         assert await bus.call("jobs", "run") == "busy"
         await assert_no_losses(bus)
+
+
+async def test_concurrent_calls_reach_a_worker_in_a_batch(folder: Path) -> None:
+    sizes = []
+
+    class Arguments(msgspec.Struct):
+        job: int
+
+    class Batches:
+        @covey.verb(together=Arguments)
+        def run(self, requests: Any) -> list[int]:
+            sizes.append(len(requests.arguments))
+            return [arguments.job for arguments in requests.arguments]
+
+    async with cluster(folder, 1) as (bus,), bus.serve("jobs", Batches(), shared=True):
+        assert await asyncio.gather(*(bus.call("jobs", "run", job=job) for job in range(20))) == list(range(20))
+        assert sizes in ([20], [1, 19]), "an idle connection sends its first call at once"
 
 
 @pytest.mark.slow
