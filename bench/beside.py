@@ -16,7 +16,7 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from lib.bus_systems import list_descendants, measure_events, start_covey, start_worker
+from lib.bus_systems import list_descendants, measure_events, start_covey, start_covey_app, start_worker
 from lib.costs import CostMeter
 from lib.registry_covey import start_cluster
 from lib.rounds import name_list_parser, ratios_to
@@ -75,6 +75,15 @@ def start_blocking(stack: ExitStack, python: str) -> Measurements:
     }
 
 
+def start_app(stack: ExitStack, python: str) -> Measurements:
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="covey-bench-")))
+    system = start_covey_app(stack, directory, uvloop=False, python=python)
+    system.start(stack, "service")
+    client = system.start(stack, "client")
+    rows: Measurements = {row: partial(client.request, do=row, in_flight=200) for row in ("round_trip", "pipelined")}
+    return rows | {"events": partial(measure_events, system)}
+
+
 def start_registry(stack: ExitStack, python: str) -> Measurements:
     cluster = start_cluster(stack, 3, python=python)
     primary = cluster[cluster[1].call("registry", "status")["primary"]]
@@ -87,6 +96,7 @@ PARTS: dict[str, Callable[[ExitStack, str], Measurements]] = {
     "bus": start_bus,
     "async": partial(start_bus, async_handler=True),
     "blocking": start_blocking,
+    "app": start_app,
     "links": partial(start_bus, nodes=2),
     "registry": start_registry,
 }

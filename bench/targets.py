@@ -1,6 +1,7 @@
 """Print the headline figures: the bus on one and two nodes against NATS, the registry against etcd, and node memory.
 
-The blocking client is compared with that of redis-py. Runs bus.py, registry.py and dcm.py, and prints one table.
+The blocking client is compared with that of redis-py, and an app with FastStream. Runs bus.py, registry.py and dcm.py,
+and prints one table.
 """
 
 from __future__ import annotations
@@ -38,6 +39,11 @@ BLOCKING_COMPARISONS = (
     Comparison("blocking: round trip / redis-py", "round_trip", "covey-blocking", "p50"),
     Comparison("blocking: events / redis-py", "events", "covey-blocking", "rate"),
 )
+APP_COMPARISONS = (
+    Comparison("app: round trip / FastStream", "round_trip", "covey-app", "p50"),
+    Comparison("app: pipelined / FastStream", "pipelined", "covey-app", "rate"),
+    Comparison("app: events / FastStream", "events", "covey-app", "rate"),
+)
 LINK_COMPARISONS = (
     Comparison("two nodes: round trip / NATS", "round_trip", "covey-2-curve", "p50"),
     Comparison("two nodes: pipelined / NATS", "pipelined", "covey-2-curve", "rate"),
@@ -48,7 +54,7 @@ REGISTRY_COMPARISONS = (
     Comparison("puts per second / etcd", "puts", "covey", "rate"),
 )
 
-PARTS = ("bus", "blocking", "links", "registry", "memory")
+PARTS = ("bus", "blocking", "app", "links", "registry", "memory")
 LINE_FORMAT = "{:<34}{:>13}{:>13}{:>21}  {}"
 
 
@@ -90,6 +96,11 @@ def main() -> None:
     if "blocking" in options.only:
         result = run_benchmark("bus.py", *common, "--systems=covey-blocking,redis-blocking", "--only=round_trip,events")
         lines += ratio_lines(result, BLOCKING_COMPARISONS, "redis-blocking")
+    if "app" in options.only:
+        result = run_benchmark(
+            "bus.py", *common, "--systems=covey-app,faststream", "--only=round_trip,pipelined,events"
+        )
+        lines += ratio_lines(result, APP_COMPARISONS, "faststream")
     if "links" in options.only:
         result = run_benchmark(
             "bus.py", *common, "--systems=covey-2-curve,nats-2-tls", "--only=round_trip,pipelined,events"

@@ -35,6 +35,9 @@ WINDOW_EVENTS = 10_000
 dropped.
 """
 
+WINDOW_HANDLED_EVENTS = 1000
+"""The same for the handlers of apps and of FastStream, which would leave much of the larger window unhandled."""
+
 WINDOW_SENDS = 1000
 """How many one-way requests a client sends before it waits for the service."""
 
@@ -161,6 +164,27 @@ class Meter:
         return True
 
 
+class HandlerMeter:
+    """A `Meter` for a subscriber whose framework calls a handler for each event."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._meter: Meter | None = None
+        self._done = asyncio.Event()
+
+    def record(self, number: int) -> None:
+        if self._meter and not self._done.is_set() and self._meter.record(number):
+            self._done.set()
+
+    async def run(self) -> None:
+        """Run the measurements that the benchmark requests."""
+        async for command in read_commands():
+            self._done.clear()
+            self._meter = Meter(SharedProgress(self._path), command["seconds"])
+            await self._done.wait()
+            respond(**self._meter.result)
+
+
 def latency_percentiles(latencies: list[float]) -> dict[str, float]:
     """Return percentiles in microseconds."""
     latencies.sort()
@@ -229,7 +253,7 @@ async def wait_for_exit() -> None:
         pass
 
 
-async def run_publisher(path: str, publish: Callable[[range], Awaitable[None]]) -> None:
+async def run_publisher(path: str, publish: Callable[[range], Awaitable[None]], window: int = WINDOW_EVENTS) -> None:
     """Call `publish(numbers)` in bursts, staying within the subscriber's window."""
     async for _ in read_commands():
         shared = SharedProgress(path)
@@ -237,7 +261,7 @@ async def run_publisher(path: str, publish: Callable[[range], Awaitable[None]]) 
         while not shared.stopped:
             await publish(range(sent + 1, sent + BURST_EVENTS + 1))
             sent += BURST_EVENTS
-            await shared.wait_for_window(sent)
+            await shared.wait_for_window(sent, window)
         respond(published=sent)
 
 

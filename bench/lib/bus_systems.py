@@ -230,6 +230,14 @@ def start_covey_blocking(stack: ExitStack, directory: Path, uvloop: bool) -> Run
     return start_covey(stack, directory, uvloop).with_blocking(*ROLES)
 
 
+def start_covey_app(stack: ExitStack, directory: Path, uvloop: bool, python: str = sys.executable) -> RunningSystem:
+    return start_covey(stack, directory, uvloop, python=python)._replace(module="workers.bus_covey_app")
+
+
+def start_faststream(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
+    return start_nats(stack, directory, uvloop)._replace(module="workers.bus_faststream")
+
+
 def start_redis_blocking(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
     return start_redis(stack, directory, uvloop).with_blocking(*ROLES)._replace(killed_roles=frozenset({"service"}))
 
@@ -273,12 +281,14 @@ SYSTEMS = {
         "covey, async handler", partial(start_covey, async_handler=True), lambda: "", ("round_trip", "pipelined")
     ),
     "covey-blocking": System("covey, blocking", start_covey_blocking, lambda: "", BLOCKING_ROWS),
+    "covey-app": System("covey, app", start_covey_app, lambda: ""),
     "covey-2": System("covey, two nodes", partial(start_covey, nodes=2, mode="open"), lambda: ""),
     "covey-2-curve": System("covey, two nodes, CURVE", partial(start_covey, nodes=2), lambda: ""),
     "limit": System("libzmq in C", start_libzmq, lambda: ""),
     "bare": System("bare Python", start_bare, lambda: "", ("round_trip",)),
     "nats": System("NATS, nats-py", start_nats, _requirement_check("nats-server", "nats")),
     "nats-2-tls": System("NATS, two servers, TLS", start_nats_pair, _requirement_check("nats-server", "nats")),
+    "faststream": System("NATS, FastStream", start_faststream, _requirement_check("nats-server", "faststream")),
     "redis": System("Redis, redis-py", start_redis, _requirement_check("redis-server", "redis")),
     "redis-blocking": System(
         "Redis, blocking redis-py", start_redis_blocking, _requirement_check("redis-server", "redis"), BLOCKING_ROWS

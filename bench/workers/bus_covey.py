@@ -12,6 +12,7 @@ from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from lib.bus_common import (
     PAYLOAD,
+    WINDOW_EVENTS,
     Meter,
     SharedProgress,
     header_values,
@@ -87,7 +88,7 @@ async def subscriber(options: dict[str, Any]) -> None:
                 respond(**meter.result)
 
 
-async def publisher(options: dict[str, Any]) -> None:
+async def publisher(options: dict[str, Any], window: int = WINDOW_EVENTS) -> None:
     async with connect(options["state"]) as bus:
 
         async def publish(numbers: range) -> None:
@@ -95,7 +96,7 @@ async def publisher(options: dict[str, Any]) -> None:
                 await bus.publish(TOPIC, {"number": number, "text": PAYLOAD})
             await asyncio.sleep(0)
 
-        await run_publisher(options["shared"], publish)
+        await run_publisher(options["shared"], publish, window)
 
 
 async def tapper(options: dict[str, Any]) -> None:

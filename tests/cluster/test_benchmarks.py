@@ -71,6 +71,23 @@ def test_bus_benchmark_measures_the_blocking_client(run: Bench) -> None:
 
 
 @pytest.mark.cluster
+def test_bus_benchmark_measures_an_app(run: Bench, forked: None) -> None:
+    rows = run("bus.py", *SMALL, "--systems", "covey-app", "--only", "pipelined,events")["rows"]
+    assert rows["pipelined"]["systems"]["covey-app"]["rate"]["median"] > 0
+    assert rows["events"]["systems"]["covey-app"]["lost"]["max"] == 0
+
+
+@pytest.mark.cluster
+def test_jobs_benchmark_measures_each_system_that_is_installed(run: Bench) -> None:
+    report = run("jobs.py", *SMALL, "--rows", "put,start,rate,call")
+    assert all("is not installed" in reason for reason in report["not_measured"].values()), report["not_measured"]
+    for row, systems in report["rows"].items():
+        peers = {"redis-py"} if row == "call" else {"celery", "dramatiq"}
+        assert set(systems) == {"covey"} | peers - set(report["not_measured"])
+        assert all(summary["figure"]["median"] > 0 for summary in systems.values())
+
+
+@pytest.mark.cluster
 def test_idle_writes_benchmark_reports_each_node(run: Bench) -> None:
     assert set(run("idle_writes.py", "--settle", "0", "--seconds", "0.2")) == {"n1", "n2", "n3"}
 
@@ -83,9 +100,9 @@ def test_headers_benchmark_measures_each_kind_of_header(run: Bench) -> None:
 
 @pytest.mark.cluster
 def test_other_brokers_are_measured_or_reported_as_missing(run: Bench) -> None:
-    report = run("bus.py", *SMALL, "--only", "events", "--systems", "nats,redis,redis-blocking,mosquitto")
+    report = run("bus.py", *SMALL, "--only", "events", "--systems", "nats,faststream,redis,redis-blocking,mosquitto")
     measured = report["rows"]["events"]["systems"]
-    assert len(measured) + len(report["not_measured"]) == 4
+    assert len(measured) + len(report["not_measured"]) == 5
     assert all("is not installed" in reason for reason in report["not_measured"].values()), report["not_measured"]
 
 
