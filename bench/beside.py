@@ -1,4 +1,4 @@
-"""Compare calls, events and puts with those of another installation of covey, such as the last release.
+"""Compare calls, events, puts and jobs with those of another installation of covey, such as the last release.
 
 Each installation runs its own nodes and clients. Both clusters stay up and take turns in short rounds, so that a
 change in the host's speed affects them alike. A ratio is this installation's figure divided by the other's.
@@ -35,6 +35,8 @@ MAIN_FIGURE = {
     "subscribe": "rate",
     "put": "p50",
     "puts": "rate",
+    "added": "rate",
+    "completed": "rate",
 }
 UNITS = {"p50": "µs", "rate": "/s"}
 LINE_FORMAT = "{:<24}{:>13}{:>13}{:>21}{:>11}"
@@ -92,6 +94,16 @@ def start_registry(stack: ExitStack, python: str) -> Measurements:
     return {row: partial(client.request, do=row, clients=32) for row in ("put", "puts")}
 
 
+def start_queue(stack: ExitStack, python: str) -> Measurements:
+    """The rows of queues.py, through a follower."""
+    cluster = start_cluster(stack, 3, python=python)
+    primary = cluster[1].call("registry", "status")["primary"]
+    follower = next(node for node in cluster if node.number != primary)
+    client = start_worker(stack, "workers.queue_client", "client", {"state": str(follower.state), "python": python})
+    client.request(do="added", seconds=0.1)  # The first put starts the queue's component.
+    return {row: partial(client.request, do=row) for row in ("added", "completed")}
+
+
 PARTS: dict[str, Callable[[ExitStack, str], Measurements]] = {
     "bus": start_bus,
     "async": partial(start_bus, async_handler=True),
@@ -99,6 +111,7 @@ PARTS: dict[str, Callable[[ExitStack, str], Measurements]] = {
     "app": start_app,
     "links": partial(start_bus, nodes=2),
     "registry": start_registry,
+    "queue": start_queue,
 }
 
 
