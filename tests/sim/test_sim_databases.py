@@ -105,6 +105,13 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
             ],
         ),
         (
+            31,
+            [
+                *(BOTH, fault("break_restoration", Fault.NO_EFFECT), step("edit_and_drop", 1737)),
+                *(("drop", 1385, 3), step("declare", 2851)),
+            ],
+        ),
+        (
             26,
             [
                 *(step("declare"), fault("break_restoration", Fault.RETRY_HALFWAY), ("edit_and_drop", 3062, 1)),
@@ -157,6 +164,7 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         "a node forgets that it has created a database",
         "a restoration asks for a retry after it has begun",
         "a turn fails during a call that succeeds",
+        "a turn fails after it has removed what a failed undo has left",
         "a node restarts after its undo has asked for a retry",
         "a listing lacks a database that somebody has just created",
         "the earlier values are declared when a node has the turn for other ones",

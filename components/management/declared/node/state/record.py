@@ -194,6 +194,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
             case UndoSeen():
                 self._note_undone()
             case Released():
+                if self.removed and self.has_unused_copy:  # No undo has brought it back, so it still needs its copy.
+                    self.matched_digests = ()
                 self.removed = ""  # If the failed change was a removal, it must be carried out again.
             case Closed() if self.removed:  # The removal can no longer be undone.
                 self._forget_origin()
