@@ -14,7 +14,7 @@ from ..core.node_names import NODE
 from ..core.options import DURATION
 from ..core.output import Block, Fields, Table, to_plain
 from ..core.session import Session, run_query
-from ..tap.brokers import fetch_names
+from ..tap.sources.brokers import fetch_names
 from .links import fetch_named_loads, load_table
 from .services import list_services, render_services
 from .subscriptions import list_subscriptions, render_subscriptions

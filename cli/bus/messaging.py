@@ -15,7 +15,7 @@ from ..core.node_names import NODE
 from ..core.options import settings
 from ..core.output import Block, Stream, binary_field, print_note, to_json, to_plain
 from ..core.session import Session, run_in_session, run_query
-from ..tap.brokers import fetch_names
+from ..tap.sources.brokers import fetch_names
 
 DURABLE_TIMEOUT_SECONDS = 30.0
 """The first durable event of a cluster has to wait for the queue component to start."""
@@ -210,7 +210,7 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
         from msgspec.structs import asdict
 
         from ...bus.rpc.events.subscription import wildcard_hint
-        from ..tap.view import format_headers
+        from ..tap.views.view import format_headers
 
         if hint := wildcard_hint(pattern):
             print_note(hint)

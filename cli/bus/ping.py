@@ -13,7 +13,7 @@ from ...errors import CoveyError, NoService, UsageError
 from ..core.command_types import standalone_command
 from ..core.output import Block
 from ..core.session import Session, run_query
-from ..tap.brokers import fetch_names
+from ..tap.sources.brokers import fetch_names
 
 STARTUP_LOSS_COUNTERS = ("no_target", "notes_dropped")
 """Counters of messages sent to a service before it started. These are normal during startup."""

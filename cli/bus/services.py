@@ -9,9 +9,9 @@ from ...config.utilities.control_characters import one_line
 from ...config.utilities.routine import is_long_poll
 from ..core.output import Block, Table
 from ..core.session import Session
-from ..tap.brokers import Brokers, Histograms, Measurement
 from ..tap.latency import latency_rows
-from ..tap.processes import is_built_in
+from ..tap.model.processes import is_built_in
+from ..tap.sources.brokers import Brokers, Histograms, Measurement
 
 if TYPE_CHECKING:
     from ...bus.messages import NodeInfo

@@ -10,8 +10,8 @@ from ...config.utilities.node_names import NodeFormatter
 from ...config.utilities.suggestions import closest_match
 from ..core.output import Block, Table, fields_of
 from ..core.session import Session
-from ..tap.brokers import TIMEOUT_SHARE, Brokers, fetch_names
-from ..tap.processes import is_built_in
+from ..tap.model.processes import is_built_in
+from ..tap.sources.brokers import TIMEOUT_SHARE, Brokers, fetch_names
 
 if TYPE_CHECKING:
     from ...bus.server.interface import LinkBacklog, SubscriptionStatus

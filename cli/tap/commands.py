@@ -20,10 +20,10 @@ from ..core.options import DURATION, Converter, GlobalOption, settings
 from ..core.output import Stream, print_note
 from ..core.session import Session, print_local_result, run_in_session
 from .latency import hist
+from .model.routine import is_terminal
+from .model.window import Window, live_window, recorded_window
 from .options import TapOptions, with_tap_options
-from .routine import is_terminal
-from .view import View
-from .window import Window, live_window, recorded_window
+from .views.view import View
 
 WHOLE_HISTORY_SECONDS = 365 * 86_400.0
 """A look-back that covers all that a flight recorder holds."""
@@ -138,7 +138,7 @@ def read(options: TapOptions, file: str, node: str | None, last: float | None, d
     concatenated, and also open in Wireshark. Does not need a running node.
     """
     from .near_misses import RecordingMisses
-    from .recordings import recorded_period, rereadable, show_recording
+    from .sources.recordings import recorded_period, rereadable, show_recording
 
     _refuse_two_starts(options, last)
     node = None if node == "all" else node
@@ -209,7 +209,8 @@ def play(file: str, program: tuple[str, ...], select: str, speed: float, node: s
     """
     if program and into is not None:
         raise click.UsageError("PROGRAM and --into cannot be used together")
-    from . import filters, replay
+    from .filtering import filters
+    from .sources import replay
 
     for hint in filters.filter_hints(select):
         print_note(f"hint: {hint}")
@@ -376,7 +377,7 @@ def command(
 def _recording_view(file: str, limits: tuple[tuple[float, float], ...], count: int | None) -> View:
     """Return a view that records to `file` and rotates it at the given limits."""
     from ...bus.capture.capture_file import Segments
-    from .recordings import RecordingView
+    from .sources.recordings import RecordingView
 
     if file == "-":
         raise click.UsageError("a recording cannot go to standard output; pass a file name, or use -o json")
@@ -394,8 +395,8 @@ def _run_capture(
     """Run a capture. If it `explains` and nothing has matched, say what has come close."""
 
     async def watch(session: Session) -> int:
-        from .capture import Capture
         from .near_misses import explain_empty_capture
+        from .sources.capture import Capture
 
         capture = Capture(session, view, arguments)
         started_at = time.monotonic()

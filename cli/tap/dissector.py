@@ -10,7 +10,7 @@ from pathlib import Path
 from msgspec import inspect
 
 from ...bus.messages import PROTOCOL, Envelope
-from .view import KIND_ABBREVIATIONS
+from .views.view import KIND_ABBREVIATIONS
 
 _MARKER = "--@definitions@\n"
 

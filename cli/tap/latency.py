@@ -15,8 +15,8 @@ from ..core.node_names import NODE
 from ..core.options import DURATION
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
-from .brokers import Brokers
-from .routine import long_polls_option
+from .model.routine import long_polls_option
+from .sources.brokers import Brokers
 
 if TYPE_CHECKING:
     from ...bus.server.interface import LatencyHistogram, Side

@@ -19,15 +19,15 @@ from ...errors import CoveyError
 from ..core.options import Settings
 from ..core.output import Stream, truncate
 from ..core.session import Session
-from .capture import Capture
-from .criteria import Criteria
-from .filters import conjunction, reads_payload
-from .jobs import JOB_TOPICS
-from .payload import Payloads
-from .routine import is_routine
-from .shown_names import ShownNames
-from .view import View
-from .window import Window
+from .filtering.criteria import Criteria
+from .filtering.filters import conjunction, reads_payload
+from .model.jobs import JOB_TOPICS
+from .model.payload import Payloads
+from .model.routine import is_routine
+from .model.shown_names import ShownNames
+from .model.window import Window
+from .sources.capture import Capture
+from .views.view import View
 
 MAX_SAMPLES = 2000
 """Messages that are compared with the filter. No two have the same kind, topic and addresses."""

@@ -12,9 +12,9 @@ import click
 from ..core.command_types import command_summary
 from ..core.options import DURATION, Converter, settings
 from ..core.output import Fields, Stream, print_note
-from .routine import is_open_ended, is_terminal, long_polls_option, routine_option
-from .view import View
-from .window import Moment, MomentType
+from .model.routine import is_open_ended, is_terminal, long_polls_option, routine_option
+from .model.window import Moment, MomentType
+from .views.view import View
 
 
 class Sample(Converter):
@@ -63,14 +63,14 @@ class TapOptions:
     @property
     def asks_for_routine(self) -> bool:
         """Whether covey's own traffic is wanted: by --routine, or by a search that it may be the answer to."""
-        from .filters import names_traffic
+        from .filtering.filters import names_traffic
 
         return self.routine or self.slower is not None or self.trace is not None or names_traffic(self.filter)
 
     def view(self) -> View:
         """Return the selected view."""
-        from .brief import BriefView
-        from .pairs import PairView
+        from .views.brief import BriefView
+        from .views.pairs import PairView
 
         stream = Stream(settings())
         if self.layout and not settings().output:
@@ -90,9 +90,9 @@ class TapOptions:
         return View(stream, self.payload, self.count)
 
     def _trace_view(self, stream: Stream, trace: str, is_brief: bool) -> View:
-        from .brief_trace import BriefTraceView
-        from .shown_names import is_short_trace_id
-        from .trace import TraceView
+        from .model.shown_names import is_short_trace_id
+        from .views.brief_trace import BriefTraceView
+        from .views.trace import TraceView
 
         folds = stream.output_format == "table" and not self.routine
         short_id = trace if is_short_trace_id(trace) else ""
@@ -198,7 +198,7 @@ def _combine_filters(
 ) -> str:
     """Combine FILTER and the shortcut options into one expression, and print hints; raises BadExpression."""
     from ...config.expressions.expression import quote
-    from .filters import compile_filter, filter_hints, is_pattern, pattern_hints
+    from .filtering.filters import compile_filter, filter_hints, is_pattern, pattern_hints
 
     if filter is not None and is_pattern(filter):  # Checking it alone keeps error positions right.
         patterns = {**patterns, "topic": (filter, *patterns["topic"])}
@@ -229,9 +229,9 @@ def _explain_filter(options: TapOptions) -> int:
     from ...config.expressions.expression import format_expression, parse
     from ...config.expressions.predicate import compile_predicate
     from ..core.session import print_local_result
-    from .broker_filter import BrokerFilter
-    from .filters import conjunction
-    from .selection import Selection
+    from .filtering.broker_filter import BrokerFilter
+    from .filtering.filters import conjunction
+    from .sources.selection import Selection
 
     upstream = Selection(options.arguments, View(Stream(settings(), needs_reader=False))).upstream
     sample = upstream.get("sample", 1)

@@ -13,7 +13,7 @@ from ..core.command_types import standalone_command
 from ..core.options import DURATION, settings
 from ..core.output import Stream, print_blocks, print_note
 from ..core.session import Session, run_in_session
-from ..tap.routine import is_terminal, long_polls_option, routine_option
+from ..tap.model.routine import is_terminal, long_polls_option, routine_option
 from .sampling import LiveSampler, Sample, SampleSource
 from .tables import render_sample
 

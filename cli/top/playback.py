@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from ...config.utilities.timestamps import format_time
-from ..tap.brokers import Histograms
-from ..tap.recordings import read_messages
+from ..tap.sources.brokers import Histograms
+from ..tap.sources.recordings import read_messages
 from .sampling import Reading, Sample, mark_changes, request_rates
 
 if TYPE_CHECKING:

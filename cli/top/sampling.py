@@ -11,8 +11,8 @@ from ...errors import CoveyError
 from ..bus.links import fetch_named_loads
 from ..core.output import fields_of, timestamp
 from ..core.session import Session
-from ..tap.brokers import Histograms, subtract_histograms
 from ..tap.latency import latency_rows
+from ..tap.sources.brokers import Histograms, subtract_histograms
 from .failover import sample_failover
 from .queues import sample_queues
 

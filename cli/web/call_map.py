@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ...bus.capture.record import Record
-from ..tap.open_requests import OpenRequests, latency_ms
-from ..tap.processes import ANONYMOUS, Processes, service_of
-from ..tap.routine import is_expected, is_open_ended, is_routine
+from ..tap.model.open_requests import OpenRequests, latency_ms
+from ..tap.model.processes import ANONYMOUS, Processes, service_of
+from ..tap.model.routine import is_expected, is_open_ended, is_routine
 
 MAX_EDGES = 200
 """Pairs of caller and service. Calls between further pairs are counted as `unmapped`, until some are idle."""

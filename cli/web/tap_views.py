@@ -13,8 +13,8 @@ from ...bus.codec import unpack_body
 from ...errors import Malformed
 from ..core.options import Settings
 from ..core.output import Stream, to_json, truncate
-from ..tap.trace import TraceView
-from ..tap.view import View
+from ..tap.views.trace import TraceView
+from ..tap.views.view import View
 from .call_map import CallMap
 
 MAX_BATCH_MESSAGES = 200

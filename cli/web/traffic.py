@@ -11,9 +11,10 @@ from ...bus.capture.trace_selector import w3c_trace_id
 from ...config.expressions.expression import parse, quote
 from ...errors import CoveyError, Denied
 from ..core.session import Session
-from ..tap import filters, recordings
-from ..tap.capture import Capture
 from ..tap.commands import WHOLE_HISTORY_SECONDS
+from ..tap.filtering import filters
+from ..tap.sources import recordings
+from ..tap.sources.capture import Capture
 from .tap_views import BatchView, StepsView
 
 FLUSH_SECONDS = 0.5

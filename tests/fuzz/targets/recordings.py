@@ -17,9 +17,9 @@ from covey.bus.capture import capture_file, pcapng
 from covey.bus.messages import PROTOCOL, Envelope, Kind
 from covey.cli.core.options import Settings
 from covey.cli.core.output import Stream
-from covey.cli.tap.pairs import PairView
-from covey.cli.tap.recordings import show_recording
-from covey.cli.tap.view import View
+from covey.cli.tap.sources.recordings import show_recording
+from covey.cli.tap.views.pairs import PairView
+from covey.cli.tap.views.view import View
 from covey.cli.top.playback import RecordingSampler
 from covey.cli.top.tables import render_sample
 from fuzz.harness import pack, released_files, unpack

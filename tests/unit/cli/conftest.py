@@ -13,7 +13,7 @@ import pytest
 from covey.bus.messages import NodeInfo
 from covey.bus.rpc import client
 from covey.cli.root import root
-from covey.cli.tap import capture
+from covey.cli.tap.sources import capture
 from covey.errors import CoveyError, NoVerb
 
 Response = Any | Callable[..., Any]

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from covey.bus.server.interface import PoolStatus
-from covey.cli.tap import brokers
+from covey.cli.tap.sources import brokers
 from covey.errors import BadArguments, Unreachable
 from support.bus.samples import broker_status, node_row, party
 from support.nodes.output_schema import check

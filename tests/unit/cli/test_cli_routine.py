@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from covey.bus.rpc.services.service import current_cause
-from covey.cli.tap.filters import names_traffic
+from covey.cli.tap.filtering.filters import names_traffic
 from support.bus.fake_tap import FakeTap, lines, record
 from support.bus.samples import node_row
 

@@ -105,7 +105,7 @@ def test_tap_finishes_although_a_response_was_lost(covey, bus) -> None:
 
 
 def test_what_another_node_cannot_send_in_time_counts_as_dropped(covey, bus, monkeypatch) -> None:
-    monkeypatch.setattr("covey.cli.tap.capture.REMOTE_DRAIN_SECONDS", 0.0)
+    monkeypatch.setattr("covey.cli.tap.sources.capture.REMOTE_DRAIN_SECONDS", 0.0)
     tap = FakeTap([record(1)], matched=6).put_on(bus)
     tap.waiting += 5  # These five never arrive.
     _, summary = lines(covey("tap", "--node", "2"))
@@ -194,7 +194,7 @@ def test_a_failed_write_is_no_internal_error(
         raise error
 
     FakeTap([record()]).put_on(bus)
-    monkeypatch.setattr("covey.cli.tap.view.View.print", fail)
+    monkeypatch.setattr("covey.cli.tap.views.view.View.print", fail)
     result = covey("tap")
     assert result.exit_code == code
     assert "internal" not in result.output

@@ -13,9 +13,9 @@ import msgspec
 import pytest
 from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
-from covey.cli.tap.columns import Row, format_row
-from covey.cli.tap.criteria import NameTest
-from covey.cli.tap.shown_names import short_trace_id
+from covey.cli.tap.filtering.criteria import NameTest
+from covey.cli.tap.model.shown_names import short_trace_id
+from covey.cli.tap.views.columns import Row, format_row
 from covey.config.expressions.expression import parse, quote
 from covey.errors import BadArguments, Denied
 from rich.cells import cell_len

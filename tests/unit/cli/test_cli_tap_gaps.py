@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import Any
 
 import pytest
-from covey.cli.tap import capture
+from covey.cli.tap.sources import capture
 from covey.errors import NotFound, Unreachable
 from support.bus.fake_tap import FakeTap, lines, record
 from support.bus.samples import NAMES, node_row

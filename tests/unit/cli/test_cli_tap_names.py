@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
-from covey.cli.tap import capture
+from covey.cli.tap.sources import capture
 from support.bus.fake_tap import FakeTap, lines, record
 from support.bus.samples import NAMES, node_row, tap_state
 from support.nodes.output_schema import check

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from covey.bus import codec
 from covey.bus.capture.record import Record
-from covey.cli.tap.payload import Payloads
+from covey.cli.tap.model.payload import Payloads
 from covey.config.utilities.node_names import NodeFormatter
 from support.bus.samples import NAMES
 

@@ -12,19 +12,19 @@ from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 import click
 
-from ...errors import CoveyError, NotFound, Refused
-from ..core.file_arguments import input_name
-from ..core.output import print_note, print_warning
-from .open_requests import OpenRequests
+from ....errors import CoveyError, NotFound, Refused
+from ...core.file_arguments import input_name
+from ...core.output import print_note, print_warning
+from ..model.open_requests import OpenRequests
+from ..model.window import Window
+from ..views.view import CallAll, Gap, View
 from .selection import RecordedTap
-from .view import CallAll, Gap, View
-from .window import Window
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from ...bus.capture.capture_file import RecordedMessage, Segments
-    from ...bus.capture.record import CapturedMessage, Record, TapCounters
+    from ....bus.capture.capture_file import RecordedMessage, Segments
+    from ....bus.capture.record import CapturedMessage, Record, TapCounters
 
 
 class RecordingView(View):
@@ -208,7 +208,7 @@ def _report_gap(view: View, message: CapturedMessage) -> None:
     """Pass one of the recorder's own events to a view, if it marks a gap within the view's period."""
     import msgspec
 
-    from ...bus.capture.capture_file import GAP_TOPIC
+    from ....bus.capture.capture_file import GAP_TOPIC
 
     if message.envelope.topic != GAP_TOPIC:
         return
@@ -219,8 +219,8 @@ def _report_gap(view: View, message: CapturedMessage) -> None:
 
 def recorded_period(path: str) -> Window:
     """Return the times of a recording's first and last message. What is wrong with the file is left to its reader."""
-    from ...bus.capture.capture_file import RecordedMessage, read
-    from ...errors import InvalidFile
+    from ....bus.capture.capture_file import RecordedMessage, read
+    from ....errors import InvalidFile
 
     first, last = math.inf, -math.inf
     with Path(path).open("rb") as file, suppress(InvalidFile):
@@ -245,8 +245,8 @@ def rereadable(path: str) -> Iterator[str]:
 
 def read_messages(path: str) -> Iterator[RecordedMessage]:
     """Yield a recording's messages; `-` is standard input. Raises InvalidFile or OSError."""
-    from ...bus.capture.capture_file import RecordedMessage, read
-    from ...errors import InvalidFile
+    from ....bus.capture.capture_file import RecordedMessage, read
+    from ....errors import InvalidFile
 
     has_content = False
     with click.open_file(path, "rb") as file:

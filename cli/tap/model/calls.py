@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from ...bus.capture.record import Record
-from ...bus.messages import FIRST_RECEIPT_ID
+from ....bus.capture.record import Record
+from ....bus.messages import FIRST_RECEIPT_ID
 from .processes import is_from_broker
 
 MAX_CALLS = 20_000

@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ...bus.capture.record import Record
-from ...bus.codec import decode_body
-from ...components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published
-from ...errors import Malformed
+from ....bus.capture.record import Record
+from ....bus.codec import decode_body
+from ....components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published
+from ....errors import Malformed
 from .calls import Call
 
 JOB_TOPICS = tuple(f"{SERVICE}.{method}" for method in ("put", "put_all", "publish", "publish_all", "exchange"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ...bus.capture.record import Record
+    from ....bus.capture.record import Record
 
 MAX_OPEN_REQUESTS = 10_000
 """Requests whose responses are awaited. The oldest is forgotten first."""

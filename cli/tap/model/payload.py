@@ -9,14 +9,14 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from ...config.expressions.expression import quote
-from ...config.utilities.control_characters import one_line
-from ...config.utilities.display_units import format_quantity
-from ...config.utilities.node_names import NodeFormatter, node_in_address
-from ..core.output import binary_field, format_cell, to_plain
+from ....config.expressions.expression import quote
+from ....config.utilities.control_characters import one_line
+from ....config.utilities.display_units import format_quantity
+from ....config.utilities.node_names import NodeFormatter, node_in_address
+from ...core.output import binary_field, format_cell, to_plain
 
 if TYPE_CHECKING:
-    from ...bus.capture.record import Record
+    from ....bus.capture.record import Record
 
 _RESOURCE_TOPICS = ("resources.", "controller.")
 """Topics on which fields such as `class` and `values` refer to resources."""
@@ -100,7 +100,7 @@ class Payloads:
 
     def read(self, record: Record) -> Contents:
         """Decode the body of a message that has one."""
-        from ...errors import Malformed
+        from ....errors import Malformed
 
         try:
             body = decode_payload(record)
@@ -223,7 +223,7 @@ class _Formatter:
 
 def decode_payload(record: Record) -> Any:
     """Return the body of a message as it is shown; raises Malformed or RecursionError."""
-    from ...bus import codec
+    from ....bus import codec
 
     return _decode_nested(codec.decode_body(bytes(record.body or b""), record.compressed))
 
@@ -263,8 +263,8 @@ def _format_value(value: Any, description: Mapping[str, Any] | None) -> str:
 
 def _decode_nested(body: Any) -> Any:
     """Decode a nested encoded message: either the whole body or its `body` field."""
-    from ...bus import codec
-    from ...errors import Malformed
+    from ....bus import codec
+    from ....errors import Malformed
 
     packed = body.get("body") if isinstance(body, dict) else body
     if not isinstance(packed, bytes):

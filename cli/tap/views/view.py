@@ -9,24 +9,24 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from ...config.utilities.control_characters import one_line
-from ...config.utilities.display_units import format_duration
-from ...config.utilities.node_names import NodeFormatter
-from ...config.utilities.timestamps import format_time
-from ...errors import CoveyError, NoVerb
-from ..core.output import Stream, print_note, to_json, truncate
-from .open_requests import OpenRequests, latency_ms
-from .payload import Payloads
-from .processes import Processes
-from .routine import is_expected, is_routine
+from ....config.utilities.control_characters import one_line
+from ....config.utilities.display_units import format_duration
+from ....config.utilities.node_names import NodeFormatter
+from ....config.utilities.timestamps import format_time
+from ....errors import CoveyError, NoVerb
+from ...core.output import Stream, print_note, to_json, truncate
+from ..model.open_requests import OpenRequests, latency_ms
+from ..model.payload import Payloads
+from ..model.processes import Processes
+from ..model.routine import is_expected, is_routine
+from ..model.window import Window
 from .summary import Summary
-from .window import Window
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from ...bus.capture.record import CapturedMessage, Record, RecordedPeriods, TapCounters
-    from ...bus.server.interface import BrokerMethods, BrokerStatus
+    from ....bus.capture.record import CapturedMessage, Record, RecordedPeriods, TapCounters
+    from ....bus.server.interface import BrokerMethods, BrokerStatus
 
 T = TypeVar("T")
 
@@ -149,8 +149,8 @@ class View:
 
     def load_metadata(self, message: CapturedMessage) -> None:
         """Load the nodes' names and the class descriptions from a recording's segment header."""
-        from ...bus.capture.capture_file import STATE_TOPIC
-        from ...bus.codec import decode_body
+        from ....bus.capture.capture_file import STATE_TOPIC
+        from ....bus.codec import decode_body
 
         if message.envelope.topic != STATE_TOPIC:
             return

@@ -13,18 +13,18 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ...components.client.operations.node_numbers import node_number
-from ...config.utilities.node_names import format_node
-from ...errors import BadArguments, InvalidFile, NotFound
-from ..core.output import print_note
-from ..core.session import Session
+from ....components.client.operations.node_numbers import node_number
+from ....config.utilities.node_names import format_node
+from ....errors import BadArguments, InvalidFile, NotFound
+from ...core.output import print_note
+from ...core.session import Session
+from ..views.view import View
 from .recordings import read_messages
-from .view import View
 
 if TYPE_CHECKING:
-    from ...bus.capture.record import Record
-    from ...bus.messages import NodeInfo
-    from ...bus.server.broker import Broker
+    from ....bus.capture.record import Record
+    from ....bus.messages import NodeInfo
+    from ....bus.server.broker import Broker
 
 Publish = Callable[["Record", bytes], Awaitable[bool]]
 """Publishes an event, given with its uncompressed body; returns False if it is not allowed."""
@@ -66,9 +66,9 @@ class Player:
         """Find a node's segment header. In merged recordings, it may come after the messages of other nodes."""
         import msgspec
 
-        from ...bus.capture.capture_file import STATE_TOPIC
-        from ...bus.codec import decode_body
-        from ...bus.messages import NodeInfo
+        from ....bus.capture.capture_file import STATE_TOPIC
+        from ....bus.codec import decode_body
+        from ....bus.messages import NodeInfo
 
         recorded_nodes = []
         for recorded in self._messages:
@@ -99,7 +99,7 @@ class Player:
         """Publish and print the events on schedule, then the summary; return the number published."""
         import asyncio
 
-        from ...bus.codec import unpack_body
+        from ....bus.codec import unpack_body
 
         now, view = asyncio.get_running_loop().time, self._view
         origin: float | None = None
@@ -143,8 +143,8 @@ async def play_on_private_bus(player: Player, command: Sequence[str]) -> int:
     import asyncio
     import signal
 
-    from ...bus.server.broker import BrokerSettings
-    from ...bus.server.broker_service import run_broker
+    from ....bus.server.broker import BrokerSettings
+    from ....bus.server.broker_service import run_broker
 
     playing = asyncio.current_task()
     assert playing is not None

@@ -12,8 +12,8 @@ from typing import Any
 
 import click
 
-from ...config.fields.quantity_text import parse_seconds
-from ..core.options import Converter
+from ....config.fields.quantity_text import parse_seconds
+from ...core.options import Converter
 
 SHOWN_PRECISION_SECONDS = 0.001
 """Lines show milliseconds, and `--until` includes the line whose time it is given."""

@@ -8,13 +8,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias, TypeVar
 
-from ...components.client.operations.node_numbers import node_number
-from ...config.utilities.node_names import NodeFormatter
-from ...errors import BadArguments, CoveyError
-from ..core.session import Session
+from ....components.client.operations.node_numbers import node_number
+from ....config.utilities.node_names import NodeFormatter
+from ....errors import BadArguments, CoveyError
+from ...core.session import Session
 
 if TYPE_CHECKING:
-    from ...bus.server.interface import BrokerMethods, BrokerStatus, LatencyHistogram, Side, SubscriptionList
+    from ....bus.server.interface import BrokerMethods, BrokerStatus, LatencyHistogram, Side, SubscriptionList
 
 T = TypeVar("T")
 
@@ -142,7 +142,7 @@ class Brokers:
 
 def subtract_histograms(after: Histograms, before: Histograms) -> Histograms:
     """Return what a broker has counted between two readings."""
-    from ...bus.server.interface import LatencyHistogram
+    from ....bus.server.interface import LatencyHistogram
 
     gained = {}
     for topic in after:

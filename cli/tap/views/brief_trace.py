@@ -5,11 +5,11 @@ from __future__ import annotations
 import shlex
 from typing import Any
 
-from ...config.utilities.control_characters import one_line
+from ....config.utilities.control_characters import one_line
+from ..model.calls import Call
+from ..model.jobs import Jobs
+from ..model.routine import is_routine
 from .brief_lines import BriefLines
-from .calls import Call
-from .jobs import Jobs
-from .routine import is_routine
 from .trace import Span, TraceView, walk_spans
 
 

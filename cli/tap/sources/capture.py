@@ -10,25 +10,25 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from ...bus.capture.record import RecordedPeriods
-from ...bus.server.interface import BrokerMethods, TapAttached, TapBatch
-from ...components.client.operations.node_numbers import node_number
-from ...components.client.operations.waiting import polling
-from ...config.expressions.expression import quote
-from ...errors import (
+from ....bus.capture.record import RecordedPeriods
+from ....bus.server.interface import BrokerMethods, TapAttached, TapBatch
+from ....components.client.operations.node_numbers import node_number
+from ....components.client.operations.waiting import polling
+from ....config.expressions.expression import quote
+from ....errors import (
     BadArguments,
     CoveyError,
     Denied,
     NotFound,
 )
-from ..core.output import print_error
-from ..core.session import OUTAGES, Session
+from ...core.output import print_error
+from ...core.session import OUTAGES, Session
+from ..views.summary import format_count
+from ..views.view import Gap, View, fetch_status
 from .broker_tap import BrokerTap
 from .brokers import fetch_names
 from .selection import LIVE_HOLD_SECONDS, Selection
-from .summary import format_count
 from .timeline import Timeline
-from .view import Gap, View, fetch_status
 
 T = TypeVar("T")
 

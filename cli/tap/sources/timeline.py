@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 
-from ...bus.capture.record import Record
+from ....bus.capture.record import Record
 
 
 class Timeline:

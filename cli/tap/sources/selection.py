@@ -13,16 +13,16 @@ from typing import Any
 
 import msgspec
 
-from ...bus.capture.record import CapturedMessage, Record
-from ...bus.capture.tap import MAX_AWAITED_REQUESTS, Matcher, TapOptions, is_sampled_out
-from ...config.expressions.expression import parse
-from .broker_filter import BrokerFilter
-from .criteria import Criteria
-from .filters import reads_payload
-from .open_requests import OpenRequests
-from .shown_names import ShownNames
-from .summary import Summary
-from .view import View
+from ....bus.capture.record import CapturedMessage, Record
+from ....bus.capture.tap import MAX_AWAITED_REQUESTS, Matcher, TapOptions, is_sampled_out
+from ....config.expressions.expression import parse
+from ..filtering.broker_filter import BrokerFilter
+from ..filtering.criteria import Criteria
+from ..filtering.filters import reads_payload
+from ..model.open_requests import OpenRequests
+from ..model.shown_names import ShownNames
+from ..views.summary import Summary
+from ..views.view import View
 
 LIVE_HOLD_SECONDS = 1.0
 """How long a live tap holds messages. It fetches the broker's status meanwhile."""

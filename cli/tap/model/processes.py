@@ -10,11 +10,11 @@ import re
 from fnmatch import filter as filter_names
 from typing import TYPE_CHECKING, TypeVar
 
-from ...config.utilities.routine import COMPONENTS, POLL_PREFIX
+from ....config.utilities.routine import COMPONENTS, POLL_PREFIX
 
 if TYPE_CHECKING:
-    from ...bus.capture.record import Record
-    from ...bus.server.interface import BrokerStatus
+    from ....bus.capture.record import Record
+    from ....bus.server.interface import BrokerStatus
 
 MAX_CLIENTS = 10_000
 """Clients, and separately services, that are remembered."""

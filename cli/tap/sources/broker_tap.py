@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import astuple, replace
 
-from ...bus.capture.record import Record, TapCounters
-from ...bus.server.interface import TapBatch
-from ...errors import CoveyError
+from ....bus.capture.record import Record, TapCounters
+from ....bus.server.interface import TapBatch
+from ....errors import CoveyError
 from .selection import Selection
 
 

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Literal
 
-from ...bus.streams import is_stream
-from ...config.utilities.control_characters import one_line
-from .open_requests import latency_ms
+from ....bus.streams import is_stream
+from ....config.utilities.control_characters import one_line
+from ..model.open_requests import latency_ms
 from .view import View, format_ending, format_message, format_route, format_sighting
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from ...bus.capture.record import Record
+    from ....bus.capture.record import Record
 
 Outcome = Literal["reply", "error", "none", "awaited", "unseen"]
 """`none`: no response arrived. `unseen`: the response was captured without its request."""

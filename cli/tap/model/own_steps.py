@@ -6,10 +6,10 @@ its upkeep. The brief view only counts these, unless they have a real fault.
 
 from __future__ import annotations
 
-from ...components.client.queue_start import START_WAIT_SECONDS
-from ...components.interfaces.queue import SERVICE
-from ...config.utilities.routine import POLL_PREFIX, is_routine_traffic
-from ...errors import Denied, NoService
+from ....components.client.queue_start import START_WAIT_SECONDS
+from ....components.interfaces.queue import SERVICE
+from ....config.utilities.routine import POLL_PREFIX, is_routine_traffic
+from ....errors import Denied, NoService
 from .calls import Call
 from .jobs import EXCHANGE
 from .routine import is_expected

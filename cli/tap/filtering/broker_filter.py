@@ -14,15 +14,15 @@ from fnmatch import fnmatchcase
 from functools import partial, reduce
 from typing import NamedTuple
 
-from ...bus.capture.tap import FIELDS
-from ...config.expressions.expression import Binary, Items, Literal, Name, Node, Unary, format_expression, parse
-from ...config.expressions.predicate import compile_predicate
-from ...config.utilities.routine import COMPONENTS
-from ...errors import BadExpression
+from ....bus.capture.tap import FIELDS
+from ....config.expressions.expression import Binary, Items, Literal, Name, Node, Unary, format_expression, parse
+from ....config.expressions.predicate import compile_predicate
+from ....config.utilities.routine import COMPONENTS
+from ....errors import BadExpression
+from ..model.jobs import JOB_TOPICS
+from ..model.processes import Processes
 from .criteria import ADDRESS_FIELDS, NameTest
 from .filters import fields_of, reads_payload
-from .jobs import JOB_TOPICS
-from .processes import Processes
 
 Condition = Node | bool
 

@@ -12,18 +12,18 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from ...bus.capture.flight_recorder import MAX_STORED_BODY_BYTES
-from ...bus.capture.record import Record
-from ...bus.streams import is_stream
-from ..core.output import Stream
+from ....bus.capture.flight_recorder import MAX_STORED_BODY_BYTES
+from ....bus.capture.record import Record
+from ....bus.streams import is_stream
+from ...core.output import Stream
+from ..filtering.criteria import Criteria
+from ..model.calls import Call, Calls
+from ..model.jobs import JOB_TOPICS, Jobs, JobStep
+from ..model.own_steps import OwnSteps
+from ..model.routine import is_open_ended
+from ..model.shown_names import ShownNames
 from .brief_lines import BriefLines, Unanswered
-from .calls import Call, Calls
-from .criteria import Criteria
-from .jobs import JOB_TOPICS, Jobs, JobStep
-from .own_steps import OwnSteps
 from .pairs import GRACE_SECONDS
-from .routine import is_open_ended
-from .shown_names import ShownNames
 from .view import Gap, View
 
 LIVE_PATIENCE_SECONDS = 1.0

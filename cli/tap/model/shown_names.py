@@ -10,11 +10,11 @@ import hashlib
 import re
 from typing import TYPE_CHECKING
 
-from ...config.utilities.node_names import NodeFormatter
+from ....config.utilities.node_names import NodeFormatter
 from .processes import Processes
 
 if TYPE_CHECKING:
-    from ...bus.capture.record import Record
+    from ....bus.capture.record import Record
 
 SHORT_ID_LENGTH = 4
 _SHORT_ID_ALPHABET = "23456789abcdefghjkmnpqrstuvwxyz"  # It has no characters that look alike.

@@ -8,14 +8,14 @@ import textwrap
 from collections import Counter
 from typing import Literal
 
-from ...config.utilities.control_characters import one_line
-from ..core.output import truncate
-from .calls import Call
+from ....config.utilities.control_characters import one_line
+from ...core.output import truncate
+from ..model.calls import Call
+from ..model.jobs import JobStep
+from ..model.own_steps import error_code
+from ..model.payload import format_plain
+from ..model.shown_names import short_trace_id
 from .columns import Row, format_row
-from .jobs import JobStep
-from .own_steps import error_code
-from .payload import format_plain
-from .shown_names import short_trace_id
 from .summary import format_count, join_words
 from .view import View, format_clock, format_headers
 

@@ -12,18 +12,18 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ...config.utilities.control_characters import one_line
-from ...config.utilities.routine import COMPONENTS, is_routine_traffic
-from ...errors import NoService, UsageError
-from ..core.output import print_note
-from .jobs import JOB_TOPICS
+from ....config.utilities.control_characters import one_line
+from ....config.utilities.routine import COMPONENTS, is_routine_traffic
+from ....errors import NoService, UsageError
+from ...core.output import print_note
+from ..model.jobs import JOB_TOPICS
+from ..model.processes import ANONYMOUS, Processes, is_from_broker, service_of
+from ..model.routine import is_expected, is_routine
 from .pairs import PairView
-from .processes import ANONYMOUS, Processes, is_from_broker, service_of
-from .routine import is_expected, is_routine
 from .view import format_clock, format_message
 
 if TYPE_CHECKING:
-    from ...bus.capture.record import Record, RecordedPeriods
+    from ....bus.capture.record import Record, RecordedPeriods
 
 LONG_WAIT_SECONDS = 0.5
 MAX_LISTED_CANDIDATES = 20
@@ -203,7 +203,7 @@ def build_trace(records: Iterable[Record], processes: Processes) -> list[Span]:
 
 def _merge_sightings(records: Iterable[Record]) -> list[Span]:
     """Return one span for each request or event, however many brokers saw it and its response."""
-    from ...bus.messages import FIRST_RECEIPT_ID
+    from ....bus.messages import FIRST_RECEIPT_ID
 
     spans: list[Span] = []
     by_key: dict[tuple[Any, ...], Span] = {}

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from ...bus.capture.tap import FIELDS
-from ...config.expressions.expression import (
+from ....bus.capture.tap import FIELDS
+from ....config.expressions.expression import (
     Binary,
     Call,
     Items,
@@ -19,9 +19,9 @@ from ...config.expressions.expression import (
     parse,
     quote,
 )
-from ...config.expressions.predicate import FieldType, Predicate, compile_predicate
-from ...errors import BadExpression
-from .processes import BUILT_IN
+from ....config.expressions.predicate import FieldType, Predicate, compile_predicate
+from ....errors import BadExpression
+from ..model.processes import BUILT_IN
 
 BODY = "body"
 _PAYLOAD_FIELDS = {BODY: FieldType("any"), "headers": FieldType("map", entries=FieldType("text"))}

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from rich.cells import cell_len
 
-from ...config.utilities.control_characters import one_line
-from ...config.utilities.display_units import format_latency
+from ....config.utilities.control_characters import one_line
+from ....config.utilities.display_units import format_latency
 
 GAP = "  "
 USUAL_WIDTH = 80

@@ -16,14 +16,14 @@ from typing import Any
 
 import msgspec
 
-from ...bus.capture.record import Record
-from ...config.expressions.expression import Binary, Items, Literal, Name, Node, Unary, format_expression, parse
-from ...config.expressions.predicate import FieldType, compile_predicate, sql_to_shell_pattern
-from ...errors import Malformed
-from ..core.output import to_plain
+from ....bus.capture.record import Record
+from ....config.expressions.expression import Binary, Items, Literal, Name, Node, Unary, format_expression, parse
+from ....config.expressions.predicate import FieldType, compile_predicate, sql_to_shell_pattern
+from ....errors import Malformed
+from ...core.output import to_plain
+from ..model.payload import decode_payload
+from ..model.shown_names import ShownNames, is_short_trace_id
 from .filters import BODY, CLIENT_FIELDS
-from .payload import decode_payload
-from .shown_names import ShownNames, is_short_trace_id
 
 ADDRESS_FIELDS = ("source", "destination")
 

@@ -1,0 +1,1 @@
+"""What records mean: the calls, events and steps of jobs that they belong to."""

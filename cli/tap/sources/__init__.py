@@ -1,0 +1,1 @@
+"""Where records come from: the taps on brokers, and recordings."""

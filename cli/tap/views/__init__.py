@@ -1,0 +1,1 @@
+"""How a tap prints what it has seen."""
