@@ -340,11 +340,17 @@ lines:
     (answer_body): any}], answer: &how reply|error|none|awaited|unseen}
   tap --trace: &step {<<: [*message, *answered], (answer): *how, depth: int, nodes: [int], (internal): bool,
     node_names: [text]}
+  tap --brief: &entry {at: time, type: call|event|job, from: text, to: text, what: text, outcome: text, failed: bool,
+    trace: text, cause: text, topic: text, source: text, id: int, node: int, (node_name): text, (latency_ms): number,
+    (error): *error, (undelivered): text, (late): bool, (job): text, (attempt): int, (attempts): int, (depth): int,
+    (headers): {<name>: text}, (body): any, (answer_body): any, (binary): *binary, (classes): {<class>: int},
+    (undecodable): text}
   tap (summary): &summary {summary: {passed: int, matched: int, shown: int, dropped: int, undecodable: int,
-    sampled_out: int, (unread): int}, (gaps): [*gap]}
+    sampled_out: int, (unread): int, (hidden): int}, (gaps): [*gap]}
   tap.read: *message
   tap.read --pairs: *pair
   tap.read --trace: *step
+  tap.read --brief: *entry
   tap.read (summary): *summary
   tap.snap: *summary
   tap.play: *message

@@ -75,18 +75,16 @@ class TapOptions:
         stream = Stream(settings())
         if self.layout and not settings().output:
             stream.output_format = "table"
-        is_brief = stream.output_format == "table" and self.layout == "brief"
-        is_brief |= self.layout is None and is_terminal(stream)
+        is_brief = self.layout == "brief" or (self.layout is None and is_terminal(stream))
         if self.trace is not None:
             return self._trace_view(stream, self.trace, is_brief)
+        slower, hidden = self.slower or 0.0, self._hides_topic
         if is_brief:
-            view = BriefView(
-                stream, self.payload, self.count, filter=self.filter, slower=self.slower, long_polls=self.long_polls
-            )
+            view = BriefView(stream, self.payload, self.count, filter=self.filter, slower=slower, hidden=hidden)
             view.hides_routine = not self.asks_for_routine
             return view
         if self.pairs:
-            return PairView(stream, self.payload, self.count, slower=self.slower or 0.0, hidden=self._hides_topic)
+            return PairView(stream, self.payload, self.count, slower=slower, hidden=hidden)
         return View(stream, self.payload, self.count)
 
     def _trace_view(self, stream: Stream, trace: str, is_brief: bool) -> View:
@@ -94,7 +92,7 @@ class TapOptions:
         from .views.brief_trace import BriefTraceView
         from .views.trace import TraceView
 
-        folds = stream.output_format == "table" and not self.routine
+        folds = (is_brief or stream.output_format == "table") and not self.routine
         short_id = trace if is_short_trace_id(trace) else ""
         view_type = BriefTraceView if is_brief else TraceView
         return view_type(stream, self.payload, self.count, folds=folds, short_id=short_id)

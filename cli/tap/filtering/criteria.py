@@ -9,7 +9,7 @@ from __future__ import annotations
 import fnmatch
 import glob
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -21,6 +21,7 @@ from ....config.expressions.expression import Binary, Items, Literal, Name, Node
 from ....config.expressions.predicate import FieldType, compile_predicate, sql_to_shell_pattern
 from ....errors import Malformed
 from ...core.output import to_plain
+from ..model.entries import Entry
 from ..model.payload import decode_payload
 from ..model.shown_names import ShownNames, is_short_trace_id
 from .filters import BODY, CLIENT_FIELDS
@@ -129,14 +130,29 @@ class Criteria:
         self._tests[name] = test
         return Name(name)
 
-    def matches(self, record: Record, more_names: Mapping[str, Sequence[str]] | None = None) -> bool:
-        """Whether a message matches. `more_names` has further names of its fields."""
+    def matches(self, record: Record) -> bool:
+        """Whether a message matches."""
+        return self._evaluate(record.kind, record, lambda field: self._names.of(record, field))
+
+    def matches_entry(self, entry: Entry) -> bool:
+        """Whether any part of an entry matches. All of them have the entry's names, so the caller is the source."""
+        return any(self._evaluate(*part, lambda field: self._names_of_entry(entry, field)) for part in entry.parts)
+
+    def _names_of_entry(self, entry: Entry, field: str) -> list[str]:
+        request, job = entry.call.request, entry.job
+        names = self._names.of(request, field)
+        if field == "destination":
+            names += [job.queue] if job else self._names.of_recipient(entry.recipient, request)
+        if field == "topic" and job:
+            names += ["job", job.title, f"job {job.id}"]
+        return names
+
+    def _evaluate(self, kind: str, record: Record, names_of: Callable[[str], list[str]]) -> bool:
         if self._predicate is None:
             return True
-        values: dict[str, Any] = msgspec.structs.asdict(record)
+        values: dict[str, Any] = msgspec.structs.asdict(record) | {"kind": kind}
         for name, test in self._tests.items():
-            names = [*self._names.of(record, test.field), *(more_names or {}).get(test.field, ())]
-            values[name] = test(names, record.kind)
+            values[name] = test(names_of(test.field), kind)
         is_readable = True
         if BODY in self._predicate.names:
             try:

@@ -18,6 +18,9 @@ from .processes import is_from_broker
 MAX_CALLS = 20_000
 """Calls that are remembered. The oldest is forgotten first."""
 
+GRACE_SECONDS = 1.0
+"""Seconds after the caller's timeout before a request counts as unanswered."""
+
 UNKNOWN_NODE = "…"
 """Stands for a recipient's node that the captured messages do not tell. A filter reads it as a wildcard."""
 
@@ -46,6 +49,15 @@ class Call:
         destination = f"{service}@{node}"
         request = replace(record, kind="request", source=record.destination, destination=destination, body=None, size=0)
         return cls(request, record, is_timed=False)
+
+    @property
+    def messages(self) -> list[Record]:
+        """The messages that were captured."""
+        return [record for record in (self.is_timed and self.request, self.response) if isinstance(record, Record)]
+
+    def has_timed_out(self, now: float) -> bool:
+        """Whether it is too late for a response."""
+        return bool(self.request.budget) and self.request.at + self.request.budget + GRACE_SECONDS < now
 
     @property
     def is_open(self) -> bool:

@@ -7,7 +7,7 @@ A producer adds jobs with `put` or `put_all`, and durable events with `publish` 
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import msgspec
@@ -15,7 +15,7 @@ import msgspec
 from ....bus.capture.record import Record
 from ....bus.codec import decode_body
 from ....components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published
-from ....errors import Malformed
+from ....errors import LeaseLost, Malformed
 from .calls import Call
 
 JOB_TOPICS = tuple(f"{SERVICE}.{method}" for method in ("put", "put_all", "publish", "publish_all", "exchange"))
@@ -27,19 +27,27 @@ MAX_RUNNING_JOBS = 10_000
 _RANDOM_ID = re.compile(r"[0-9a-f]{24}(@[0-9a-f]{16})?")
 """The job of an event has a digest after the event's id."""
 
+_LOST = {"code": LeaseLost.code, "message": "the worker no longer has the job", "hint": ""}
+
 Body = TypeVar("Body")
 
 
 @dataclass(frozen=True)
 class JobStep:
-    """A job was added, started, done or failed. `data` is its body, or its result once it is done."""
+    """A job was added, started, done or failed. `data` is its body, or its result once it is done.
+
+    `attempt` and its limit `attempts` are 0 unless the attempt's start was seen.
+    """
 
     queue: str
     id: str
     outcome: str
     data: Any = None
     seconds: float | None = None
-    error: str = ""
+    error: dict[str, str] | None = None
+    attempt: int = 0
+    attempts: int = 0
+    is_retried: bool = False
 
     @property
     def title(self) -> str:
@@ -70,18 +78,11 @@ class _Exchange(msgspec.Struct):
     outcomes: list[Outcome] = []
 
 
-@dataclass(frozen=True)
-class _Attempt:
-    started_at: float
-    number: int
-    limit: int
-
-
 class Jobs:
     """Follows jobs through the calls of their producers and workers."""
 
     def __init__(self) -> None:
-        self._running: dict[tuple[str, str], _Attempt] = {}  # By queue and id.
+        self._running: dict[tuple[str, str], tuple[float, JobStep]] = {}  # By queue and id, with its start time.
 
     def read(self, call: Call) -> list[JobStep]:
         """Return the steps of jobs in a call. There are none unless it has succeeded and its bodies were captured."""
@@ -111,27 +112,26 @@ class Jobs:
         exchange, result = _decode(request, _Exchange), _decode(response, Exchanged)
         lost = [claim.id for claim in result.lost]
         steps = [self._end(exchange.queue, each, request.at) for each in exchange.outcomes if each.id not in lost]
-        steps += [JobStep(exchange.queue, id, "lost", error="the worker no longer has the job") for id in lost]
+        steps += [JobStep(exchange.queue, id, "lost", error=_LOST) for id in lost]
         return steps + [self._start(exchange.queue, job, response.at) for job in result.jobs]
 
     def _start(self, queue: str, job: Assignment, at: float) -> JobStep:
-        self._running[queue, job.id] = _Attempt(at, job.attempt, job.attempts)
+        step = JobStep(queue, job.id, "started", attempt=job.attempt, attempts=job.attempts)
+        self._running[queue, job.id] = at, step
         if len(self._running) > MAX_RUNNING_JOBS:
             del self._running[next(iter(self._running))]
-        outcome = "started" if job.attempt == 1 else f"started {job.attempt}/{job.attempts}"
-        return JobStep(queue, job.id, outcome, job.body)
+        return replace(step, data=job.body)
 
     def _end(self, queue: str, outcome: Outcome, at: float) -> JobStep:
-        attempt = self._running.pop((queue, outcome.id), None)
-        seconds = at - attempt.started_at if attempt else None
+        started_at, step = self._running.pop((queue, outcome.id), (None, JobStep(queue, outcome.id, "started")))
+        step = replace(step, seconds=None if started_at is None else at - started_at)
         if outcome.error is None:
-            return JobStep(queue, outcome.id, "done", outcome.result, seconds)
-        text = "failed"
+            return replace(step, outcome="done", data=outcome.result)
+        error = {"code": outcome.error.code, "message": outcome.error.message, "hint": ""}
         if not outcome.uses_attempt:
-            text = "postponed"
-        elif attempt and attempt.number < attempt.limit and not outcome.final:
-            text = f"failed {attempt.number}/{attempt.limit}"
-        return JobStep(queue, outcome.id, text, None, seconds, f"{outcome.error.code}: {outcome.error.message}")
+            return replace(step, outcome="postponed", error=error)
+        is_retried = step.attempt < step.attempts and not outcome.final
+        return replace(step, outcome="failed", error=error, is_retried=is_retried)
 
 
 def _list_event_steps(event: _NewEvent, result: Published) -> list[JobStep]:

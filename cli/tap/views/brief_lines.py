@@ -1,4 +1,4 @@
-"""Words and prints the lines of the brief view, for its list and for its traces."""
+"""Prints the entries of the brief view as lines or as data, for its list and for its traces."""
 
 from __future__ import annotations
 
@@ -6,23 +6,22 @@ import shutil
 import sys
 import textwrap
 from collections import Counter
-from typing import Literal
+from typing import Any
+from weakref import WeakSet
 
 from ....config.utilities.control_characters import one_line
-from ...core.output import truncate
+from ...core.output import binary_field, truncate
 from ..model.calls import Call
-from ..model.jobs import JobStep
-from ..model.own_steps import error_code
+from ..model.entries import Entry
 from ..model.payload import format_plain
 from ..model.shown_names import short_trace_id
 from .columns import Row, format_row
 from .summary import format_count, join_words
-from .view import View, format_clock, format_headers
+from .view import View, format_clock, format_headers, payload_fields
 
 MAX_REASON_CHARACTERS = 1000
 
-Unanswered = Literal["waiting", "no answer", "answer unseen"]
-"""`no answer`: the caller's timeout has passed. `answer unseen`: the tap has lost messages since the request."""
+_NOUNS = {"call": "call", "event": "event", "job": "job step"}
 
 
 class BriefLines:
@@ -30,47 +29,38 @@ class BriefLines:
 
     def __init__(self, view: View, *, has_reasons: bool = False) -> None:
         self._view = view
-        self._has_reasons = has_reasons
+        self._has_reasons = has_reasons or view.payloads is not None
         self._counts: Counter[str] = Counter()
+        self._counted: WeakSet[Call] = WeakSet()  # A call has two lines if the first says that it is waiting.
         self.first_at: float | None = None
         """The time of the first line."""
 
-    def print_call(self, call: Call, sender: str, unanswered: Unanswered = "waiting", depth: int = 0) -> None:
-        """Print a call, an event or a one-way request."""
-        request, response = call.request, call.response
-        outcome = unanswered if call.is_open else _describe_outcome(call)
-        row = self._row(call, sender, call.recipient, _describe_subject(call), outcome, call.seconds, depth)
-        error = response.read_error() if response else None
-        details = self._format_reason(error["message"] if error else request.undelivered.partition(": ")[2])
-        self._print(row, details + self._format_payloads(call))
-
-    def print_job(self, call: Call, sender: str, job: JobStep, depth: int = 0) -> None:
-        """Print a step of a job, which `call` has carried."""
-        row = self._row(call, sender, job.queue, job.title, job.outcome, job.seconds, depth)
-        details = self._format_reason(job.error)
-        if self._view.payloads is not None and job.data is not None:
-            details.append(f"    {format_plain(job.data)}")
-        self._counts["job step"] += 1
-        self._print(row, details)
-
-    def count(self, call: Call) -> None:
-        """Count a call for the summary. It may have two lines, if the first says that it is waiting."""
-        self._counts["event" if call.request.kind == "event" else "call"] += 1
+    def print(self, entry: Entry, depth: int | None = None) -> None:
+        """Print an entry. `depth` is its level in a trace."""
+        view, request = self._view, entry.call.request
+        self.first_at = self.first_at or request.at
+        self._counts[entry.type] += bool(entry.job) or entry.call not in self._counted
+        if not entry.job:
+            self._counted.add(entry.call)
+        view.lines += 1
+        fields, payload_rows = self._read_payloads(entry)
+        if view.stream.output_format != "table":
+            view.stream.line(entry.data(view.node_names) | fields | ({} if depth is None else {"depth": depth}), [])
+            return
+        route = self._shorten(entry.sender), self._shorten(entry.recipient)
+        ending = _format_outcome(entry), entry.seconds, short_trace_id(entry.cause)
+        row = Row(format_clock(request.at), *route, entry.subject, *ending, depth or 0)
+        view.stream.line({}, [format_row(row, terminal_width()), *self._format_reason(entry), *payload_rows])
 
     def print_summary(self, hidden: int) -> None:
-        """Print the sentence that ends the view. `hidden` is the number of covey's own steps."""
-        shown = [format_count(self._counts[noun], noun) for noun in ("call", "event", "job step") if self._counts[noun]]
+        """Print the counts that end the view. `hidden` is the number of covey's own steps."""
+        shown = [format_count(self._counts[type], noun) for type, noun in _NOUNS.items() if self._counts[type]]
         clauses = [f"showed {join_words(shown)}"] if shown else []
         if hidden:
             clauses.append(f"hid {hidden} of covey's own steps (see --routine)")
-        self._view.stream.line({}, _wrap(self._view.summary.sentence(clauses), ""))
-
-    def _row(
-        self, call: Call, sender: str, recipient: str, subject: str, outcome: str, seconds: float | None, depth: int
-    ) -> Row:
-        self.first_at = self.first_at or call.request.at
-        clock, trace = format_clock(call.request.at), short_trace_id(call.request.cause)
-        return Row(clock, self._shorten(sender), self._shorten(recipient), subject, outcome, seconds, trace, depth)
+        line = self._view.summary_line()
+        line["summary"] |= {"shown": self._view.lines, "hidden": hidden}
+        self._view.stream.line(line, _wrap(self._view.summary.sentence(clauses), ""))
 
     def _shorten(self, address: str) -> str:
         """Return an address with its node's name, or without a node if that is the view's home."""
@@ -79,27 +69,30 @@ class BriefLines:
         is_at_home = node in (str(home), self._view.node_names.names.get(home))
         return name if is_at_home else self._view.node_names.address(address)
 
-    def _format_reason(self, reason: str) -> list[str]:
-        if not (self._has_reasons or self._view.payloads is not None):
+    def _format_reason(self, entry: Entry) -> list[str]:
+        if not self._has_reasons:
             return []
+        reason = entry.call.request.undelivered.partition(": ")[2]
+        if error := entry.error:  # The line of a call already has the code.
+            reason = f"{error['code']}: {error['message']}" if entry.job else error["message"]
         return _wrap(one_line(truncate(reason, MAX_REASON_CHARACTERS)), "    ")
 
-    def _format_payloads(self, call: Call) -> list[str]:
-        if self._view.payloads is None:
-            return []
-        records = [call.request] if call.is_timed else []
-        if call.response and call.response.kind == "reply":
-            records.append(call.response)
+    def _read_payloads(self, entry: Entry) -> tuple[dict[str, Any], list[str]]:
+        """Return an entry's headers and bodies, if they are wanted, as fields and as rows."""
+        call, job = entry.call, entry.job
+        if self._view.payloads is None or (job and job.data is None):
+            return {}, []
+        if job:
+            return {"body": job.data, **binary_field("body", job.data)}, [f"    {format_plain(job.data)}"]
+        fields: dict[str, Any] = {}
         rows = [f"    {format_headers(call.request.headers)}"] if call.request.headers else []
-        for record in records:
-            text = self._view.account_for(record)[1].strip()
-            mark = "= " if record is call.response else ""
-            rows += f"    {mark}{text}".split("\n") if text else []
-        return rows
-
-    def _print(self, row: Row, details: list[str]) -> None:
-        self._view.lines += 1
-        self._view.stream.line({}, [format_row(row, terminal_width()), *details])
+        for record in call.messages:
+            if record.kind != "error":
+                line, text = self._view.account_for(record)
+                is_response = record is call.response
+                fields = payload_fields(fields, line) if is_response else payload_fields(line, {})
+                rows += f"    {'= ' * is_response}{text.strip()}".split("\n") if text.strip() else []
+        return fields, rows
 
 
 def terminal_width() -> int | None:
@@ -112,19 +105,10 @@ def _wrap(text: str, indent: str) -> list[str]:
     return textwrap.wrap(text, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
 
 
-def _describe_subject(call: Call) -> str:
-    """Return the method of a call, since its service is the recipient, or else the whole topic."""
-    topic = call.request.topic
-    service, _, method = topic.rpartition(".")
-    is_method = call.request.kind == "request" and service == call.request.destination.partition("@")[0]
-    return method if is_method and method.isidentifier() else topic
-
-
-def _describe_outcome(call: Call) -> str:
-    request, response = call.request, call.response
-    if response is None:
-        if request.undelivered:  # The reason follows a colon or a comma.
-            return request.undelivered.replace(",", ":").partition(":")[0]
-        return "published" if request.kind == "event" else "sent"
-    outcome = "ok" if response.kind == "reply" else error_code(call) or "error"
-    return f"{outcome}, late" if call.is_late else outcome
+def _format_outcome(entry: Entry) -> str:
+    """Return the outcome, with a job's attempt if it is a repeated one or will be repeated."""
+    job = entry.job
+    if job is None:
+        return f"{entry.outcome}, late" if entry.call.is_late else entry.outcome
+    has_attempt = job.is_retried or (job.outcome == "started" and job.attempt > 1)
+    return f"{job.outcome} {job.attempt}/{job.attempts}" if has_attempt else job.outcome

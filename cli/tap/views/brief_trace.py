@@ -7,6 +7,7 @@ from typing import Any
 
 from ....config.utilities.control_characters import one_line
 from ..model.calls import Call
+from ..model.entries import Entry
 from ..model.jobs import Jobs
 from ..model.routine import is_routine
 from .brief_lines import BriefLines
@@ -33,11 +34,10 @@ class BriefTraceView(TraceView):
             sender = self.processes.label(call.request.source)
             steps = jobs.read(call)
             for job in steps:
-                self._output.print_job(call, sender, job, depth)
+                self._output.print(Entry(call, sender, job), depth)
                 self._job_title = self._job_title or job.title
             if not steps:
-                self._output.print_call(call, sender, depth=depth)
-                self._output.count(call)
+                self._output.print(Entry(call, sender), depth)
 
     def print_summary(self) -> None:
         self._output.print_summary(self._folded)

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from ....bus.streams import is_stream
 from ....config.utilities.control_characters import one_line
+from ..model.calls import GRACE_SECONDS
 from ..model.open_requests import latency_ms
-from .view import View, format_ending, format_message, format_route, format_sighting
+from .view import View, format_ending, format_message, format_route, format_sighting, payload_fields
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -19,9 +20,6 @@ if TYPE_CHECKING:
 
 Outcome = Literal["reply", "error", "none", "awaited", "unseen"]
 """`none`: no response arrived. `unseen`: the response was captured without its request."""
-
-GRACE_SECONDS = 1.0
-"""Seconds after the caller's timeout before a request counts as unanswered."""
 
 
 class PairView(View):
@@ -105,15 +103,8 @@ class PairView(View):
         late = _is_late(request, response)
         line |= {"answer": response.kind, "latency_ms": latency_ms(request, response), "late": late}
         line["answer_size"] = response.size
-        if "body" in response_line:
-            line["answer_body"] = response_line["body"]
-        line |= {
-            name: response_line[name] for name in ("undecodable", "gap", "error", "expected") if name in response_line
-        }
-        for pointer, encoding in response_line.get("binary", {}).items():
-            line.setdefault("binary", {})[pointer.replace("/body", "/answer_body", 1)] = encoding
-        if "classes" in response_line:
-            line["classes"] = {**line.get("classes", {}), **response_line["classes"]}
+        line |= payload_fields(line, response_line)
+        line |= {name: response_line[name] for name in ("gap", "error", "expected") if name in response_line}
         outcome = ("ok" if response.kind == "reply" or line.get("expected") else "error") + f" {seconds * 1000:.2f} ms"
         return line, self._format_pair(line, first.at, outcome + (", late" if late else "")) + body + response_body
 

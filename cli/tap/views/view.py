@@ -223,8 +223,12 @@ class View:
         self.print_summary()
 
     def print_summary(self) -> None:
+        self.stream.line(self.summary_line(), self.summary.text(self.summary_verb))
+
+    def summary_line(self) -> dict[str, Any]:
+        """Return the summary and the gaps as data."""
         gaps = {"gaps": [gap.data(self.node_names) for gap in self._gaps]} if self._gaps else {}
-        self.stream.line(self.summary.line() | gaps, self.summary.text(self.summary_verb))
+        return self.summary.line() | gaps
 
     def warn(self, text: str) -> None:
         """Report something that affects the capture, such as a node that cannot be tapped."""
@@ -293,6 +297,20 @@ async def fetch_status(broker: BrokerMethods) -> BrokerStatus | None:
         except NoVerb:  # The broker lacks `BusCapability.TAP_STATUS`.
             return await broker.status()
     return None
+
+
+def payload_fields(request: dict[str, Any], response: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields for the payloads of a call, given its request and its response as data."""
+    fields = {name: request[name] for name in ("headers", "body", "undecodable") if name in request}
+    if "body" in response:
+        fields["answer_body"] = response["body"]
+    if "undecodable" in response:
+        fields["undecodable"] = response["undecodable"]
+    binary = {path.replace("/body", "/answer_body", 1): form for path, form in response.get("binary", {}).items()}
+    for name, of_response in (("binary", binary), ("classes", response.get("classes", {}))):
+        if merged := {**request.get(name, {}), **of_response}:
+            fields[name] = merged
+    return fields
 
 
 def format_headers(headers: dict[str, str]) -> str:
