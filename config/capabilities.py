@@ -125,6 +125,8 @@ class DcmCapability:
     """Job queues. The DCM announces them, so that a node without that plugin does not seem to need an upgrade."""
     QUEUE_FORMAT_2 = Feature("0.8.0", "covey-queue.2")
     """Format 2 of stored jobs. The queue's methods also take `only_new`, `defaults` and `newest_first`."""
+    QUEUE_OFFERS = Feature("0.9.0", "covey-queue.offers")
+    """A dispatcher recognises the offers that an earlier one has stored. `wait_ready` takes `worker`."""
 
     DEFINE_IF_ABSENT = Capability("0.2.0")
     """`cluster_define` takes `if_absent`."""

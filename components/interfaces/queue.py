@@ -19,6 +19,7 @@ from .health import Finding
 SERVICE = "covey-queue"
 PREFIX = "/queues/"
 FORMAT_2_FEATURE = DcmCapability.QUEUE_FORMAT_2.name
+OFFERS_FEATURE = DcmCapability.QUEUE_OFFERS.name
 
 LEASE_SECONDS = 15.0
 """A worker that makes no `exchange` for this long loses its jobs."""
@@ -304,8 +305,11 @@ class QueueMethods(Protocol):
         A claim that was lost with the worker's lease is valid again, unless another worker has the job or has ended it.
         """
 
-    async def wait_ready(self, *, queue: str, wait: float) -> bool:
-        """Wait up to `wait` seconds for a job to be available, and return whether one is. This renews no lease."""
+    async def wait_ready(self, *, queue: str, wait: float, worker: str | None = ...) -> bool:
+        """Wait up to `wait` seconds for a job to be available, and return whether one is. This renews no lease.
+
+        A `worker` that names itself gets a new job sooner. Without `DcmCapability.QUEUE_OFFERS`, that is BadArguments.
+        """
 
     async def job(self, *, queue: str, id: str, wait: float = ...) -> JobDetails:
         """Wait up to `wait` seconds for a job to be done or failed, then return it in any state. Raises JobNotFound."""

@@ -16,8 +16,13 @@ from covey.plugins.builtin.queue.dispatcher import Dispatcher
 from covey.plugins.builtin.queue.findings import check_queues
 from covey.plugins.builtin.queue.machine import QueueMachine
 from covey.plugins.builtin.queue.records import Publication, Submission
+from support.seeds import random_seeds
 
 JOBS = [f"job/%2F{number}" for number in range(30)]
+
+
+def virtual_now():
+    return datetime.fromtimestamp(asyncio.get_running_loop().time(), UTC)
 
 
 class World:
@@ -104,6 +109,87 @@ def test_each_job_runs_once_while_its_worker_lives(seed, monkeypatch):
     assert [(job["state"], job["attempt"]) for job in stored] == [("done", 1)] * len(JOBS)
 
 
+class PollingWorld(World):
+    """Workers wait with long polls, and some die during one. Jobs have one attempt, and come singly or in bursts."""
+
+    def __init__(self, seed, loss=0.1):
+        super().__init__(seed, loss)
+        self.stored_claims = set()
+        self.open_polls = set()
+
+    def txn(self, compare, then, otherwise):
+        result = super().txn(compare, then, otherwise)
+        for job in (put["value"] for put in then if result["succeeded"]):
+            self.stored_claims.add((job.get("worker"), job.get("claim")))
+        return result
+
+    async def send(self, call, delay):
+        """Repeat a call of a dispatcher until a response arrives. A stored offer may have used a worker's sequence."""
+        while True:
+            await asyncio.sleep(self.random.uniform(0, delay))
+            if dispatcher := self.dispatchers.get(self.random.randrange(2)):
+                dispatcher.makes_offers = True
+                with suppress(covey.NoQuorum, covey.Refused):
+                    result = await call(dispatcher)
+                    if self.random.random() >= self.loss:
+                        return result
+
+    async def produce_all(self):
+        for number, job_id in enumerate(JOBS):
+            await asyncio.sleep(self.random.uniform(0, 1) if number < 20 else 0)
+            job = Submission.pack(NewJob("q", job_id, attempts=1))
+            await self.send(lambda dispatcher, job=job: dispatcher.put([job]), delay=0.001)
+
+    async def work(self, name):
+        for number in count():
+            await self.work_until_killed(f"{name}{number}")
+
+    async def work_until_killed(self, name):
+        sequence = count(1)
+        outcomes = []
+
+        def exchange(dispatcher):
+            return dispatcher.exchange(
+                {"queue": "q", "worker": name, "sequence": next(sequence), "outcomes": outcomes, "take": 2}
+            )
+
+        while True:
+            response = await self.send(exchange, delay=0.02)
+            assert not response.lost
+            assert all((name, job.claim) in self.stored_claims for job in response.jobs)
+            self.completed.update(outcome.id for outcome in outcomes)
+            self.runs.update(job.id for job in response.jobs)
+            outcomes[:] = [Outcome(job.id, job.claim) for job in response.jobs]
+            if not outcomes:
+                poll = asyncio.create_task(self.send(lambda dispatcher: dispatcher.wait_for("q", 1, name), delay=0.001))
+                self.open_polls.add(poll)
+                if self.random.random() < 0.1:
+                    return await asyncio.sleep(1)
+                await poll
+
+    async def run(self):
+        async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
+            rival = tasks.create_task(self.dispatch(1))
+            background = [tasks.create_task(each) for each in (self.dispatch(0), *map(self.work, "ab"))]
+            await self.produce_all()
+            rival.cancel()  # Leases start again with each dispatcher, and those of the dead must have time to expire.
+            self.loss = 0
+            await asyncio.sleep(LEASE_SECONDS + 5)
+            for task in (*background, *self.open_polls):
+                task.cancel()
+
+
+@pytest.mark.parametrize("seed", random_seeds(8))
+def test_each_job_runs_once_although_workers_die_during_their_polls(seed, monkeypatch):
+    monkeypatch.setattr(covey, "now", virtual_now)
+    world = PollingWorld(seed)
+    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
+        runner.run(world.run())
+    assert world.runs == Counter(JOBS)
+    stored = [entry["value"] for entry in world.ls(storage.JOBS_PREFIX)["items"]]
+    assert [(job["state"], job["attempt"]) for job in stored] == [("done", 1)] * len(JOBS)
+
+
 class HostileWorld(World):
     """One job kills its workers. The others have one attempt, and are postponed once. Workers are sometimes late."""
 
@@ -152,7 +238,7 @@ class HostileWorld(World):
 
 @pytest.mark.parametrize("seed", range(8))
 def test_only_the_job_that_kills_its_workers_fails(seed, monkeypatch):
-    monkeypatch.setattr(covey, "now", lambda: datetime.fromtimestamp(asyncio.get_running_loop().time(), UTC))
+    monkeypatch.setattr(covey, "now", virtual_now)
     world = HostileWorld(seed, loss=0.02)
     with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
         runner.run(world.run())
@@ -253,7 +339,7 @@ class BuggyWorld(World):
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_failing_job_is_reported_without_a_gap_until_a_retry_succeeds(seed, monkeypatch):
-    monkeypatch.setattr(covey, "now", lambda: datetime.fromtimestamp(asyncio.get_running_loop().time(), UTC))
+    monkeypatch.setattr(covey, "now", virtual_now)
     with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
         runner.run(BuggyWorld(seed, loss=0.05).run())
 

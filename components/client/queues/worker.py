@@ -270,7 +270,11 @@ class Worker:
         """Once the queue seems empty, make one long poll for a ready job. If there is one, prompt an exchange."""
         await self._changed.until(lambda: not self._claims.may_get_more)
         methods = call_queue(self._bus, timeout=MAX_WAIT_SECONDS + CALL_TIMEOUT_SECONDS)
-        if await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS):
+        try:
+            has_job = await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS, worker=self._id)
+        except BadArguments:  # A node lacks `DcmCapability.QUEUE_OFFERS`.
+            has_job = await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS)
+        if has_job:
             self._claims.may_get_more = True
             self._changed.notify()
 

@@ -14,13 +14,17 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 import covey
+from covey.components.interfaces.queue import Exchanged
 from msgspec.structs import replace
 
+from .bursts import Burst
 from .machine import Admission, Delivery, QueueMachine
-from .records import JobKey, Publication, Submission
+from .offers import OFFER_SECONDS, Offers
+from .records import JobKey, Publication, Record, Submission
 from .storage import Storage
 
 T = TypeVar("T")
@@ -42,8 +46,8 @@ Lane = tuple[str, str]
 Subject = str | JobKey
 """What a long poll waits for: a queue to have a ready job, or a job to finish."""
 
-WITHHELD_POLL_SECONDS = 0.25
-"""The delay of a poll while its worker may get none of the ready jobs. It would otherwise ask without a pause."""
+WITHHELD_SECONDS = 0.25
+"""The delay of a worker that gets none of the ready jobs. Its poll ends at once, so it would ask without a pause."""
 
 
 class Dispatcher:
@@ -52,15 +56,20 @@ class Dispatcher:
     def __init__(self, storage: Storage, machine: QueueMachine, now: Callable[[], datetime]) -> None:
         self.on_patterns: Callable[[Collection[str]], None] = lambda patterns: None
         """Called with the subscribed patterns when `run` starts and whenever they change, and with none at its end."""
+        self.makes_offers = False
+        """True once every node has `DcmCapability.QUEUE_OFFERS`, because any of them may be the next dispatcher."""
         self._storage = storage
         self._machine = machine
         self._now = now
         self._has_ended = False
         self._has_requests = asyncio.Event()
         self._uncommitted: list[asyncio.Future[None]] = []
+        self._committing: list[asyncio.Future[None]] | None = None  # Those who wait for the commit in progress.
         self._lane_bytes: Counter[Lane] = Counter()
         self._lanes_emptied = asyncio.Event()
-        self._polls: dict[Subject, set[asyncio.Event]] = {}
+        self._polls: dict[Subject, dict[asyncio.Event, str]] = {}  # With each poll's worker, if it has named itself.
+        self._offers = Offers(machine.table)
+        self._bursts: WeakValueDictionary[str, Burst] = WeakValueDictionary()
 
     @classmethod
     async def take_over(cls, storage: Storage, now: Callable[[], datetime]) -> Dispatcher:
@@ -68,7 +77,7 @@ class Dispatcher:
         await storage.take_over()
         machine = QueueMachine(is_held=storage.is_held, last_number=storage.number_bound)
         async for key, record in storage.read_jobs():
-            machine.table.load(key, record)
+            machine.table.load_stored(key, record)
         async for queue, pattern in storage.read_subscriptions():
             machine.table.load_subscription(queue, pattern)
         return cls(storage, machine, now)
@@ -78,7 +87,25 @@ class Dispatcher:
         if self._storage.format == 1:  # It cannot store which options were omitted, so the jobs keep the defaults.
             jobs = [replace(job, omitted=()) for job in jobs]
         queue, _ = jobs[0].key
-        return await self._execute_each(QueueMachine.put, jobs, ("put", queue))
+        with self._bursts.setdefault(queue, Burst()).putting():
+            return await self._execute_each(QueueMachine.put, jobs, ("put", queue))
+
+    async def exchange(self, report: dict[str, Any]) -> Exchanged:
+        """Apply `QueueMachine.exchange` with these arguments. Raises its errors, or NoQuorum."""
+        queue, take = report["queue"], report["take"]
+
+        def apply(machine: QueueMachine) -> tuple[Exchanged, bool]:
+            return machine.exchange(**report), machine.can_hand_out(queue)
+
+        def is_stored(result: tuple[Exchanged, bool]) -> bool:
+            return not report["outcomes"] and self._offers.covers(queue, result[0])
+
+        if burst := self._bursts.get(queue):
+            await burst.gather(lambda: self._machine.count_ready(queue) >= take)
+        response, has_ready_jobs = await self.execute(apply, ("exchange", queue), is_stored)
+        if take and has_ready_jobs and not response.jobs:  # The jobs are withheld because one runs alone.
+            await asyncio.sleep(WITHHELD_SECONDS)
+        return response
 
     async def publish(self, events: list[Publication]) -> list[Delivery]:
         """Add events in their order, over several commits if they are large. Raises NoQuorum or Refused."""
@@ -101,37 +128,47 @@ class Dispatcher:
             results += await self.execute(partial(_fill_lane, operation, items[len(results) :]), lane)
         return results
 
-    async def execute(self, operation: Callable[[QueueMachine], T], lane: Lane = ("", "")) -> T:
-        """Apply an operation, and return its result after the next commit. Raises NoQuorum if that fails."""
+    async def execute(
+        self,
+        operation: Callable[[QueueMachine], T],
+        lane: Lane = ("", ""),
+        is_stored: Callable[[T], bool] = lambda _: False,
+    ) -> T:
+        """Apply an operation, and return its result after the next commit unless it `is_stored`. Raises NoQuorum."""
         while self._lane_bytes[lane] >= LANE_BYTES:
             await self._lanes_emptied.wait()
         if self._has_ended:
             raise _dispatcher_changed_error()
-        committed = asyncio.get_running_loop().create_future()
-        self._uncommitted.append(committed)
-        self._has_requests.set()
         table = self._machine.table
         table.now = self._now().timestamp()
         changed_before = table.changed_bytes
+        waiters: list[asyncio.Future[None]] | None = self._uncommitted
         try:
-            return operation(self._machine)
+            result = operation(self._machine)
+            if is_stored(result):
+                waiters = self._committing  # That commit may be the one that stores it.
+            return result
         finally:
             self._lane_bytes[lane] += table.changed_bytes - changed_before
-            await committed  # An error such as "no such job" also reveals state.
+            if waiters is self._uncommitted:
+                self._has_requests.set()
+            if waiters is not None:  # An error such as "no such job" also reveals state.
+                waiters.append(asyncio.get_running_loop().create_future())
+                await waiters[-1]
 
-    async def wait_for(self, subject: Subject, seconds: float) -> bool:
+    async def wait_for(self, subject: Subject, seconds: float, worker: str = "") -> bool:
         """Wait up to `seconds` for `_can_end_poll`, and return its result, which may rest on uncommitted state."""
+        if isinstance(subject, tuple) and (burst := self._bursts.get(subject[0])):
+            burst.end()  # A caller who waits for a result may put nothing more until then.
         if seconds and not self._can_end_poll(subject):
             event = asyncio.Event()
-            self._polls.setdefault(subject, set()).add(event)
+            self._polls.setdefault(subject, {})[event] = worker
             try:
                 await _wait(event, seconds)
             finally:
-                self._polls[subject].remove(event)
+                del self._polls[subject][event]
                 if not self._polls[subject]:
                     del self._polls[subject]
-        elif isinstance(subject, str) and self._machine.may_withhold(subject):
-            await asyncio.sleep(min(seconds, WITHHELD_POLL_SECONDS))
         return self._can_end_poll(subject)
 
     async def run(self) -> None:
@@ -141,34 +178,43 @@ class Dispatcher:
         self.on_patterns(self._machine.table.subscriptions.patterns)
         try:
             while True:
-                await _wait(self._has_requests, TICK_SECONDS)
+                await _wait(self._has_requests, OFFER_SECONDS if self._offers.stored else TICK_SECONDS)
                 self._has_requests.clear()
                 elapsed = clock() - last_tick
                 if elapsed >= TICK_SECONDS:
                     last_tick += elapsed
                     self._machine.table.now = self._now().timestamp()
                     self._machine.tick(min(elapsed, MAX_TICK_SECONDS))
-                await self._commit()
+                await self._commit(clock())
         finally:
             self._end()
 
-    async def _commit(self) -> None:
-        changes = self._machine.table.take_changes()
+    async def _commit(self, now: float) -> None:
+        changes = self._machine.table.take_changes() | self._offers.list_lapsed(now)
         subscription_changes = self._machine.table.subscriptions.take_changes()
         self._empty_lanes()
-        count = len(self._uncommitted)
-        for subject in self._polls.keys() & {*changes, *(queue for queue, _ in changes)}:
-            if self._can_end_poll(subject):
-                self._wake(subject)
+        self._committing, self._uncommitted = self._uncommitted, []
+        offers = self._wake_polls(changes)
+        self._offers.note_commit(changes, offers, now)
         if subscription_changes:
             self.on_patterns(self._machine.table.subscriptions.patterns)
             await self._storage.commit_subscriptions(subscription_changes)
-        if changes or count or self._machine.is_held:  # An empty commit notices the end of the hold.
-            await self._storage.commit(changes)
-        for committed in self._uncommitted[:count]:
+        if changes or self._committing or self._machine.is_held:  # An empty commit notices the end of the hold.
+            await self._storage.commit(changes | offers)
+        for committed in self._committing:
             if not committed.cancelled():
                 committed.set_result(None)
-        del self._uncommitted[:count]
+        self._committing = None
+
+    def _wake_polls(self, changed: Collection[JobKey]) -> dict[JobKey, Record]:
+        """Wake the long polls that these changes end, and return the offers to store. Each wakes only its worker."""
+        offers: dict[JobKey, Record] = {}
+        for subject in filter(self._can_end_poll, self._polls.keys() & {*changed, *(queue for queue, _ in changed)}):
+            workers = self._polls[subject].values() if self.makes_offers else ()
+            offer = self._offers.propose(subject, changed, workers) if isinstance(subject, str) else {}
+            offers |= offer
+            self._wake(subject, [record.worker for record in offer.values()])
+        return offers
 
     def _empty_lanes(self) -> None:
         """Give each lane a new part, and wake the requests that wait for one, in the order of their arrival."""
@@ -180,7 +226,7 @@ class Dispatcher:
         self._has_ended = True
         self.on_patterns(())
         self._empty_lanes()
-        for committed in self._uncommitted:
+        for committed in (self._committing or []) + self._uncommitted:
             if not committed.cancelled():
                 committed.set_exception(_dispatcher_changed_error())
         for subject in self._polls:
@@ -192,10 +238,11 @@ class Dispatcher:
             return self._machine.can_hand_out(subject)
         return not self._machine.is_pending(subject)
 
-    def _wake(self, subject: Subject) -> None:
+    def _wake(self, subject: Subject, only_workers: Collection[str] = ()) -> None:
         """Wake the long polls that wait for this queue or job."""
-        for event in self._polls[subject]:
-            event.set()
+        for event, worker in self._polls[subject].items():
+            if not only_workers or worker in only_workers:
+                event.set()
 
 
 def _fill_lane(operation: Callable[[QueueMachine, Item], T], items: Sequence[Item], machine: QueueMachine) -> list[T]:

@@ -223,9 +223,10 @@ class QueueMachine:
         for job_id in sorted(omitted_ids):
             self._release((queue, job_id))
         lease.is_shared = len(assigned_ids) > 1
-        if leaving or self.is_held:
-            return Exchanged([], lost)
-        return Exchanged(self._hand_out(queue, worker, sequence, take, defaults), lost)
+        jobs = [] if leaving or self.is_held else self._hand_out(queue, worker, sequence, take, defaults)
+        lease.has_free_slot = len(jobs) < take and not leaving
+        lease.defaults = defaults
+        return Exchanged(jobs, lost)
 
     def _renew_lease(self, queue: str, worker: str, sequence: int) -> Worker:
         """Create or extend a worker's lease. Raises QueueFull at a limit, or Refused for an outdated `sequence`."""
@@ -292,15 +293,11 @@ class QueueMachine:
         jobs = []
         size = 0
         for job_id in self._choose_jobs(queue, worker, count):
-            record = self.table.jobs[queue, job_id]
-            attempt = record.attempt + 1
-            if defaults:
-                record = record.with_defaults(defaults)
-                record = replace(record, attempts=max(record.attempts, attempt))  # It may have used more already.
-            self.table.move((queue, job_id), replace(record, attempt=attempt, worker=worker, claim=claim), "running")
+            record = self.table.jobs[queue, job_id].claimed(worker, claim, defaults)
+            self.table.move((queue, job_id), record, "running")
             self.table.queues[queue].last_start = self.table.uptime
             data = unpack_data(record.data)
-            job = Assignment(job_id, claim, data.body, data.headers, attempt, record.attempts, record.timeout)
+            job = Assignment(job_id, claim, data.body, data.headers, record.attempt, record.attempts, record.timeout)
             jobs.append(replace(job, topic=record.topic) if record.topic else job)
             size += len(record.data)
             if size >= MAX_HANDOUT_BYTES:
@@ -498,15 +495,11 @@ class QueueMachine:
 
     def can_hand_out(self, queue: str) -> bool:
         """Whether a worker would get a job now."""
-        if self.is_held or queue not in self.table.queues:
-            return False
-        return bool(self.table.queues[queue].by_state["ready"])
+        return not self.is_held and self.count_ready(queue) > 0
 
-    def may_withhold(self, queue: str) -> bool:
-        """Whether a worker with a free slot may get none of the ready jobs, because of a job that runs alone."""
-        index = self.table.queues.get(queue, Queue())
-        sole_jobs = [next(iter(each.deadlines)) for each in index.workers.values() if len(each.deadlines) == 1]
-        return any(self.table.jobs[queue, each].runs_alone for each in (*index.by_state["ready"].first(1), *sole_jobs))
+    def count_ready(self, queue: str) -> int:
+        """Return the number of a queue's ready jobs."""
+        return len(self.table.queues[queue].by_state["ready"]) if queue in self.table.queues else 0
 
     def list_jobs(
         self, queue: str, state: State | None, limit: int, newest_first: bool = False, failing: bool = False

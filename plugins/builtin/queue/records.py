@@ -159,10 +159,14 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         ended_attempts = self.attempt - 1 if self.state == "running" else self.attempt
         return ended_attempts >= ATTEMPTS_BEFORE_FAILING and not is_retry
 
-    def with_defaults(self, defaults: JobDefaults) -> Record:
-        """Return the job with a worker's values for the options that its producer has omitted."""
+    def claimed(self, worker: str, claim: int, defaults: JobDefaults | None) -> Record:
+        """Return the job in its next attempt, with the worker's values for the options that its producer omitted."""
+        record = replace(self, state="running", attempt=self.attempt + 1, worker=worker, claim=claim)
+        if not defaults:
+            return record
         values = {option: getattr(defaults, option) for option in self.omitted}
-        return replace(self, **{option: value for option, value in values.items() if value is not None})
+        record = replace(record, **{option: value for option, value in values.items() if value is not None})
+        return replace(record, attempts=max(record.attempts, record.attempt))  # It may have used more already.
 
     def in_format_1(self) -> Record:
         """Return the job without the fields that release 0.7.0 does not know."""

@@ -14,11 +14,10 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 import covey
-from covey.components.interfaces.queue import MAX_WAIT_SECONDS, PREFIX, SERVICE, explain_plugin_fault
+from covey.components.interfaces.queue import MAX_WAIT_SECONDS, OFFERS_FEATURE, PREFIX, SERVICE, explain_plugin_fault
 
 from .dispatcher import Dispatcher
 from .plain_events import PlainEvents
-from .records import NEWEST_FORMAT
 from .storage import Storage, enable_queues
 
 log = logging.getLogger(__name__)
@@ -90,7 +89,7 @@ class Router:
                 self._dispatcher.on_patterns = self.plain_events.watch
                 self._wake_requests()
                 retry.reset()
-                upgrade = asyncio.create_task(self._upgrade_format(storage))
+                upgrade = asyncio.create_task(self._follow_upgrade(storage, self._dispatcher))
                 try:
                     await self._dispatcher.run()
                 finally:
@@ -99,11 +98,13 @@ class Router:
             except covey.CoveyError as error:
                 await retry.wait_after(error, log, "dispatch jobs")
 
-    async def _upgrade_format(self, storage: Storage) -> None:
-        """Switch to the newest format as soon as every node can read it."""
-        while storage.format < NEWEST_FORMAT:
+    async def _follow_upgrade(self, storage: Storage, dispatcher: Dispatcher) -> None:
+        """Switch to the newest format, and then begin to make offers, as soon as every node supports each."""
+        while not dispatcher.makes_offers:
             with suppress(covey.CoveyError):
                 await storage.require_newest_format("the newest format of jobs")
+                await covey.require_feature(self._bus, OFFERS_FEATURE, "an offer of a job")
+                dispatcher.makes_offers = True
             await asyncio.sleep(UPGRADE_POLL_SECONDS)
 
     async def route(

@@ -50,7 +50,6 @@ from .topics import ReservedNames, check_pattern, check_topic
 T = TypeVar("T")
 
 UNUSED_POLL_SECONDS = 1.0
-WITHHELD_POLL_SECONDS = 0.25
 
 
 class QueueService:
@@ -194,36 +193,31 @@ class QueueService:
         }
         if defaults:  # A 0.7.0 dispatcher refuses the argument.
             report["defaults"] = defaults
-
-        def apply(machine: QueueMachine) -> tuple[Exchanged, bool]:
-            return machine.exchange(**report), machine.can_hand_out(queue)
-
-        async def handle(dispatcher: Dispatcher) -> Exchanged:
-            response, has_ready_jobs = await dispatcher.execute(apply, ("exchange", queue))
-            if take and has_ready_jobs and not response.jobs:
-                # The jobs are withheld because one runs alone. `wait_ready` does not know the worker and returns at
-                # once, so without a pause the worker would ask again and again.
-                await asyncio.sleep(WITHHELD_POLL_SECONDS)
-            return response
-
-        response = await self._router.route(request, "exchange", report, Exchanged, handle)
+        response = await self._router.route(
+            request, "exchange", report, Exchanged, lambda dispatcher: dispatcher.exchange(report)
+        )
         if is_local and not running and not response.jobs:
             self.local_workers.note_idle(queue, worker)
         return response
 
     @covey.verb(long_poll=True)
-    async def wait_ready(self, request: covey.Request, *, queue: QueueName, wait: Seconds) -> bool:
+    async def wait_ready(
+        self, request: covey.Request, *, queue: QueueName, wait: Seconds, worker: Identifier | None = None
+    ) -> bool:
         """Wait up to `wait` seconds for a job to be available in the queue, and return whether one is."""
 
         async def poll(dispatcher: Dispatcher) -> bool:
-            return await dispatcher.wait_for(queue, min(wait, MAX_WAIT_SECONDS))
+            return await dispatcher.wait_for(queue, min(wait, MAX_WAIT_SECONDS), worker or "")
 
         gets_no_jobs = self.local_workers.is_draining and request.service != SERVICE
         if gets_no_jobs or not await self._router.is_in_use():  # Queues that were never used have no dispatcher.
             # Pause, or the caller would poll rapidly.
             await asyncio.sleep(min(wait, UNUSED_POLL_SECONDS))
             return False
-        return await self._router.route(request, "wait_ready", {"queue": queue, "wait": wait}, bool, poll)
+        arguments: dict[str, Any] = {"queue": queue, "wait": wait}
+        if worker:  # A 0.8.0 dispatcher refuses the argument.
+            arguments["worker"] = worker
+        return await self._router.route(request, "wait_ready", arguments, bool, poll)
 
     @covey.verb(long_poll=True)
     async def job(self, request: covey.Request, *, queue: QueueName, id: Identifier, wait: Seconds = 0.0) -> JobDetails:

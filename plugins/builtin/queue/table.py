@@ -11,7 +11,7 @@ import math
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from covey.components.interfaces.queue import LEASE_SECONDS, STATES, TIMEOUT_GRACE_SECONDS, State
+from covey.components.interfaces.queue import LEASE_SECONDS, STATES, TIMEOUT_GRACE_SECONDS, JobDefaults, State
 from msgspec.structs import replace
 
 from .ranking import Ranking
@@ -32,6 +32,8 @@ class Worker:
     deadlines: dict[str, float] = field(default_factory=dict)
     is_shared: bool = False
     """Whether its process had several jobs after its last exchange, so that any of them may be why it is silent."""
+    has_free_slot: bool = False
+    defaults: JobDefaults | None = None  # This and `has_free_slot` are as of its last exchange.
 
 
 @dataclass
@@ -100,6 +102,12 @@ class JobTable:
             lease.sequence = max(lease.sequence, record.claim)
             lease.deadlines[job_id] = self.uptime + (record.timeout or math.inf) + TIMEOUT_GRACE_SECONDS
             lease.is_shared = len(lease.deadlines) > 1
+
+    def load_stored(self, key: JobKey, record: Record) -> None:
+        """Load an earlier dispatcher's record. An offer's job is not to blame if its worker never makes an exchange."""
+        self.load(key, record)
+        if record.state == "running" and record.since == record.created:  # Only an offer has run since its put.
+            self.queues[key[0]].workers[record.worker].is_shared = True
 
     def rankings(self, name: str, only_failing: bool) -> dict[State, Ranking]:
         """Return a queue's jobs by state, or only those that keep failing."""

@@ -16,7 +16,7 @@ from covey.components.client.queue_start import are_queues_unused, start_queues
 from covey.components.daemon.hosting import demand
 from covey.components.daemon.process.test_harness import MAX_CLOCK_SPEEDUP, HostedCluster, HostedNode
 from covey.components.dcm.plugins.loading import shipped_components
-from covey.components.interfaces.queue import FORMAT_2_FEATURE, SERVICE, call_queue
+from covey.components.interfaces.queue import FORMAT_2_FEATURE, OFFERS_FEATURE, SERVICE, call_queue
 from covey.errors import Denied, InvalidFile, QueuesDown, Refused
 from covey.plugins import discovery
 from covey.testing import clock, cluster, node
@@ -286,3 +286,22 @@ async def test_a_backlog_is_not_read_to_start_the_component(monkeypatch: pytest.
     monkeypatch.setattr(demand, "RegistryWatch", watch := Mock())
     await demand.wait_for_key(Mock(), ("/queues/",))
     watch.assert_not_called()
+
+
+def test_offers_wait_for_the_last_node(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def put_for_idle_worker(queue: str) -> str:
+        """Return the stored state of a job whose worker polls, but never takes it."""
+        await node.bus.queue("other").put()  # This starts the component.
+        methods = call_queue(node.bus)
+        await methods.exchange(queue=queue, worker="w", sequence=1, take=1)
+        poll = asyncio.create_task(methods.wait_ready(queue=queue, wait=2, worker="w"))
+        await asyncio.sleep(1)
+        await node.bus.queue(queue).put(id="a")
+        assert await poll
+        return (await node.bus.registry.get(f"/queues/jobs/{queue}/a")).value["state"]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(features, "_includes", lambda _, feature: feature != OFFERS_FEATURE)
+        assert node.run(put_for_idle_worker("early")) == "ready"
+    node.clock.advance("6s")
+    assert node.run(put_for_idle_worker("late")) == "running"

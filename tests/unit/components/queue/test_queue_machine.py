@@ -173,17 +173,6 @@ def test_a_job_beside_busy_queues_uses_attempts_only_after_four_lost_workers():
     assert status(machine) == ("failed", 1)
 
 
-def test_a_queue_withholds_jobs_only_while_one_that_runs_alone_is_next_or_running():
-    machine = with_suspects("ab")
-    machine.remove("q", "b", None)
-    put(machine, "healthy")
-    assert machine.may_withhold("q")
-    assert take(machine, "third") == ["a"]
-    assert machine.may_withhold("q")
-    machine.exchange("q", "third", 2, outcomes=[Outcome("a", 1)])
-    assert not machine.may_withhold("q")
-
-
 def test_one_busy_worker_waits_for_a_job_that_runs_alone_and_the_others_carry_on():
     machine = with_suspects("ab")
     for name in "cde":
