@@ -5,6 +5,7 @@ registry's primary. Every response describes durable state. Times are Unix times
 """
 
 from collections.abc import Iterable
+from hashlib import blake2s
 from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
@@ -37,6 +38,7 @@ MAX_TRACEBACK_CHARACTERS = 8000
 DEFAULT_ATTEMPTS = 5
 DURABLE_HEADER = "covey-durable"
 """Marks the plain copy of a durable event, so that the dispatcher does not report it as a mistake."""
+JOB_TRACE_PREFIX = "job:"
 
 QueueName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$(?!\n)", max_length=100)]
 Identifier = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=128)]
@@ -347,6 +349,11 @@ class QueueMethods(Protocol):
 
 
 call_queue = Interface(SERVICE, QueueMethods)
+
+
+def job_trace_id(queue: str, id: str) -> str:
+    """Return the trace id of what a job's attempts send. It is derived, so that a tap finds it and nothing stores it."""
+    return JOB_TRACE_PREFIX + blake2s(f"{queue}/{id}".encode(), digest_size=8).hexdigest()
 
 
 def explain_plugin_fault(states: Iterable[str], node_name: str) -> tuple[str, str] | None:

@@ -10,6 +10,7 @@ import re
 from fnmatch import filter as filter_names
 from typing import TYPE_CHECKING, TypeVar
 
+from ....components.interfaces.queue import JOB_TRACE_PREFIX
 from ....config.utilities.routine import COMPONENTS, POLL_PREFIX
 
 if TYPE_CHECKING:
@@ -138,7 +139,8 @@ class Processes:
         """Whether a message's sender continues another client's trace, but is not known to provide a service."""
         if record.kind not in ("request", "event") or not record.cause or self.provides(record.source):
             return False
-        return not (record.cause.startswith((f"{record.source}#", POLL_PREFIX)) or self.is_component(record.source))
+        has_begun_trace = record.cause.startswith((f"{record.source}#", POLL_PREFIX, JOB_TRACE_PREFIX))
+        return not (has_begun_trace or self.is_component(record.source))
 
     def provider_name(self, service: str) -> str:
         """Name the process that provides a service."""

@@ -19,8 +19,10 @@ from ....bus.rpc.services.execution import CANCELLED_DEADLINE, Execution, execut
 from ....bus.rpc.services.exit_signal import is_from_signal
 from ....bus.rpc.services.forked_children import await_ending_children
 from ....bus.rpc.services.handler_threads import HandlerThreads, make_harmless
+from ....bus.rpc.services.service import current_cause
 from ....controllers.api import progress
 from ....errors import Timeout, UsageError
+from ...interfaces.queue import job_trace_id
 from ..handler_signature import BodyDecoder, HandlerSignature
 from .results import encode_result
 
@@ -134,6 +136,7 @@ class Attempt:
         run = self._run_in_middleware if handler.middleware else self._run
         self.context = handler.context.copy()
         """The context variables of the handler, in which its failure is logged."""
+        self.context.run(current_cause.set, job_trace_id(job.queue, job.id))
         self.task = asyncio.create_task(run(job, body), name=f"job of {job.queue}", context=self.context)
 
     def cancel(self) -> None:

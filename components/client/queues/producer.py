@@ -42,10 +42,11 @@ Store = Callable[[dict[str, str], msgspec.Raw, float], Awaitable[None]]
 
 
 class Batch:
-    """Jobs that are sent together in the next loop iteration."""
+    """Jobs of one trace that are sent together in the next loop iteration."""
 
     def __init__(self, add_all: Callable[[list[msgspec.Raw]], Awaitable[list[bool]]]) -> None:
         self.is_open = True
+        self.trace_id = current_cause.get()
         self.may_have_run = False
         self._jobs: list[msgspec.Raw] = []
         self._bytes = 0
@@ -128,7 +129,7 @@ class Producer:
         encoded = _encode_for_batch(job, seconds)
         if encoded is None:
             return await self._put_alone(job, seconds, may_be_added=False)
-        if self._batch is None or not self._batch.is_open:
+        if self._batch is None or not self._batch.is_open or self._batch.trace_id != current_cause.get():
             self._batch = Batch(self._add_all)
         batch = self._batch
         clock = asyncio.get_running_loop().time
@@ -183,11 +184,10 @@ def _seconds_to_try(give_up_after: DurationLike | None) -> float:
 def _encode_for_batch(job: NewJob | NewEvent, seconds: float) -> bytes | None:
     """Return the encoded job for a shared call, or None if the job must be sent alone.
 
-    A shared call cannot carry one caller's trace id or deadline, and must leave some of the `seconds` for another try.
+    A shared call cannot carry one caller's deadline, and must leave some of the `seconds` for another try.
     A job that cannot be encoded is also sent alone, so that its own call raises the error.
     """
-    trace_id = current_cause.get()
-    if trace_id or remaining_seconds() < math.inf or seconds <= CALL_TIMEOUT_SECONDS:
+    if remaining_seconds() < math.inf or seconds <= CALL_TIMEOUT_SECONDS:
         return None
     with suppress(CoveyError, TypeError):
         return encode_item(job)
