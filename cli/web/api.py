@@ -21,7 +21,6 @@ from .paging import browse, whole_number
 from .queries import COMMANDS, run_command
 from .responses import Slots, event_stream, json_response
 from .status import STATUS_INTERVAL_SECONDS, Status
-from .tap_views import BatchView
 
 TRUSTED = web.RequestKey("trusted", bool)
 """Whether a request has the token."""
@@ -109,15 +108,10 @@ class LiveApi:
         )
 
     async def _recent(self, request: web.Request) -> web.Response:
-        """Respond with the newest messages in the flight recorders that match the query's filter."""
-        parameters = _query(request)
-        view = BatchView(_flag(request, "payload"))
-        view.hides_routine = _flag(request, "hide_routine")
-
-        async def work(session: Session) -> dict[str, Any]:
-            return await traffic.recent(session, view, parameters.get("filter", ""), parameters.get("node"))
-
-        return await self._run(request, self._tap_slots, timeout=60.0, work=work)
+        search, node, trusted = _search(request), request.query.get("node"), request[TRUSTED]
+        return await self._run(
+            request, self._tap_slots, 60.0, lambda session: traffic.recent(session, search, node, trusted)
+        )
 
     async def _run(
         self, request: web.Request, slots: Slots, timeout: float, work: Callable[[Session], Awaitable[Any]]
@@ -135,15 +129,12 @@ class LiveApi:
             return await event_stream(request, produce)
 
     async def _tap(self, request: web.Request) -> web.StreamResponse:
-        parameters = _query(request)
-        view = BatchView(_flag(request, "payload"), hidden=self._connections.is_own_trace)
-        view.hides_routine = _flag(request, "hide_routine")
+        view, arguments = _search(request).prepare(request[TRUSTED])
+        view.is_hidden_trace = self._connections.is_own_trace
+        node = request.query.get("node")
         with self._tap_slots.take(request[TRUSTED]):
             session = await self._connections.session(request[TRUSTED], 10.0)
-            return await event_stream(
-                request,
-                lambda send: traffic.follow(session, view, parameters.get("filter", ""), parameters.get("node"), send),
-            )
+            return await event_stream(request, lambda send: traffic.follow(session, view, arguments, node, send))
 
 
 class RecordingApi:
@@ -173,10 +164,9 @@ class RecordingApi:
         raise NotFound("this console shows a recording, not a cluster", "use /api/recording or /api/trace")
 
     async def _page(self, request: web.Request) -> web.Response:
-        parameters, trusted = _query(request), request[TRUSTED]
-        offset = whole_number(parameters, "offset", 0)
-        with self._readers.take(trusted):
-            page = await self._recording.page(parameters.get("filter", ""), _flag(request, "payload"), offset, trusted)
+        offset = whole_number(_query(request), "offset", 0)
+        with self._readers.take(request[TRUSTED]):
+            page = await self._recording.page(_search(request), offset, request[TRUSTED])
         return json_response({"data": page, "warnings": page.pop("warnings")})
 
     async def _trace(self, request: web.Request) -> web.Response:
@@ -192,8 +182,10 @@ def _query(request: web.Request) -> dict[str, str]:
     return {name: value for name, value in request.query.items() if name != "token"}
 
 
-def _flag(request: web.Request, name: str) -> bool:
-    return request.query.get(name, "false").lower() not in ("false", "0", "no")
+def _search(request: web.Request) -> traffic.Search:
+    parameters = _query(request)
+    flags = {name for name, value in parameters.items() if value.lower() not in ("false", "0", "no")}
+    return traffic.Search(parameters.get("filter", ""), "payload" in flags, "hide_routine" in flags, "brief" in flags)
 
 
 def _cause(request: web.Request) -> str:

@@ -13,12 +13,14 @@ from ...bus.codec import unpack_body
 from ...errors import Malformed
 from ..core.options import Settings
 from ..core.output import Stream, to_json, truncate
+from ..tap.model.entries import Entry
+from ..tap.views.brief import BriefView
 from ..tap.views.trace import TraceView
 from ..tap.views.view import View
 from .call_map import CallMap
 
 MAX_BATCH_MESSAGES = 200
-"""Messages per batch of a live tap, and per page of a recording."""
+"""Messages or entries per batch of a live tap, and per page of a recording."""
 
 MAX_BODY_BYTES = 64 * 1024
 """Bytes of a body that is decoded."""
@@ -48,43 +50,22 @@ class _Collector(Stream):
             self.lines.append(data)
 
 
-class BatchView(View):
-    """Counts every message, but keeps only one batch: the newest messages, or those from `offset` on.
+class Batches(View):
+    """Counts every row, but keeps only one batch: the newest rows, or those from `offset` on."""
 
-    It leaves out the messages whose trace id is `hidden`.
-    """
-
-    def __init__(
-        self, payload: bool, *, hidden: Callable[[str], bool] | None = None, offset: int | None = None
-    ) -> None:
+    def __init__(self, payload: bool, *, offset: int | None = None) -> None:
         super().__init__(_Collector(), payload)
-        self._hidden = hidden
+        self.is_hidden_trace: Callable[[str], bool] = lambda cause: False
         self._offset = offset
-        self._calls = CallMap(RATE_WINDOW_SECONDS if offset is None else None)
-        self._batch: deque[tuple[int, Record, float | None]] = deque(maxlen=MAX_BATCH_MESSAGES)
+        self._rows: deque[tuple[int, Any]] = deque(maxlen=MAX_BATCH_MESSAGES)
         self._warnings: deque[str] = deque(maxlen=20)
         self._seen = self._sent = self._dropped = 0
-        self.processes = self._calls.processes
 
-    def take(self, record: Record) -> None:
-        self.report_missed(record.lost)
-        if self._hidden and self._hidden(record.cause):
-            return
-        latency = self._calls.take(record, self.hides_routine)
-        if self.hide(record):
-            return
+    def keep(self, row: Any) -> None:
+        """Count a row, and keep it with its number if it belongs to the batch."""
         self._seen += 1
         if self._offset is None or self._offset < self._seen <= self._offset + MAX_BATCH_MESSAGES:
-            large = self.payloads is None or len(record.body or b"") > MAX_BODY_BYTES
-            if large:  # A recording has all bodies, whatever the visitor may see.
-                code = (record.read_error() or {}).get("code")
-                error = record.error or (code and {"code": code, "message": "", "hint": ""}) or None
-                record = replace(record, body=None, error=error)
-            self._batch.append((self._seen, record, latency))
-
-    def until(self, at: float) -> None:
-        if at:
-            self._calls.until(at)
+            self._rows.append((self._seen, row))
 
     def report_missed(self, count: int) -> None:
         self._dropped += count
@@ -93,22 +74,67 @@ class BatchView(View):
         self._warnings.append(text.removeprefix("warning: ").strip("- "))
 
     def batch(self) -> dict[str, Any]:
-        """Return the kept messages, which are then forgotten, with the totals and the call map."""
+        """Return the totals and the warnings, and forget the rows. A subclass adds those to the result."""
+        self._sent += len(self._rows)
+        counts = {"seen": self._seen, "skipped": self._seen - self._sent, "dropped": self._dropped}
+        if self.hides_routine:
+            counts["routine"] = self.summary.routine
+        batch = {"counts": counts, "warnings": [*self._warnings]}
+        self._rows.clear()
+        self._warnings.clear()
+        return batch
+
+
+class ActivityView(BriefView, Batches):
+    """Collects the entries of the brief view. Jobs and errors' messages are in bodies, so they need `trusted`."""
+
+    def __init__(self, filter: str, trusted: bool, *, offset: int | None = None) -> None:
+        super().__init__(False, filter=filter, offset=offset)
+        self.prefers_bodies = trusted
+
+    def take(self, record: Record) -> None:
+        super().take(record if self.prefers_bodies else _without_body(record))
+
+    def show(self, entry: Entry) -> None:
+        if not self.is_hidden_trace(entry.cause):
+            self.keep(entry)
+
+    def batch(self) -> dict[str, Any]:
+        self.summary.routine = self.activity.hidden
+        entries = [entry.data(self.node_names) | {"number": number} for number, entry in self._rows]
+        return {"entries": entries, **super().batch()}
+
+
+class BatchView(Batches):
+    """Collects single messages, and the call map."""
+
+    def __init__(self, payload: bool, *, offset: int | None = None) -> None:
+        super().__init__(payload, offset=offset)
+        self._calls = CallMap(RATE_WINDOW_SECONDS if offset is None else None)
+        self.processes = self._calls.processes
+
+    def take(self, record: Record) -> None:
+        self.report_missed(record.lost)
+        if self.is_hidden_trace(record.cause):
+            return
+        latency = self._calls.take(record, self.hides_routine)
+        if not self.hide(record):
+            keeps_body = self.payloads is not None and len(record.body or b"") <= MAX_BODY_BYTES
+            self.keep((record if keeps_body else _without_body(record), latency))
+
+    def until(self, at: float) -> None:
+        if at:
+            self._calls.until(at)
+
+    def batch(self) -> dict[str, Any]:
         messages, remaining = [], MAX_BATCH_BYTES
-        for number, record, latency in self._batch:
+        for number, (record, latency) in self._rows:
             size = _unpacked_size(record) if remaining else 0
             decode = record.body is not None and 0 < size <= min(remaining, MAX_BODY_BYTES)
             message = self._message(number, record if decode else replace(record, body=None))
             messages.append(message | {"latency_ms": latency})
             remaining = max(remaining - size, 0)
-        self._sent += len(messages)
-        counts = {"seen": self._seen, "skipped": self._seen - self._sent, "dropped": self._dropped}
-        if self.hides_routine:
-            counts["routine"] = self.summary.routine
-        batch = {"messages": messages, "counts": counts, "map": self._calls.snapshot(), "warnings": [*self._warnings]}
-        self._batch.clear()
-        self._warnings.clear()
-        return batch
+        return {"messages": messages, "map": self._calls.snapshot(), **super().batch()}
 
     def _message(self, number: int, record: Record) -> dict[str, Any]:
         line, text = self.account_for(record)
@@ -117,6 +143,14 @@ class BatchView(View):
         elif len(to_json(line["body"])) > MAX_BODY_CHARACTERS:
             line = {name: value for name, value in line.items() if name not in ("body", "binary")}
         return {**line, "number": number, "text": truncate(text.strip(), MAX_BODY_CHARACTERS)}
+
+
+def _without_body(record: Record) -> Record:
+    """Return a message with at most an error's code. A recording has all bodies, whatever the visitor may see."""
+    if record.body is None:
+        return record
+    error = record.read_error()
+    return replace(record, body=None, error=record.error or (error and {**error, "message": "", "hint": ""}))
 
 
 def _unpacked_size(record: Record) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,8 @@ from ..tap.commands import WHOLE_HISTORY_SECONDS
 from ..tap.filtering import filters
 from ..tap.sources import recordings
 from ..tap.sources.capture import Capture
-from .tap_views import BatchView, StepsView
+from ..tap.views.view import View
+from .tap_views import ActivityView, Batches, BatchView, StepsView
 
 FLUSH_SECONDS = 0.5
 """Interval between the batches of a live tap."""
@@ -23,14 +25,25 @@ FLUSH_SECONDS = 0.5
 Send = Callable[[str, Any], Awaitable[None]]
 
 
-def _tap_arguments(view: BatchView, filter: str) -> dict[str, Any]:
-    """Return the tap arguments for a filter or topic pattern, and adapt the view to it."""
-    for hint in filters.filter_hints(filter):
-        view.warn(f"hint: {hint}")
-    expression = filters.to_expression(filter)
-    if view.hides_routine and filters.names_traffic(expression):
-        view.hides_routine = False
-    return {"filter": expression, "payload": view.payloads is not None}
+@dataclass(frozen=True)
+class Search:
+    """What the Bus page asks for: single messages, or with `brief`, calls, events and steps of jobs."""
+
+    filter: str = ""
+    payload: bool = False
+    hides_routine: bool = False
+    brief: bool = False
+
+    def prepare(self, trusted: bool, offset: int | None = None) -> tuple[Batches, dict[str, Any]]:
+        """Return a view and the tap arguments for it; raises BadExpression."""
+        expression = filters.to_expression(self.filter)
+        view = (
+            ActivityView(expression, trusted, offset=offset) if self.brief else BatchView(self.payload, offset=offset)
+        )
+        view.hides_routine = self.hides_routine and not filters.names_traffic(expression)
+        for hint in filters.filter_hints(self.filter):
+            view.warn(f"hint: {hint}")
+        return view, {"filter": expression, "payload": view.payloads is not None}
 
 
 def _trace_arguments(view: StepsView, trace: str) -> dict[str, Any]:
@@ -44,9 +57,9 @@ def _trace_arguments(view: StepsView, trace: str) -> dict[str, Any]:
     return {"filter": f"cause == {quote(trace)}"}
 
 
-async def follow(session: Session, view: BatchView, filter: str, node: str | None, send: Send) -> None:
+async def follow(session: Session, view: Batches, arguments: dict[str, Any], node: str | None, send: Send) -> None:
     """Send batches until the capture fails or the browser leaves. A slow browser gets fewer of them."""
-    capture = Capture(session, view, _tap_arguments(view, filter))
+    capture = Capture(session, view, arguments)
     await capture.attach(node)
     reading = asyncio.create_task(capture.follow(lambda _: None))
     try:
@@ -67,16 +80,15 @@ async def live_trace(session: Session, cause: str, trusted: bool) -> dict[str, A
     return view.trace()
 
 
-async def recent(session: Session, view: BatchView, filter: str, node: str | None) -> dict[str, Any]:
-    """Return the newest matching messages in the flight recorders as `data`, and `warnings`."""
-    await _read_recorders(session, view, _tap_arguments(view, filter), node)
+async def recent(session: Session, search: Search, node: str | None, trusted: bool) -> dict[str, Any]:
+    """Return the newest matches in the flight recorders as `data`, and `warnings`."""
+    view, arguments = search.prepare(trusted)
+    await _read_recorders(session, view, arguments, node)
     batch = view.batch()
     return {"data": batch, "warnings": batch.pop("warnings")}
 
 
-async def _read_recorders(
-    session: Session, view: BatchView | StepsView, arguments: dict[str, Any], node: str | None
-) -> None:
+async def _read_recorders(session: Session, view: View, arguments: dict[str, Any], node: str | None) -> None:
     """Feed `view` all messages in the flight recorders that match the tap `arguments`."""
     capture = Capture(session, view, {**arguments, "last": WHOLE_HISTORY_SECONDS})
     await capture.attach(node)
@@ -92,11 +104,10 @@ class Recording:
         self.path = path
         next(recordings.read_messages(str(path)))
 
-    async def page(self, filter: str, payload: bool, offset: int, trusted: bool) -> dict[str, Any]:
-        """Return one page of the matching messages. No broker is there to enforce a role, so it is done here."""
-        view = BatchView(payload, offset=offset)
-        arguments = _tap_arguments(view, filter)
-        if not trusted and (payload or (filter and filters.reads_payload(parse(arguments["filter"])))):
+    async def page(self, search: Search, offset: int, trusted: bool) -> dict[str, Any]:
+        """Return one page of the matches. No broker is there to enforce a role, so it is done here."""
+        view, arguments = search.prepare(trusted, offset)
+        if not trusted and (search.payload or (search.filter and filters.reads_payload(parse(arguments["filter"])))):
             raise Denied("seeing headers or message bodies needs the token", "open the URL that `covey web` printed")
         await self._read(arguments, view)
         return view.batch()
@@ -107,7 +118,7 @@ class Recording:
         await self._read(_trace_arguments(view, cause), view)
         return view.trace()
 
-    async def _read(self, arguments: dict[str, Any], view: BatchView | StepsView) -> None:
+    async def _read(self, arguments: dict[str, Any], view: View) -> None:
         try:
             await asyncio.to_thread(recordings.show_recording, str(self.path), arguments, view)
         except OSError as error:

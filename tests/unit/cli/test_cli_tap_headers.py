@@ -11,7 +11,7 @@ from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
 from covey.bus.messages import FIRST_RECEIPT_ID
 from covey.cli.web.status import error_body
-from covey.cli.web.traffic import Recording
+from covey.cli.web.traffic import Recording, Search
 from covey.errors import BadArguments, Denied, NoService
 from support.bus.fake_tap import FakeTap, lines, record
 from support.bus.samples import tap_state
@@ -136,7 +136,7 @@ def test_a_trace_warns_where_headers_cannot_be_searched(
 @pytest.mark.parametrize("trusted", [False, True])
 async def test_the_console_shows_and_searches_headers_only_with_the_token(trusted: bool, file: str) -> None:
     recording = Recording(Path(file))
-    assert ("acme" in json.dumps(await recording.page("", trusted, 0, trusted))) is trusted
+    assert ("acme" in json.dumps(await recording.page(Search(payload=trusted), 0, trusted))) is trusted
     assert ("acme" in json.dumps(await recording.trace("a", trusted))) is trusted
     assert bool((await recording.trace(TRACE, trusted))["data"]) is trusted
 
@@ -144,7 +144,7 @@ async def test_the_console_shows_and_searches_headers_only_with_the_token(truste
 @pytest.mark.parametrize("expression", ['headers.tenant =~ "a*"', '!("tenant" in headers)', "len(headers) > 0"])
 async def test_the_console_refuses_header_filters_without_the_token(expression: str, file: str) -> None:
     with pytest.raises(Denied):
-        await Recording(Path(file)).page(expression, False, 0, trusted=False)
+        await Recording(Path(file)).page(Search(expression), 0, trusted=False)
 
 
 def test_an_error_of_the_web_api_says_whether_the_call_may_have_run() -> None:

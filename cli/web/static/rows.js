@@ -1,0 +1,57 @@
+// The rows of the Bus page and of a trace. Each opens to show its details.
+
+import { h } from "./dom.js";
+import { bytes, clip, clock, json, ms } from "./format.js";
+import { app, href, nodeName, withNodeName } from "./state.js";
+import { badge, facts, muted, tone, traceLink } from "./widgets.js";
+
+const KINDS = { request: "accent", error: "bad", event: "event" };
+
+const oneLine = (text) => text.replaceAll("\n", "\\n");
+const way = (from, to) => [withNodeName(from), to && [muted(" → "), withNodeName(to)]];
+const reason = ({ error, undelivered }) => undelivered ?? (error && [error.code, error.message].filter(Boolean).join(": "));
+
+const delivery = (row) => [
+  ["Addresses", way(row.source, row.destination)],
+  reason(row) && [row.error ? "Reason" : "Not delivered", reason(row)],
+  row.error?.hint && ["Hint", row.error.hint],
+  row.undelivered && ["Subscriptions", h("a", { href: href("services", { topic: row.topic }) }, "Who would receive it")],
+  row.headers && ["Headers", h("pre", json(row.headers, 2))],
+];
+
+/** A call, an event or a step of a job, as `covey tap --brief` has it. */
+export function entryRow(entry, onclick) {
+  const { topic, source, id, node, outcome, attempts } = entry;
+  const filter = `topic == ${JSON.stringify(topic)} && id == ${id} && (source == "${source}" || destination == "${source}")`;
+  const messages = href("bus", { view: "messages", period: "recent", node, filter, payload: app.about.trusted });
+  return h("details.entry", { "data-key": entry.key },
+    h("summary", { onclick },
+      h("span.time.muted", clock(entry.at, true)),
+      h("span.way", way(entry.from, entry.to)),
+      h("span.topic", oneLine(entry.what)),
+      h("span.outcome", badge(outcome, entry.failed ? "bad" : entry.undelivered ? "warn" : tone(outcome)), attempts > 1 && muted(` ${entry.attempt}/${attempts}`), entry.late && badge("late", "warn")),
+      h("span.latency.number", entry.latency_ms != null && ms(entry.latency_ms)),
+      h("span.number", traceLink(entry.cause, `trace ${entry.trace}`)),
+      entry.failed && entry.error?.message && h("span.cause", clip(entry.error.message, 500))),
+    facts([entry.job && ["Job", entry.job], ...delivery(entry), ["Messages", h("a", { href: messages }, topic)]]));
+}
+
+export function messageRow(message, onclick) {
+  const preview = message.error ? reason(message) : [message.undelivered && `[${message.undelivered}]`, message.text].filter(Boolean).join(" ");
+  return h("details.message", { "data-key": message.key },
+    h("summary", { onclick },
+      h("span.time.muted", clock(message.at, true)),
+      h("span.place.muted", nodeName(message.node)),
+      h("span.kind", message.expected ? badge("reply", "plain") : badge(message.kind, KINDS[message.kind] ?? "plain")),
+      h("span.topic", oneLine(message.topic)),
+      h("span.way", way(message.from, message.to)),
+      h("span.preview.muted", oneLine(preview.slice(0, 120))),
+      h("span.latency.number", { title: "From request to response, at this broker" }, message.latency_ms != null && ms(message.latency_ms)),
+      h("span.size.number.muted", bytes(message.size))),
+    facts([
+      ["Trace", message.cause ? traceLink(message.cause) : null],
+      ["Seen", `${message.at}, ${message.direction === "in" ? "entering" : "leaving"} the broker of ${nodeName(message.node)}`],
+      ...delivery(message),
+      message.text && ["Body", h("pre", "body" in message && !message.classes ? json(message.body, 2) : message.text)],
+    ]));
+}
