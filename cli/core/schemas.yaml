@@ -339,7 +339,7 @@ lines:
   tap --pairs: &pair {<<: [*message, &answered {(late): bool, (answer_size): int,
     (answer_body): any}], answer: &how reply|error|none|awaited|unseen}
   tap --trace: &step {<<: [*message, *answered], (answer): *how, depth: int, nodes: [int], (internal): bool,
-    node_names: [text]}
+    node_names: [text], (job): {queue: text, id: text, outcome: text, (error): *error}}
   tap --brief: &entry {at: time, type: call|event|job, from: text, to: text, what: text, outcome: text, failed: bool,
     trace: text, cause: text, topic: text, source: text, id: int, node: int, (node_name): text, (latency_ms): number,
     (error): *error, (undelivered): text, (late): bool, (job): text, (attempt): int, (attempts): int, (depth): int,

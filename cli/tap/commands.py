@@ -48,7 +48,7 @@ class TapCommand(Command):
         if word in self.verbs:
             return self.verbs[word], f"{name} {word}", arguments[:index] + arguments[index + 1 :]
         if word.isidentifier() and (similar := closest_match(word, self.verbs)):
-            raise click.UsageError(f"{word!r} is neither a command nor a filter. Did you mean {similar}?")
+            print_note(f"hint: {word!r} is taken as a service's name, not as the command {similar}")
         return self, name, arguments
 
     def make_context(

@@ -56,8 +56,10 @@ class TapOptions:
             arguments["pairs"] = True
         if self.sample > 1:
             arguments["sample"] = self.sample
-        if _is_w3c_trace(self.trace):
-            arguments["trace"] = self.trace
+        if self.trace is not None:
+            from .model.work import trace_arguments
+
+            arguments |= trace_arguments(self.trace, self.filter)
         return arguments
 
     @property
@@ -70,14 +72,18 @@ class TapOptions:
     def view(self) -> View:
         """Return the selected view."""
         from .views.brief import BriefView
+        from .views.brief_trace import BriefTraceView
         from .views.pairs import PairView
+        from .views.trace import TraceView
 
         stream = Stream(settings())
         if self.layout and not settings().output:
             stream.output_format = "table"
         is_brief = self.layout == "brief" or (self.layout is None and is_terminal(stream))
         if self.trace is not None:
-            return self._trace_view(stream, self.trace, is_brief)
+            folds = (is_brief or stream.output_format == "table") and not self.routine
+            view_type = BriefTraceView if is_brief else TraceView
+            return view_type(stream, self.payload, self.count, trace=self.trace, folds=folds)
         slower, hidden = self.slower or 0.0, self._hides_topic
         if is_brief:
             view = BriefView(stream, self.payload, self.count, filter=self.filter, slower=slower, hidden=hidden)
@@ -87,25 +93,9 @@ class TapOptions:
             return PairView(stream, self.payload, self.count, slower=slower, hidden=hidden)
         return View(stream, self.payload, self.count)
 
-    def _trace_view(self, stream: Stream, trace: str, is_brief: bool) -> View:
-        from .model.shown_names import is_short_trace_id
-        from .views.brief_trace import BriefTraceView
-        from .views.trace import TraceView
-
-        folds = (is_brief or stream.output_format == "table") and not self.routine
-        short_id = trace if is_short_trace_id(trace) else ""
-        view_type = BriefTraceView if is_brief else TraceView
-        return view_type(stream, self.payload, self.count, folds=folds, short_id=short_id)
-
     def _hides_topic(self, topic: str) -> bool:
         """Whether --slower leaves out a topic: an open-ended one that neither --long-polls nor the filter asks for."""
         return self.slower is not None and not self.long_polls and is_open_ended(topic) and topic not in self.filter
-
-
-def _is_w3c_trace(trace: str | None) -> bool:
-    from ...bus.capture.trace_selector import w3c_trace_id
-
-    return w3c_trace_id(trace or "") is not None
 
 
 def _complete_subcommand(context: click.Context, _: click.Parameter, prefix: str) -> list[Any]:
@@ -128,7 +118,7 @@ _OPTIONS = [
     click.option("--source", multiple=True, metavar="PATTERN", help="The sender, e.g. shop or '*@n2'."),
     click.option("--destination", multiple=True, metavar="PATTERN", help="The recipient or queue, e.g. stock@n2."),
     click.option("--slower", type=DURATION, metavar="TIME", help="Only calls that took longer than TIME."),
-    click.option("--trace", metavar="ID", help="One trace as a tree, from all nodes. ID ends each line."),
+    click.option("--trace", metavar="ID", help="A trace and its jobs, from all nodes. ID ends each line."),
     click.option("--story", "trace", hidden=True),  # The name of --trace before 0.3.0.
     click.option("--since", type=MomentType(), help="Start at 15:27, an ISO time or an age such as 10m."),
     click.option("--until", type=MomentType(), help="End at such a time."),
@@ -180,7 +170,7 @@ def with_tap_options(function: Callable[..., int]) -> Callable[..., int]:
         if pairs and trace is not None:
             raise click.UsageError(f"{pairing_option} and --trace cannot be used together; a trace has the responses")
         patterns = {"topic": topic, "source": source, "destination": destination}
-        expression = _combine_filters(filter, kind, patterns, trace)
+        expression = _combine_filters(filter, kind, patterns)
         options = TapOptions(
             expression, payload, count, pairs, trace, sample, slower, long_polls, routine, layout or None, since, until
         )
@@ -191,12 +181,9 @@ def with_tap_options(function: Callable[..., int]) -> Callable[..., int]:
     return wrapper
 
 
-def _combine_filters(
-    filter: str | None, kinds: Sequence[str], patterns: Mapping[str, Sequence[str]], trace: str | None
-) -> str:
+def _combine_filters(filter: str | None, kinds: Sequence[str], patterns: Mapping[str, Sequence[str]]) -> str:
     """Combine FILTER and the shortcut options into one expression, and print hints; raises BadExpression."""
-    from ...config.expressions.expression import quote
-    from .filtering.filters import compile_filter, filter_hints, is_pattern, pattern_hints
+    from .filtering.filters import compile_filter, filter_hints, is_pattern, pattern_hints, to_expression
 
     if filter is not None and is_pattern(filter):  # Checking it alone keeps error positions right.
         patterns = {**patterns, "topic": (filter, *patterns["topic"])}
@@ -206,9 +193,8 @@ def _combine_filters(
         print_note(f"hint: {hint}")
     parts = _any_of("kind ==", kinds)
     parts += [part for name, values in patterns.items() for part in _any_of(f"{name} =~", values)]
-    parts += [] if trace is None or _is_w3c_trace(trace) else [f"cause == {quote(trace)}"]
     if filter is not None:
-        parts.append(f"({filter})" if parts else filter)
+        parts.append(f"({to_expression(filter)})" if parts else to_expression(filter))
     joined = " && ".join(parts)
     return compile_filter(joined).text if joined else ""
 

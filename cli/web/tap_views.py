@@ -10,9 +10,11 @@ from msgspec.structs import replace
 
 from ...bus.capture.record import Record
 from ...bus.codec import unpack_body
+from ...config.expressions.expression import quote
 from ...errors import Malformed
 from ..core.options import Settings
 from ..core.output import Stream, to_json, truncate
+from ..tap.model.work import trace_arguments
 from ..tap.views.trace import TraceView
 from ..tap.views.view import View
 from .call_map import CallMap
@@ -29,8 +31,8 @@ MAX_BATCH_BYTES = 2 * 1024 * 1024
 MAX_BODY_CHARACTERS = 8 * 1024
 """Characters of a decoded body that are sent."""
 
-MAX_TRACE_RECORDS = 2000
-"""Records of one trace."""
+MAX_TRACE_STEPS = 2000
+"""Steps of one trace."""
 
 RATE_WINDOW_SECONDS = 30
 """Seconds over which a live call map averages its rates."""
@@ -130,38 +132,38 @@ def _unpacked_size(record: Record) -> int:
 class StepsView(TraceView):
     """Collects the steps of one trace. For a `trusted` visitor, they have the errors and bodies, if available."""
 
-    def __init__(self, trusted: bool) -> None:
+    def __init__(self, trusted: bool, trace: str = "") -> None:
         self._collector = _Collector()
-        super().__init__(self._collector, trusted)
+        super().__init__(self._collector, trusted, trace=trace)
         self.prefers_bodies = trusted
         self._remaining_bytes = MAX_BATCH_BYTES
-        self._count = 0
         self._warnings: list[str] = []
+        self.arguments = trace_arguments(trace)
+        """The tap arguments that select the trace."""
+        if "trace" in self.arguments and not trusted:  # Like bodies, headers are read only with the access token.
+            self.warn("finding an OpenTelemetry trace needs the URL with the token")
+            self.arguments = {"filter": f"cause == {quote(trace)}"}
 
     def take(self, record: Record) -> None:
-        self._count += 1
-        if self._count > MAX_TRACE_RECORDS:
-            return
-        size = _unpacked_size(record) if self.prefers_bodies and len(record.body or b"") <= MAX_BODY_BYTES else 0
+        super().take(record if self.prefers_bodies else replace(record, body=None))
+
+    def account_for(self, record: Record) -> tuple[dict[str, Any], str]:
+        size = _unpacked_size(record)
         # Errors are what a trace is opened for, so small ones are kept when the allowance for bodies is used up.
         allowance = max(self._remaining_bytes, MAX_BODY_CHARACTERS if record.kind == "error" else 0)
-        if 0 < size <= min(allowance, MAX_BODY_BYTES):
-            self._remaining_bytes -= size
-            super().take(record)
-        else:
-            super().take(replace(record, body=None))
+        if not 0 < size <= min(allowance, MAX_BODY_BYTES):
+            return super().account_for(replace(record, body=None))
+        self._remaining_bytes -= size
+        return super().account_for(record)
 
     def warn(self, text: str) -> None:
         self._warnings.append(text.removeprefix("warning: "))
 
-    def end(self) -> None:
-        if self._count:
-            super().end()
+    def report_no_match(self) -> None:
+        """The page says so."""
 
     def trace(self) -> dict[str, Any]:
         """Return the lines of `covey tap --trace` as `data`, and `warnings`."""
-        truncated = [f"only the first {MAX_TRACE_RECORDS} of {self._count} messages are shown"]
-        return {
-            "data": self._collector.lines,
-            "warnings": self._warnings + truncated * (self._count > MAX_TRACE_RECORDS),
-        }
+        if self.lines > MAX_TRACE_STEPS:
+            self.warn(f"only the first {MAX_TRACE_STEPS} of {self.lines} steps are shown")
+        return {"data": self._collector.lines[:MAX_TRACE_STEPS], "warnings": self._warnings}

@@ -7,8 +7,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from ...bus.capture.trace_selector import w3c_trace_id
-from ...config.expressions.expression import parse, quote
+from ...config.expressions.expression import parse
 from ...errors import CoveyError, Denied
 from ..core.session import Session
 from ..tap.commands import WHOLE_HISTORY_SECONDS
@@ -33,17 +32,6 @@ def _tap_arguments(view: BatchView, filter: str) -> dict[str, Any]:
     return {"filter": expression, "payload": view.payloads is not None}
 
 
-def _trace_arguments(view: StepsView, trace: str) -> dict[str, Any]:
-    """Return the tap arguments that select a trace, given covey's own trace id (`cause`) or OpenTelemetry's."""
-    if w3c_trace_id(trace):
-        # An OpenTelemetry id is in the headers. Like bodies, those are read only for a browser with the access token.
-        may_read_headers = view.prefers_bodies  # `StepsView` sets this if the browser has the token.
-        if may_read_headers:
-            return {"trace": trace}
-        view.warn("finding an OpenTelemetry trace needs the URL with the token")
-    return {"filter": f"cause == {quote(trace)}"}
-
-
 async def follow(session: Session, view: BatchView, filter: str, node: str | None, send: Send) -> None:
     """Send batches until the capture fails or the browser leaves. A slow browser gets fewer of them."""
     capture = Capture(session, view, _tap_arguments(view, filter))
@@ -62,8 +50,8 @@ async def follow(session: Session, view: BatchView, filter: str, node: str | Non
 
 async def live_trace(session: Session, cause: str, trusted: bool) -> dict[str, Any]:
     """Search the flight recorders of all nodes for a trace."""
-    view = StepsView(trusted)
-    await _read_recorders(session, view, _trace_arguments(view, cause), "all")
+    view = StepsView(trusted, cause)
+    await _read_recorders(session, view, view.arguments, "all")
     return view.trace()
 
 
@@ -103,8 +91,8 @@ class Recording:
 
     async def trace(self, cause: str, trusted: bool) -> dict[str, Any]:
         """Return the steps of a trace."""
-        view = StepsView(trusted)
-        await self._read(_trace_arguments(view, cause), view)
+        view = StepsView(trusted, cause)
+        await self._read(view.arguments, view)
         return view.trace()
 
     async def _read(self, arguments: dict[str, Any], view: BatchView | StepsView) -> None:

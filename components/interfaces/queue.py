@@ -33,6 +33,8 @@ MAX_WAIT_SECONDS = 20.0
 MAX_VALUE_BYTES = 256 * 1024
 """The limit for a body with its headers, and for a result, as MessagePack."""
 MAX_JOBS_PER_CALL = 1000
+RECORDED_BATCH_BYTES = 48 * 1024
+"""A batch of new jobs or of errors ends at this size, so that a flight recorder keeps it for `covey tap --trace`."""
 MAX_SECONDS = 366 * 86_400
 MAX_TRACEBACK_CHARACTERS = 8000
 DEFAULT_ATTEMPTS = 5
@@ -352,7 +354,7 @@ call_queue = Interface(SERVICE, QueueMethods)
 
 
 def job_trace_id(queue: str, id: str) -> str:
-    """Return the trace id of what a job's attempts send. It is derived, so that a tap finds it and nothing stores it."""
+    """Return the trace id of what a job's attempts send. It is derived, so nothing has to store it."""
     return JOB_TRACE_PREFIX + blake2s(f"{queue}/{id}".encode(), digest_size=8).hexdigest()
 
 

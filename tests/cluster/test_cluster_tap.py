@@ -106,7 +106,7 @@ def test_a_failed_job_leads_to_its_steps_and_its_body(lab: Cluster) -> None:
         bus.queue("mail").put("nobody", id="j1", attempts=1).result(timeout=60)
     failed = lab[1].covey("tap", "--brief", "--last", "5m", "--kind", "error", "--destination", "mail").out
     trace = lab[1].covey("tap", "--brief", "--trace", failed.splitlines()[0].split()[-1])
-    assert "no such mailbox" in trace.out and "--topic 'job j1'" in trace.err
+    assert "no such mailbox" in trace.out and re.search(r"job j1 +added", trace.out)
     steps = lab[1].covey("tap", "--brief", "--last", "5m", "--topic", "job j1", "--payload").out
     assert re.findall(r"job j1 +(\w+)", steps) == ["added", "started", "failed"] and '"nobody"' in steps
     assert "only with --brief" in lab[1].covey("tap", "--last", "5m", "--topic", "job j1").err

@@ -22,7 +22,7 @@ from ....errors import BadExpression
 from ..model.jobs import JOB_TOPICS
 from ..model.processes import Processes
 from .criteria import ADDRESS_FIELDS, NameTest
-from .filters import fields_of, reads_payload
+from .filters import fields_of
 
 Condition = Node | bool
 
@@ -90,7 +90,7 @@ class BrokerFilter:
         """Return the bounds of a comparison."""
         test = NameTest.parse(node)
         if test is None:
-            return _UNKNOWN if reads_payload(node) else Bounds(node, node)
+            return Bounds(node, node) if fields_of(node) <= FIELDS.keys() else _UNKNOWN
         if test.field == "cause":
             bounds = Bounds(test.comparison, parse('cause != ""'))
         elif test.field == "topic":

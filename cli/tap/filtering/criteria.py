@@ -11,7 +11,7 @@ import glob
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import msgspec
@@ -21,10 +21,11 @@ from ....config.expressions.expression import Binary, Items, Literal, Name, Node
 from ....config.expressions.predicate import FieldType, compile_predicate, sql_to_shell_pattern
 from ....errors import Malformed
 from ...core.output import to_plain
+from ..model.calls import Call
 from ..model.entries import Entry
 from ..model.payload import decode_payload
-from ..model.shown_names import ShownNames, is_short_trace_id
-from .filters import BODY, CLIENT_FIELDS
+from ..model.shown_names import ShownNames, is_short_trace_id, short_trace_id
+from .filters import BODY, CLIENT_FIELDS, OUTCOME
 
 ADDRESS_FIELDS = ("source", "destination")
 
@@ -131,26 +132,30 @@ class Criteria:
         return Name(name)
 
     def matches(self, record: Record) -> bool:
-        """Whether a message matches."""
-        return self._evaluate(record.kind, record, lambda field: self._names.of(record, field))
+        """Whether a message matches. A request that awaits a response has no outcome."""
+        call = Call.from_record(record)
+        outcome = None if call.is_open else Entry(call, "").outcome
+        return self._evaluate(record.kind, record, outcome, partial(self._names.of, record))
 
     def matches_entry(self, entry: Entry) -> bool:
         """Whether any part of an entry matches. All of them have the entry's names, so the caller is the source."""
-        return any(self._evaluate(*part, lambda field: self._names_of_entry(entry, field)) for part in entry.parts)
+        return any(self._evaluate(*part, entry.outcome, partial(self._names_of_entry, entry)) for part in entry.parts)
 
     def _names_of_entry(self, entry: Entry, field: str) -> list[str]:
         request, job = entry.call.request, entry.job
         names = self._names.of(request, field)
         if field == "destination":
             names += [job.queue] if job else self._names.of_recipient(entry.recipient, request)
+        if field == "cause" and job:
+            names += [job.trace, short_trace_id(job.trace)]
         if field == "topic" and job:
             names += ["job", job.title, f"job {job.id}"]
         return names
 
-    def _evaluate(self, kind: str, record: Record, names_of: Callable[[str], list[str]]) -> bool:
+    def _evaluate(self, kind: str, record: Record, outcome: str | None, names_of: Callable[[str], list[str]]) -> bool:
         if self._predicate is None:
             return True
-        values: dict[str, Any] = msgspec.structs.asdict(record) | {"kind": kind}
+        values: dict[str, Any] = msgspec.structs.asdict(record) | {"kind": kind, OUTCOME: outcome}
         for name, test in self._tests.items():
             values[name] = test(names_of(test.field), kind)
         is_readable = True

@@ -1,4 +1,4 @@
-"""Tap filters as users type them: topic patterns, expressions, and hints about likely mistakes."""
+"""Tap filters as users type them: names, topic patterns, expressions, and hints about likely mistakes."""
 
 from __future__ import annotations
 
@@ -24,10 +24,13 @@ from ....errors import BadExpression
 from ..model.processes import BUILT_IN
 
 BODY = "body"
+OUTCOME = "outcome"
 _PAYLOAD_FIELDS = {BODY: FieldType("any"), "headers": FieldType("map", entries=FieldType("text"))}
-CLIENT_FIELDS = {**FIELDS, **_PAYLOAD_FIELDS}
+CLIENT_FIELDS = {**FIELDS, **_PAYLOAD_FIELDS, OUTCOME: FieldType("text")}
 _ADDRESS_FIELDS = (Name("source"), Name("destination"))
 _TOPIC = re.compile(r"[^\s\"'=<>&|!()]+")
+_NAME = re.compile(r"\w[\w-]*(@[\w-]+)?")
+_FAILURES = ("failed", "lost", "refused", "dropped")
 _HYPHENATED_HEADER = re.compile(r"\bheaders\.(\w+-[\w-]+)")
 _LOOKS_LIKE_REGEX = re.compile(r"^\^|\$$|^\.\*|\.\+|\||\(.*\)|\\")
 
@@ -42,30 +45,37 @@ def compile_filter(text: str) -> Predicate:
         raise
 
 
+def _is_name(text: str) -> bool:
+    """Whether text is the name of a service, a program or a queue, such as `ledger` or `ledger@n2`."""
+    return bool(_NAME.fullmatch(text)) and text not in (*CLIENT_FIELDS, *FIELDS["kind"].choices, "true", "false")
+
+
 def is_pattern(text: str) -> bool:
-    """Whether text is a topic pattern such as `app.*`. Raises BadExpression if it is not an expression either."""
+    """Whether text is a topic pattern such as `app.*`. Raises BadExpression if it is no name or expression either."""
     try:
         compile_filter(text)
     except BadExpression as error:
-        if not _TOPIC.fullmatch(text) or text in CLIENT_FIELDS:
-            raise
-        if any(sign in text for sign in ".*?["):
+        if _TOPIC.fullmatch(text) and any(sign in text for sign in ".*?["):
             return True
-        hint = f"for a topic, write --topic {text} or '{text}.*'"
         if text in FIELDS["kind"].choices:
-            hint = f"write --kind {text}"
-        raise BadExpression(error.message, f"{hint}; {error.hint}", **error.details) from None
+            error.hint = f"write --kind {text}"
+        if not _is_name(text):
+            raise
     return False
 
 
 def to_expression(text: str) -> str:
-    """Return the expression for a filter or topic pattern; raises BadExpression."""
+    """Return the expression for a filter, a name or a topic pattern; raises BadExpression."""
+    if _is_name(text):
+        return f"source == {quote(text)} || destination == {quote(text)}"
     return f"topic =~ {quote(text)}" if text and is_pattern(text) else text
 
 
 def filter_hints(text: str) -> list[str]:
     """Return advice on the parts of a valid filter that probably do not mean what was intended."""
-    if not text:
+    if text in _FAILURES:
+        return [f"{quote(text)} is taken as a service's name; for the outcome, write '{OUTCOME} == {quote(text)}'"]
+    if not text or _is_name(text):
         return []
     if is_pattern(text):
         return pattern_hints(text)

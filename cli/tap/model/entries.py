@@ -62,8 +62,8 @@ class Entry:
 
     @property
     def cause(self) -> str:
-        """Its full trace id."""
-        return self.call.request.cause
+        """Its full trace id. A worker's step has that of its job, since one call carries those of many."""
+        return self.job.trace if self.job and not self.job.is_addition else self.call.request.cause
 
     @property
     def seconds(self) -> float | None:

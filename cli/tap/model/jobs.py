@@ -14,7 +14,7 @@ import msgspec
 
 from ....bus.capture.record import Record
 from ....bus.codec import decode_body
-from ....components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published
+from ....components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published, job_trace_id
 from ....errors import LeaseLost, Malformed
 from .calls import Call
 
@@ -48,6 +48,16 @@ class JobStep:
     attempt: int = 0
     attempts: int = 0
     is_retried: bool = False
+
+    @property
+    def trace(self) -> str:
+        """The trace id of the job's attempts."""
+        return job_trace_id(self.queue, self.id)
+
+    @property
+    def is_addition(self) -> bool:
+        """Whether a producer has made this step, and not a worker."""
+        return self.outcome in ("added", "already added")
 
     @property
     def title(self) -> str:
@@ -109,7 +119,9 @@ class Jobs:
             return []
 
     def _read_exchange(self, request: Record, response: Record) -> list[JobStep]:
-        exchange, result = _decode(request, _Exchange), _decode(response, Exchanged)
+        exchange = _decode(request, _Exchange)
+        # The outcomes count even if the next jobs were too large to capture.
+        result = Exchanged([], []) if response.body is None else _decode(response, Exchanged)
         lost = [claim.id for claim in result.lost]
         steps = [self._end(exchange.queue, each, request.at) for each in exchange.outcomes if each.id not in lost]
         steps += [JobStep(exchange.queue, id, "lost", error=_LOST) for id in lost]

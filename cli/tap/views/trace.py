@@ -2,23 +2,29 @@
 
 Handlers propagate the trace id (`cause`), so a message's parent is the request its sender was handling at the time. A
 message seen by several brokers is shown once. An OpenTelemetry trace can include several causes, each a tree.
+A job's attempts are under the step that has added it, and what an attempt has sent is under its start.
 """
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from ....bus.capture.trace_selector import w3c_trace_id
+from ....bus.messages import FIRST_RECEIPT_ID
 from ....config.utilities.control_characters import one_line
 from ....config.utilities.routine import COMPONENTS, is_routine_traffic
 from ....errors import NoService, UsageError
 from ...core.output import print_note
-from ..model.jobs import JOB_TOPICS
+from ..model.jobs import JOB_TOPICS, JobStep
 from ..model.processes import ANONYMOUS, Processes, is_from_broker, service_of
-from ..model.routine import is_expected, is_routine
+from ..model.routine import is_expected
+from ..model.shown_names import is_short_trace_id
+from ..model.work import Selected, Work
 from .pairs import PairView
 from .view import format_clock, format_message
 
@@ -33,14 +39,21 @@ MAX_LISTED_CANDIDATES = 20
 class Span:
     """A request or event in a trace, with the nodes it crossed, its response and its children.
 
-    `handler` is the process that handled a request, if it is known.
+    `handler` is the process that handled a request, if it is known. `job` is the step of a job that the request has
+    carried; a request with several has a span for each.
     """
 
     first: Record
     nodes: list[int] = field(default_factory=list)
     response: Record | None = None
     handler: str = ""
+    job: JobStep | None = None
     children: list[Span] = field(default_factory=list)
+
+    @property
+    def at(self) -> float:
+        """When it began. A worker asks for jobs before it gets them, and even before they are added."""
+        return self.response.at if self.response and self.job and self.job.outcome == "started" else self.first.at
 
     @property
     def target(self) -> str:
@@ -72,14 +85,14 @@ class TraceView(PairView):
 
     prefers_bodies = True  # They have the errors, and the headers come with them.
 
-    def __init__(self, *args: Any, folds: bool = False, short_id: str = "", **kwargs: Any) -> None:
-        """`folds` leaves out covey's own steps. `short_id` is the id that was asked for, if it is a short one."""
+    def __init__(self, *args: Any, trace: str = "", folds: bool = False, **kwargs: Any) -> None:
+        """`trace` is the id that was asked for, with `trace_arguments`. `folds` leaves out covey's own steps."""
         super().__init__(*args, **kwargs)
-        self._short_id = short_id
-        if short_id:  # A broker cannot select by it, and would send the bodies of all traces.
+        self._short_id = trace if is_short_trace_id(trace) else ""
+        if self._short_id:  # A broker cannot select by it, and would send the bodies of all traces.
             self.body_topics = JOB_TOPICS
         self.folds = folds
-        self._records: list[Record] = []
+        self._work = Work("" if w3c_trace_id(trace) else trace)
         self._lanes: dict[str, str] = {}  # By process.
         self._histories: dict[str, tuple[float, RecordedPeriods]] = {}  # By node, with the time at which they end.
 
@@ -94,47 +107,53 @@ class TraceView(PairView):
 
     def take(self, record: Record) -> None:
         self.report_missed(record.lost)
-        self._records.append(record)
+        self._work.take(record)
 
     def end(self) -> None:
-        if self._short_id:
-            self._choose_trace()
-        if not self._records:
-            print_note("no recent messages have this trace id: it is mistyped or no longer in the flight recorder")
-        if not self._records and not self._short_id:
-            print_note("hint: for OpenTelemetry, an admin must pass the trace's id of 32 digits, not that of a span")
-        is_all_routine = all(is_routine_traffic(record.topic, record.cause) for record in self._records)
-        for node, (until, periods) in self._histories.items():
-            since = until - (periods.routine if is_all_routine else periods.users)
-            if self._records and since > self._records[0].at:
-                self.warn(f"warning: steps may be missing, since the flight recorder of {node} begins after this trace")
-        self.print_tree(build_trace(self._records, self.processes))
+        work = self._work.select()
+        if self._short_id and len(work.candidates) > 1:
+            latest = sorted(work.candidates.items(), key=lambda item: item[1].at)[-MAX_LISTED_CANDIDATES:]
+            rows = [one_line(f"{format_clock(first.at)}  {first.topic}  --trace '{trace}'") for trace, first in latest]
+            message = f"{len(work.candidates)} traces have the id {self._short_id}"
+            raise UsageError(message, "\n".join(["choose one:", *rows]))
+        self.print_tree(build_trace(work, self.processes))
+        self._report_missing_messages(work.records)
+        self._report_missing_steps(work)
+        self.summary.matched -= self._work.taken - len(work.records)
         # One line may stand for several messages.
-        self.summary.shown = len(self._records) - self.summary.undecodable
+        self.summary.shown = len(work.records) - self.summary.undecodable
         super().end()
 
-    def _choose_trace(self) -> None:
-        """Keep the messages of the one trace that has the short id. Raises UsageError if there are several.
+    def _report_missing_messages(self, records: list[Record]) -> None:
+        if not records:
+            self.report_no_match()
+            return
+        is_all_routine = all(is_routine_traffic(record.topic, record.cause) for record in records)
+        for node, (until, periods) in self._histories.items():
+            if until - (periods.routine if is_all_routine else periods.users) > records[0].at:
+                self.warn(f"warning: steps may be missing, since the flight recorder of {node} begins after this trace")
 
-        A trace of routine traffic alone gives way to any other, since there are many and few are ever shown.
-        """
-        exact = [record for record in self._records if record.cause == self._short_id]
-        notable = [record for record in self._records if not is_routine(record)]
-        firsts: dict[str, Record] = {}
-        for record in exact or notable or self._records:
-            firsts.setdefault(record.cause, record)
-        if len(firsts) > 1:
-            latest = list(firsts.values())[-MAX_LISTED_CANDIDATES:]
-            rows = [one_line(f"{format_clock(each.at)}  {each.topic}  --trace '{each.cause}'") for each in latest]
-            raise UsageError(f"{len(firsts)} traces have the id {self._short_id}", "\n".join(["choose one:", *rows]))
-        chosen = [record for record in self._records if record.cause in firsts]
-        self.summary.matched -= len(self._records) - len(chosen)
-        self._records = chosen
+    def report_no_match(self) -> None:
+        print_note("no recent messages have this trace id: it is mistyped or no longer in the flight recorder")
+        if not self._short_id:
+            print_note("hint: for OpenTelemetry, an admin must pass the trace's id of 32 digits, not that of a span")
+
+    def _report_missing_steps(self, work: Selected) -> None:
+        """Name the jobs whose beginning or end was not captured."""
+        if work.has_unreadable_steps:
+            self.warn("warning: steps of jobs may be missing: they need the admin role, and bodies of at most 64 KiB")
+        latest = {step.trace: step for _, step in work.steps}
+        added = {step.trace for _, step in work.steps if step.is_addition}
+        if job := next((step for step in latest.values() if step.trace not in added), None):
+            self.warn(one_line(f"warning: the call that added {job.title} is too old, or was not captured"))
+        if unended := [step for step in latest.values() if step.is_retried or step.outcome not in ("done", "failed")]:
+            job = unended[0]
+            others = f" and {len(unended) - 1} more" if len(unended) > 1 else ""
+            command = shlex.join(["covey", "queue", "show", job.queue, job.id])
+            self.warn(one_line(f"no end of {job.title}{others} was captured; for its state, see `{command}`"))
 
     def print_tree(self, roots: list[Span]) -> None:
-        own = {id(span) for root in roots for span in self._own_steps(root, is_root=True)}
-        if all(record.topic.partition(".")[0] in (*COMPONENTS, "controller") for record in self._records):
-            own = set()  # No program has a part in it, so covey's steps are what there is to see.
+        own = self._find_own_steps(roots)
         for depth, span in walk_spans(roots):
             line, text = self._step(span)
             if id(span) in own:
@@ -148,18 +167,23 @@ class TraceView(PairView):
         if own and self.folds:
             self.stream.print_status(f"{len(own)} of covey's own steps are folded; --routine shows them")
 
-    def _own_steps(self, span: Span, is_root: bool) -> list[Span]:
-        """Return the steps of a subtree that go to covey's components, and have nothing notable in or below them.
+    def _find_own_steps(self, roots: list[Span]) -> set[int]:
+        """Return the `id` of each step that goes to covey's components, and has nothing notable in or below it.
 
         A fault or a long wait is notable, and so is the call with which a program has begun the trace.
         """
-        own = [step for child in span.children for step in self._own_steps(child, is_root=False)]
-        first, last = span.first, span.response or span.first
-        has_failed = (last.kind == "error" and not is_expected(last)) or first.undelivered.startswith("refused")
-        is_origin = is_root and self.processes.name(first.source) not in COMPONENTS
-        is_notable = has_failed or is_origin or last.at - first.at >= LONG_WAIT_SECONDS
-        is_own = first.topic.partition(".")[0] in COMPONENTS and not is_notable
-        return [span, *own] if is_own and len(own) == len(list(walk_spans(span.children))) else own
+        own: set[int] = set()
+        spans = list(walk_spans(roots))
+        if all(span.first.topic.partition(".")[0] in (*COMPONENTS, "controller") for _, span in spans):
+            return own  # No program has a part in it, so covey's steps are what there is to see.
+        for depth, span in reversed(spans):
+            first, last = span.first, span.response or span.first
+            has_failed = (last.kind == "error" and not is_expected(last)) or first.undelivered.startswith("refused")
+            is_origin = depth == 0 and self.processes.name(first.source) not in COMPONENTS
+            is_notable = has_failed or is_origin or last.at - first.at >= LONG_WAIT_SECONDS
+            if first.topic.partition(".")[0] in COMPONENTS and not is_notable and own >= set(map(id, span.children)):
+                own.add(id(span))
+        return own
 
     def _step(self, span: Span) -> tuple[dict[str, Any], str]:
         """Return a span as data and as text. The text leaves out the cause, which is the same in a whole tree."""
@@ -172,6 +196,13 @@ class TraceView(PairView):
             line, body = self.account_for(first)
             line |= fields | {"to": first.destination and self._lane(first.destination)}
             text = format_message(line, first.at, self.node_names) + body
+        if job := span.job:
+            line["job"] = {"queue": job.queue, "id": job.id, "outcome": job.outcome}
+            reason = ""
+            if job.error:
+                line["job"]["error"] = job.error
+                reason = f"  [{job.error['code']}: {job.error['message']}]"
+            text += "\n    " + one_line(f"{job.title} of {job.queue}: {job.outcome}{reason}")
         return line | {"cause": first.cause}, text
 
     def _lane(self, client: str) -> str:
@@ -187,24 +218,47 @@ class TraceView(PairView):
         return self._lanes[process]
 
 
-def build_trace(records: Iterable[Record], processes: Processes) -> list[Span]:
-    """Build the trace tree from ordered records and return its roots. `processes` learns from the trace."""
-    spans = _merge_sightings(records)
-    for span in spans:
+def build_trace(work: Selected, processes: Processes) -> list[Span]:
+    """Build the trace tree and return its roots. `processes` learns from the trace."""
+    carriers = {id(record) for call, _ in work.steps for record in call.messages}
+    spans = _merge_sightings(record for record in work.records if id(record) not in carriers)
+    spans += [Span(call.request, [call.request.node], call.response, job=step) for call, step in work.steps]
+    roots: list[Span] = []
+    by_cause: defaultdict[str, list[Span]] = defaultdict(list)
+    for span in sorted(spans, key=lambda span: span.at):
         if span.response is not None and span.first.kind == "request" and not is_from_broker(span.response):
             processes.add_call(span.first, span.response)
             span.handler = processes.process_of(span.response.source)
-    by_cause: defaultdict[str, list[Span]] = defaultdict(list)
-    for span in spans:
-        by_cause[span.first.cause].append(span)
-    roots = [root for related in by_cause.values() for root in _link_spans(related, processes)]
-    return sorted(roots, key=lambda root: root.first.at)
+        (roots if span.job and not span.job.is_addition else by_cause[span.first.cause]).append(span)
+    roots += [root for related in by_cause.values() for root in _link_spans(related, processes)]
+    return _link_jobs(roots)
+
+
+def _link_jobs(roots: list[Span]) -> list[Span]:
+    """Put a worker's steps under their job's addition, and what a job has sent under its latest start on that node.
+
+    Return the remaining roots. A job's id can be used again, so each span goes under an earlier one.
+    """
+    remaining: list[Span] = []
+    additions: dict[str, Span] = {}  # By the job's trace id.
+    starts: dict[tuple[str, int], Span] = {}  # By that and the node.
+    for depth, span in sorted(walk_spans(roots), key=lambda item: item[1].at):
+        job, cause = span.job, span.first.cause
+        if job and not job.is_addition:
+            parent = additions.get(job.trace)
+        else:
+            parent = starts.get((cause, span.first.node)) or additions.get(cause)
+        if depth == 0:
+            (parent.children if parent else remaining).append(span)
+        if job and job.outcome == "started":
+            starts[job.trace, span.first.node] = span
+        elif job and (job.outcome == "added" or (job.is_addition and job.trace not in additions)):
+            additions[job.trace] = span
+    return remaining
 
 
 def _merge_sightings(records: Iterable[Record]) -> list[Span]:
     """Return one span for each request or event, however many brokers saw it and its response."""
-    from ....bus.messages import FIRST_RECEIPT_ID
-
     spans: list[Span] = []
     by_key: dict[tuple[Any, ...], Span] = {}
     occurrences: Counter[tuple[Any, ...]] = Counter()
@@ -221,8 +275,11 @@ def _merge_sightings(records: Iterable[Record]) -> list[Span]:
             # A broker gives a one-way request an id on its way to a worker, which responds when it has finished.
             by_key[key] = one_way[caller, record.topic].popleft()
         span = by_key.get(key)
+        if span and span.response and not is_response and record.id == span.first.id and record.node == span.first.node:
+            span = None  # A restarted worker can use the same name and id in the job's next attempt.
         if span is None:
-            spans.append(by_key.setdefault(key, Span(record, [record.node])))
+            by_key[key] = Span(record, [record.node])
+            spans.append(by_key[key])
             if record.kind == "request" and not record.id:
                 one_way[caller, record.topic].append(spans[-1])
         elif is_response:
@@ -272,8 +329,10 @@ def _node_of(address: str) -> str:
     return address.partition("@")[2]
 
 
-def walk_spans(spans: Iterable[Span], depth: int = 0) -> Iterator[tuple[int, Span]]:
-    """Yield each span of the trees with its depth, parents first."""
-    for span in spans:
+def walk_spans(roots: list[Span]) -> Iterator[tuple[int, Span]]:
+    """Yield each span of the trees with its depth, parents first. A chain of jobs can be too long for recursion."""
+    pending = [(0, root) for root in reversed(roots)]
+    while pending:
+        depth, span = pending.pop()
         yield depth, span
-        yield from walk_spans(span.children, depth + 1)
+        pending += [(depth + 1, child) for child in reversed(span.children)]

@@ -26,6 +26,7 @@ from ...interfaces.queue import (
     MAX_JOBS_PER_CALL,
     MAX_SECONDS,
     MAX_VALUE_BYTES,
+    RECORDED_BATCH_BYTES,
     SERVICE,
     Added,
     NewEvent,
@@ -63,7 +64,7 @@ class Batch:
         position = len(self._jobs)
         self._jobs.append(msgspec.Raw(encoded_job))
         self._bytes += len(encoded_job)
-        if len(self._jobs) == MAX_JOBS_PER_CALL or self._bytes >= MAX_VALUE_BYTES:
+        if len(self._jobs) == MAX_JOBS_PER_CALL or self._bytes >= RECORDED_BATCH_BYTES:
             self.is_open = False
         await self._ended.wait()
         return bool(self._accepted) and self._accepted[position]

@@ -34,6 +34,7 @@ from ....errors import BadArguments, CoveyError, Denied, Timeout
 from ...interfaces.queue import (
     LEASE_SECONDS,
     MAX_WAIT_SECONDS,
+    RECORDED_BATCH_BYTES,
     RENEW_SECONDS,
     TIMEOUT_GRACE_SECONDS,
     Claim,
@@ -65,13 +66,14 @@ BACKOFF_SECONDS = (1.0, 60.0)
 
 
 def _select_outcomes(unreported: dict[Claim, Outcome]) -> dict[Claim, Outcome]:
-    """Return the first outcomes, up to and including the one that reaches `MAX_OUTCOME_BYTES`."""
+    """Return the first outcomes, up to and including the one that reaches the limit in bytes."""
+    limit = RECORDED_BATCH_BYTES if any(outcome.error for outcome in unreported.values()) else MAX_OUTCOME_BYTES
     selected = {}
     size = 0
     for claim, outcome in unreported.items():
         selected[claim] = outcome
         size += len(encode_item(outcome))
-        if size >= MAX_OUTCOME_BYTES:
+        if size >= limit:
             break
     return selected
 

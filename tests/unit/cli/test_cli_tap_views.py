@@ -61,7 +61,7 @@ def test_a_trace_is_shown_as_a_tree_across_nodes(covey, bus, option) -> None:
     ]
     tap = FakeTap(batch).put_on(bus)
     shown, summary = lines(covey("tap", option, "abc"))
-    assert tap.attached[0]["filter"] == 'cause == "abc"' and tap.attached[0]["last"] > 0
+    assert 'cause == "abc"' in tap.attached[0]["filter"] and tap.attached[0]["last"] > 0
     assert [(line["depth"], line["topic"]) for line in shown] == [(0, "get"), (1, "append"), (1, "changed")]
     assert summary["shown"] == summary["matched"] == 5
 
