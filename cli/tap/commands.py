@@ -47,14 +47,15 @@ class TapCommand(Command):
         word = arguments[index] if index < len(arguments) else ""
         if word in self.verbs:
             return self.verbs[word], f"{name} {word}", arguments[:index] + arguments[index + 1 :]
-        if word.isidentifier() and (similar := closest_match(word, self.verbs)):
-            print_note(f"hint: {word!r} is taken as a service's name, not as the command {similar}")
         return self, name, arguments
 
     def make_context(
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
         command, name, args = self.route(info_name or "tap", args)
+        word = "".join(args[self._first_argument_index(args) :][:1])
+        if command is self and word.isidentifier() and (similar := closest_match(word, self.verbs)):
+            print_note(f"hint: {word!r} is taken as a service's name. Did you mean the command {similar}?")
         make = super().make_context if command is self else command.make_context
         return make(name, args, parent, **extra)
 

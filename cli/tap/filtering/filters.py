@@ -30,7 +30,7 @@ CLIENT_FIELDS = {**FIELDS, **_PAYLOAD_FIELDS, OUTCOME: FieldType("text")}
 _ADDRESS_FIELDS = (Name("source"), Name("destination"))
 _TOPIC = re.compile(r"[^\s\"'=<>&|!()]+")
 _NAME = re.compile(r"\w[\w-]*(@[\w-]+)?")
-_FAILURES = ("failed", "lost", "refused", "dropped")
+_FAILURES = ("failed", "lost", "refused", "dropped", "no answer", "no subscriber")
 _HYPHENATED_HEADER = re.compile(r"\bheaders\.(\w+-[\w-]+)")
 _LOOKS_LIKE_REGEX = re.compile(r"^\^|\$$|^\.\*|\.\+|\||\(.*\)|\\")
 
@@ -59,6 +59,8 @@ def is_pattern(text: str) -> bool:
             return True
         if text in FIELDS["kind"].choices:
             error.hint = f"write --kind {text}"
+        if text in _FAILURES:
+            error.hint = f"write '{OUTCOME} == {quote(text)}'"
         if not _is_name(text):
             raise
     return False
@@ -73,7 +75,7 @@ def to_expression(text: str) -> str:
 
 def filter_hints(text: str) -> list[str]:
     """Return advice on the parts of a valid filter that probably do not mean what was intended."""
-    if text in _FAILURES:
+    if text in _FAILURES and _is_name(text):
         return [f"{quote(text)} is taken as a service's name; for the outcome, write '{OUTCOME} == {quote(text)}'"]
     if not text or _is_name(text):
         return []

@@ -28,11 +28,20 @@ RECORD_BYTES = 600
 """The memory of a message without its payload."""
 
 
+def needs_all_traces(trace: str) -> bool:
+    """Whether a broker cannot select by an id: it is a short one, or a job's, which leads back to unknown traces."""
+    return is_short_trace_id(trace) or trace.startswith(JOB_TRACE_PREFIX)
+
+
 def trace_arguments(trace: str, filter: str = "") -> dict[str, Any]:
     """Return the tap arguments for `Work`. `filter` narrows the messages, except those that link the traces."""
     if w3c_trace_id(trace):
         return {"trace": trace, "filter": filter}
-    messages = f'(cause == {quote(trace)} || cause =~ "{JOB_TRACE_PREFIX}*")' + (filter and f" && ({filter})")
+    messages = f'cause == {quote(trace)} || cause =~ "{JOB_TRACE_PREFIX}*"'
+    if needs_all_traces(trace):
+        messages = 'cause != ""'
+    if filter:
+        messages = f"({messages}) && ({filter})"
     links = f'topic in [{", ".join(map(quote, JOB_TOPICS))}] && !(cause =~ "{POLL_PREFIX}*")'
     return {"filter": f"{messages} || {links}"}
 

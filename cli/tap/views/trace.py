@@ -24,7 +24,7 @@ from ..model.jobs import JOB_TOPICS, JobStep
 from ..model.processes import ANONYMOUS, Processes, is_from_broker, service_of
 from ..model.routine import is_expected
 from ..model.shown_names import is_short_trace_id
-from ..model.work import Selected, Work
+from ..model.work import Selected, Work, needs_all_traces
 from .pairs import PairView
 from .view import format_clock, format_message
 
@@ -89,7 +89,7 @@ class TraceView(PairView):
         """`trace` is the id that was asked for, with `trace_arguments`. `folds` leaves out covey's own steps."""
         super().__init__(*args, **kwargs)
         self._short_id = trace if is_short_trace_id(trace) else ""
-        if self._short_id:  # A broker cannot select by it, and would send the bodies of all traces.
+        if needs_all_traces(trace):
             self.body_topics = JOB_TOPICS
         self.folds = folds
         self._work = Work("" if w3c_trace_id(trace) else trace)
