@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ...bus.capture.trace_selector import w3c_trace_id
-from ...config.expressions.expression import parse, quote
+from ...config.expressions.expression import parse
 from ...errors import CoveyError, Denied
 from ..core.session import Session
 from ..tap.commands import WHOLE_HISTORY_SECONDS
@@ -37,24 +36,11 @@ class Search:
     def prepare(self, trusted: bool, offset: int | None = None) -> tuple[Batches, dict[str, Any]]:
         """Return a view and the tap arguments for it; raises BadExpression."""
         expression = filters.to_expression(self.filter)
-        view = (
-            ActivityView(expression, trusted, offset=offset) if self.brief else BatchView(self.payload, offset=offset)
-        )
+        view = ActivityView(expression, trusted, offset) if self.brief else BatchView(self.payload, offset)
         view.hides_routine = self.hides_routine and not filters.names_traffic(expression)
         for hint in filters.filter_hints(self.filter):
             view.warn(f"hint: {hint}")
         return view, {"filter": expression, "payload": view.payloads is not None}
-
-
-def _trace_arguments(view: StepsView, trace: str) -> dict[str, Any]:
-    """Return the tap arguments that select a trace, given covey's own trace id (`cause`) or OpenTelemetry's."""
-    if w3c_trace_id(trace):
-        # An OpenTelemetry id is in the headers. Like bodies, those are read only for a browser with the access token.
-        may_read_headers = view.prefers_bodies  # `StepsView` sets this if the browser has the token.
-        if may_read_headers:
-            return {"trace": trace}
-        view.warn("finding an OpenTelemetry trace needs the URL with the token")
-    return {"filter": f"cause == {quote(trace)}"}
 
 
 async def follow(session: Session, view: Batches, arguments: dict[str, Any], node: str | None, send: Send) -> None:
@@ -75,8 +61,8 @@ async def follow(session: Session, view: Batches, arguments: dict[str, Any], nod
 
 async def live_trace(session: Session, cause: str, trusted: bool) -> dict[str, Any]:
     """Search the flight recorders of all nodes for a trace."""
-    view = StepsView(trusted)
-    await _read_recorders(session, view, _trace_arguments(view, cause), "all")
+    view = StepsView(trusted, cause)
+    await _read_recorders(session, view, view.arguments, "all")
     return view.trace()
 
 
@@ -114,8 +100,8 @@ class Recording:
 
     async def trace(self, cause: str, trusted: bool) -> dict[str, Any]:
         """Return the steps of a trace."""
-        view = StepsView(trusted)
-        await self._read(_trace_arguments(view, cause), view)
+        view = StepsView(trusted, cause)
+        await self._read(view.arguments, view)
         return view.trace()
 
     async def _read(self, arguments: dict[str, Any], view: View) -> None:
