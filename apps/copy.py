@@ -181,7 +181,7 @@ class Copy:
 
     async def _connect(self, state: State, cluster: str | None, threads: covey.HandlerThreads) -> None:
         options: dict[str, Any] = {"cluster": cluster, "middleware": self._middleware, "wait_for_ready": True}
-        bus = await self._stack.enter_async_context(covey.connect(state, **options))
+        bus = await self._stack.enter_async_context(covey.connect(state, label=self.name, **options))
         self.exposed["bus"] = bus
         if not all(isinstance(each, str) for each in self._middleware):  # A name gives each connection its own object.
             options["loop"] = asyncio.get_running_loop()

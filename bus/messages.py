@@ -230,7 +230,7 @@ class Hello(msgspec.Struct, frozen=True):
     With `cancellable`, the client is sent `CANCEL` when a caller gives up. `accepts` lists the optional control
     messages that the sender understands. `draining` lists shared services that are no longer in `services`, but whose
     waiting requests the client still takes if no other worker can. `uncompressed` declines compressed bodies.
-    `cluster` binds the client to the cluster with that id.
+    `cluster` binds the client to the cluster with that id. `label` is a name for display, which need not be unique.
     """
 
     name: str = ""
@@ -247,6 +247,7 @@ class Hello(msgspec.Struct, frozen=True):
     draining: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     uncompressed: bool | msgspec.UnsetType = msgspec.UNSET
     cluster: str | msgspec.UnsetType = msgspec.UNSET
+    label: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class Welcome(msgspec.Struct, frozen=True):

@@ -136,6 +136,7 @@ class LocalClient(Endpoint):
         "follows_nodes",
         "is_draining",
         "is_unresponsive",
+        "label",
         "last_message_at",
         "last_send_at",
         "name",
@@ -159,7 +160,7 @@ class LocalClient(Endpoint):
         self.backlogs: dict[str, tuple[int, int, bool]] | None = None
         self.name = name
         self.channel = b""
-        self.cluster_id = ""
+        self.cluster_id = self.label = ""
         self.role = role
         self.read_only = self.cancellable = self.is_draining = False
         self.is_unresponsive = False

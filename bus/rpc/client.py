@@ -151,6 +151,8 @@ class Client:
         """The cluster that this client is bound to, if any. Replace it before `open`."""
         self.middleware = ()
         self.waits_for_ready = False
+        self.label = ""
+        """The name under which the tap shows this client if it provides no service. Set it before `open`."""
         self._endpoint = endpoint
         self._requested_name = name
         self._is_component = component
@@ -691,6 +693,7 @@ class Client:
             draining=self._registrar.draining() or msgspec.UNSET,
             accepts=(SUBSCRIBING, TALLY, BACKLOG),
             cluster=self.binding.cluster_id or msgspec.UNSET,
+            label=self.label or msgspec.UNSET,
         )
         if self.wants_read_only:
             hello = msgspec.structs.replace(hello, read_only=True)

@@ -382,6 +382,7 @@ def _build_status(broker: Broker) -> BrokerStatus:
                 subscriptions=len(client.subscriptions),
                 events_dropped=client.dropped,
                 unresponsive=client.is_unresponsive,
+                label=client.label or msgspec.UNSET,
             )
             for client in clients
         ],

@@ -43,6 +43,7 @@ class ClientStatus(Result, frozen=True):
     subscriptions: int
     events_dropped: int
     unresponsive: Maybe[bool] = UNSET
+    label: Maybe[str] = UNSET
 
 
 class WorkerStatus(Result, frozen=True):

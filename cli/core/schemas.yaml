@@ -257,7 +257,7 @@ answers:
       to_node_name: text, bytes_per_second: int, rtt_seconds~: number, loss~: number, lossy~: bool, queue_bytes~: int,
       queue_seconds~: number, congested~: bool, topics: [{topic: text, events: bool, share: number}]}],
     parties: [{name: text, services: [text], role: text, uid: int, pid: int, waiting: int, queue: int, queue_bytes: int,
-      subscriptions: int, events_dropped: int, (unresponsive): bool}],
+      subscriptions: int, events_dropped: int, (unresponsive): bool, (label): text}],
     (pools): [{service: text, balanced: bool, capacity: int, queued: int,
       workers: [{party: text, concurrency~: int, active: int, requests: int}]}],
     sessions: [&session {peer: text, up: bool, waiting: int, messages_out: int, bytes_out: int, messages_in: int,

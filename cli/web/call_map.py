@@ -49,7 +49,7 @@ class CallMap:
         """Rates cover the last `window` seconds, or with None, everything."""
         self.processes = Processes()
         self._window = window
-        self._open_requests = OpenRequests()
+        self._open_requests = OpenRequests(self.processes)
         self._edges: dict[Pair, _Edge] = {}  # By the caller's name and the service.
         self._unnamed_edges: dict[Pair, _Edge] = {}  # By the calling client and the service.
         self._pairs: set[Pair] = set()
@@ -76,7 +76,6 @@ class CallMap:
             if record.kind == "request" and not is_hidden and self._is_counted(record):
                 self._count_request(record)
             return None
-        self.processes.add_call(request, record)
         if not is_hidden and self._is_counted(request):
             if hides_routine and is_routine(request):
                 self._count_request(request)

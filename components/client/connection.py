@@ -264,6 +264,7 @@ async def connect(
     cluster: str | None = None,
     middleware: Iterable[Middleware | str] = (),
     wait_for_ready: bool = False,
+    label: str = "",
 ) -> AsyncIterator[Connection]:
     """Connect to the daemon of a state directory (default: $COVEY_STATE or /var/lib/covey); raises NoDaemon.
 
@@ -277,8 +278,11 @@ async def connect(
 
     With `wait_for_ready`, connecting waits for the node without a limit. A `call`, `send`, `publish` or registry
     operation that certainly did not run waits within its timeout for the node or the service.
+
+    The tap shows a program that provides no service under its `label`. Unlike `name`, that need not be unique.
     """
     connection = make_connection(state, name, read_only, cluster, middleware, wait_for_ready)
+    connection.label = label
     check_hosted_node(connection, asyncio.get_running_loop())
     async with opened(connection):
         yield connection

@@ -41,7 +41,7 @@ from . import suspension
 from .directory import Directory
 from .exchange import Exchange
 from .locator import SEARCH_SECONDS
-from .names import Names, check_names
+from .names import Names, accept_label, check_names
 from .publishing import Publishing
 from .subscriptions import Subscriptions
 
@@ -110,6 +110,7 @@ class Connections:
             Connection("local", key), name, role, uid, pid, self._directory.node.number
         )
         client.channel = channel
+        client.label = accept_label(hello.label or "", self._directory.reserved)
         client.accepts = hello.accepts or ()
         client.read_only = bool(hello.read_only)
         client.cluster_id = hello.cluster or ""

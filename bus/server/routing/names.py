@@ -59,6 +59,12 @@ def check_names(
                 raise NameTaken(f"'{name}' is already served by {owner}")
 
 
+def accept_label(label: str, reserved: Collection[str]) -> str:
+    """Return a client's label, or nothing if a program's service could not have that name."""
+    is_reserved = label in reserved or label.startswith(RESERVED_PREFIXES)
+    return label if SERVICE_NAME.match(label) and not is_reserved else ""
+
+
 _STATE_FORMAT = re.compile(r"([0-9]{1,9}) ([0-9a-f]{64})\n", re.ASCII)
 
 

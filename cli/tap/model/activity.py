@@ -19,6 +19,7 @@ from .entries import Entry, Unanswered
 from .jobs import Jobs, JobStep
 from .own_steps import OwnSteps
 from .processes import Processes
+from .recent import Recent
 from .window import Window
 
 LIVE_PATIENCE_SECONDS = 1.0
@@ -57,7 +58,7 @@ class Activity:
         self._jobs = Jobs()
         self._own_steps = OwnSteps()
         self._queue: OrderedDict[Call, list[JobStep]] = OrderedDict()
-        self._open: OrderedDict[Call, None] = OrderedDict()
+        self._open: Recent[Call, None] = Recent(MAX_QUEUED_CALLS)
         self._next_timeout_check = 0.0
 
     def take(self, record: Record) -> None:
@@ -90,8 +91,6 @@ class Activity:
     def _watch(self, call: Call) -> None:
         """Wait for a call's response, and keep its place in the queue."""
         self._open[call] = None
-        if len(self._open) > MAX_QUEUED_CALLS:
-            self._open.popitem(last=False)
         # A stream may be open for hours, and gets its entry when it ends.
         if not is_stream(call.request.topic) and not self._is_hidden(call):
             self._queue[call] = []

@@ -5,15 +5,15 @@ An event or a one-way request counts as a call that needs no response.
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import Counter
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from ....bus.capture.record import Record
 from ....bus.messages import FIRST_RECEIPT_ID
-from .processes import is_from_broker
+from .processes import is_from_broker, service_of
+from .recent import Recent
 
 MAX_CALLS = 20_000
 """Calls that are remembered. The oldest is forgotten first."""
@@ -23,8 +23,6 @@ GRACE_SECONDS = 1.0
 
 UNKNOWN_NODE = "…"
 """Stands for a recipient's node that the captured messages do not tell. A filter reads it as a wildcard."""
-
-Value = TypeVar("Value")
 
 
 @dataclass(eq=False)
@@ -87,14 +85,13 @@ class Calls:
     """The recent calls."""
 
     def __init__(self) -> None:
-        self._calls: OrderedDict[tuple[str, int], Call] = OrderedDict()  # By caller and id.
-        self._sightings: OrderedDict[tuple[str, ...], Counter[int]] = OrderedDict()  # Of messages without an id.
+        self._calls: Recent[tuple[str, int], Call] = Recent(MAX_CALLS)  # By caller and id.
+        self._counts: Recent[tuple[str, ...], Counter[int]] = Recent(MAX_CALLS)  # Of equal messages, by node.
 
     def take(self, record: Record) -> Call | None:
         """Return the call that a message begins or ends, or None if it adds nothing."""
         if not _has_callers_id(record):
-            is_receipt = record.kind == "reply"  # A worker tells its broker that a one-way request is done.
-            return None if is_receipt or self._was_seen_elsewhere(record) else Call.from_record(record)
+            return self._take_without_id(record)
         is_response = record.kind in ("reply", "error")
         key = (record.destination if is_response else record.source, record.id)
         sighting = (record.node, record.kind)
@@ -102,7 +99,7 @@ class Calls:
         if call is None or sighting in call.sightings:  # A restarted program can use the same name and id again.
             call = Call.from_record(record)
             call.sightings.add(sighting)
-            _remember(self._calls, key, call)
+            self._calls[key] = call
             return call
         call.sightings.add(sighting)
         # The first broker's view counts. Another may decline a request for any node, which the caller never sees.
@@ -111,22 +108,16 @@ class Calls:
             return call
         return None
 
-    def _was_seen_elsewhere(self, record: Record) -> bool:
-        """Whether another broker has reported a message without an id. Equal ones are matched by their order."""
-        key = (record.kind, record.source, record.destination.partition("@")[0], record.topic, record.cause)
-        counts = self._sightings.get(key) or Counter()
-        most = max(counts.values(), default=0)
+    def _take_without_id(self, record: Record) -> Call | None:
+        """Count a message without an id. It is a new call only if no other broker has reported as many like it."""
+        if record.kind == "reply":  # A worker tells its broker that a one-way request is done.
+            return None
+        key = (record.kind, record.source, service_of(record), record.topic, record.cause)
+        counts = self._counts[key] = self._counts.get(key) or Counter()
+        is_new = counts[record.node] == max(counts.values(), default=0)
         counts[record.node] += 1
-        _remember(self._sightings, key, counts)
-        return counts[record.node] <= most
+        return Call.from_record(record) if is_new else None
 
 
 def _has_callers_id(record: Record) -> bool:
     return 0 < record.id < FIRST_RECEIPT_ID
-
-
-def _remember(table: OrderedDict[Any, Value], key: Any, value: Value) -> None:
-    table[key] = value
-    table.move_to_end(key)
-    if len(table) > MAX_CALLS:
-        table.popitem(last=False)

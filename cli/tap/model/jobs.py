@@ -15,19 +15,17 @@ import msgspec
 from ....bus.capture.record import Record
 from ....bus.codec import decode_body
 from ....components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published
-from ....errors import LeaseLost, Malformed
+from ....errors import Malformed, NotFound
 from .calls import Call
+from .recent import Recent
 
 JOB_TOPICS = tuple(f"{SERVICE}.{method}" for method in ("put", "put_all", "publish", "publish_all", "exchange"))
 PUT, PUT_ALL, PUBLISH, PUBLISH_ALL, EXCHANGE = JOB_TOPICS
 
-MAX_RUNNING_JOBS = 10_000
-"""Started jobs that are remembered, for their durations. The oldest is forgotten first."""
-
 _RANDOM_ID = re.compile(r"[0-9a-f]{24}(@[0-9a-f]{16})?")
 """The job of an event has a digest after the event's id."""
 
-_LOST = {"code": LeaseLost.code, "message": "the worker no longer has the job", "hint": ""}
+_LOST = {"code": NotFound.code, "message": "the worker no longer has the job", "hint": ""}
 
 Body = TypeVar("Body")
 
@@ -82,7 +80,9 @@ class Jobs:
     """Follows jobs through the calls of their producers and workers."""
 
     def __init__(self) -> None:
-        self._running: dict[tuple[str, str], tuple[float, JobStep]] = {}  # By queue and id, with its start time.
+        self._running: Recent[tuple[str, str], tuple[float, JobStep]] = (
+            Recent()
+        )  # By queue and id.
 
     def read(self, call: Call) -> list[JobStep]:
         """Return the steps of jobs in a call. There are none unless it has succeeded and its bodies were captured."""
@@ -118,8 +118,6 @@ class Jobs:
     def _start(self, queue: str, job: Assignment, at: float) -> JobStep:
         step = JobStep(queue, job.id, "started", attempt=job.attempt, attempts=job.attempts)
         self._running[queue, job.id] = at, step
-        if len(self._running) > MAX_RUNNING_JOBS:
-            del self._running[next(iter(self._running))]
         return replace(step, data=job.body)
 
     def _end(self, queue: str, outcome: Outcome, at: float) -> JobStep:

@@ -4,29 +4,34 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from .processes import Processes
+from .recent import Recent
+
 if TYPE_CHECKING:
     from ....bus.capture.record import Record
 
-MAX_OPEN_REQUESTS = 10_000
-"""Requests whose responses are awaited. The oldest is forgotten first."""
+
+def request_key(record: Record) -> tuple[int, str, int]:
+    """Return what a request and its response have in common at one broker: that node, the caller and the id."""
+    return record.node, record.source if record.kind == "request" else record.destination, record.id
 
 
 class OpenRequests:
-    """The requests without a response, for each broker."""
+    """The recent requests without a response, for each broker. `processes` learns from each response."""
 
-    def __init__(self) -> None:
-        self._requests: dict[tuple[int, str, int], Record] = {}
+    def __init__(self, processes: Processes) -> None:
+        self._processes = processes
+        self._requests: Recent[tuple[int, str, int], Record] = Recent()
 
     def take(self, record: Record) -> Record | None:
         """Remember a request, without its body. For a response, return its request if that was seen."""
-        if record.kind in ("reply", "error"):
-            return self._requests.pop((record.node, record.destination, record.id), None)
         if record.kind == "request" and record.id:
             from msgspec.structs import replace
 
-            self._requests[record.node, record.source, record.id] = replace(record, body=None)
-            if len(self._requests) > MAX_OPEN_REQUESTS:
-                del self._requests[next(iter(self._requests))]
+            self._requests[request_key(record)] = replace(record, body=None)
+        elif record.kind in ("reply", "error") and (request := self._requests.pop(request_key(record), None)):
+            self._processes.add_call(request, record)
+            return request
         return None
 
 

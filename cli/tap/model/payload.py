@@ -5,7 +5,7 @@ Responses often omit the class, so it is remembered from the request.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +14,8 @@ from ....config.utilities.control_characters import one_line
 from ....config.utilities.display_units import format_quantity
 from ....config.utilities.node_names import NodeFormatter, node_in_address
 from ...core.output import binary_field, format_cell, to_plain
+from .open_requests import request_key
+from .recent import Recent
 
 if TYPE_CHECKING:
     from ....bus.capture.record import Record
@@ -32,9 +34,6 @@ _ACTION_SECTIONS = {"values": "arguments", "arguments": "arguments", "result": "
 
 _IDENTITY_FIELDS = frozenset({"class", "id", "key"})
 """The fields that identify a resource."""
-
-MAX_PENDING_REQUESTS = 10_000
-"""Maximum pending requests remembered. Responses to evicted ones are shown without units."""
 
 
 @dataclass(frozen=True)
@@ -88,7 +87,7 @@ class Payloads:
         self.needs_classes = True
         """Whether class descriptions need to be fetched."""
         self._classes: dict[str, list[Mapping[str, Any]]] = {}
-        self._pending_requests: dict[tuple[int, str, int], _Context] = {}
+        self._pending_requests: Recent[tuple[int, str, int], _Context] = Recent()
 
     def add_classes(self, classes: Iterable[Mapping[str, Any]]) -> None:
         """Add class descriptions."""
@@ -125,13 +124,10 @@ class Payloads:
         if not record.topic.startswith(_RESOURCE_TOPICS):
             return None
         context = _Context(node=node_in_address(record.source))
-        key = record.node, record.source if record.kind == "request" else record.destination, record.id
         if record.kind != "request":
-            return replace(self._pending_requests.pop(key, context), node=context.node)
+            return replace(self._pending_requests.pop(request_key(record), context), node=context.node)
         if isinstance(body, dict) and context.nested(body) is not context and record.id:
-            self._pending_requests[key] = context.nested(body)
-            if len(self._pending_requests) > MAX_PENDING_REQUESTS:
-                del self._pending_requests[next(iter(self._pending_requests))]
+            self._pending_requests[request_key(record)] = context.nested(body)
         return context
 
 
@@ -166,10 +162,7 @@ class _Formatter:
         """Return a value as text on one line, maps and lists in their brackets."""
         if isinstance(value, Mapping):
             context = self._nested_context(value, context)
-            fields = (
-                f"{one_line(str(name))}: {self._format_field(name, item, context)}" for name, item in value.items()
-            )
-            return f"{{{', '.join(fields)}}}"
+            return _format_map(value, lambda name, item: self._format_field(name, item, context))
         if isinstance(value, (list, tuple)):
             return f"[{', '.join(self.text(item, context) for item in value)}]"
         return _cell(value)
@@ -198,8 +191,7 @@ class _Formatter:
             actions = [action for action in description.get("actions", ()) if action["name"] == context.action]
             fields = actions[0].get(action_section, ()) if actions else ()
         by_name = {declared["name"]: declared for declared in fields}
-        parts = (f"{one_line(str(name))}: {_format_value(item, by_name.get(name))}" for name, item in values.items())
-        return f"{{{', '.join(parts)}}}"
+        return _format_map(values, lambda name, item: _format_value(item, by_name.get(name)))
 
     def _find_description(self, context: _Context) -> Mapping[str, Any] | None:
         """Return the description of the class as that node has it."""
@@ -233,6 +225,10 @@ def format_plain(value: Any) -> str:
     return _Formatter({}, False, NodeFormatter()).text(value, None)
 
 
+def _format_map(mapping: Mapping[Any, Any], format_item: Callable[[Any, Any], str]) -> str:
+    return "{" + ", ".join(f"{one_line(str(name))}: {format_item(name, item)}" for name, item in mapping.items()) + "}"
+
+
 def _cell(value: Any) -> str:
     """Format a single value. A string is quoted, so that it cannot pass for a number or a map."""
     return one_line(quote(value) if isinstance(value, str) else format_cell(value))
@@ -250,10 +246,7 @@ def _format_value(value: Any, description: Mapping[str, Any] | None) -> str:
         return f"[{', '.join(_format_value(item, description) for item in value)}]"
     if isinstance(value, Mapping):
         fields = {declared["name"]: declared for declared in description.get("fields", ())}
-        parts = (
-            (name, _format_value(item, description.get("values") or fields.get(name))) for name, item in value.items()
-        )
-        return f"{{{', '.join(f'{one_line(str(name))}: {text}' for name, text in parts)}}}"
+        return _format_map(value, lambda name, item: _format_value(item, description.get("values") or fields.get(name)))
     unit = description.get("unit", "")
     formatted = format_quantity(value, unit, description["type"])
     if formatted is not value:

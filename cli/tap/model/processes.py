@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import re
 from fnmatch import filter as filter_names
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from ....config.utilities.routine import COMPONENTS, POLL_PREFIX
+from .recent import Recent
 
 if TYPE_CHECKING:
     from ....bus.capture.record import Record
-    from ....bus.server.interface import BrokerStatus
-
-MAX_CLIENTS = 10_000
-"""Clients, and separately services, that are remembered."""
+    from ....bus.server.interface import BrokerStatus, ClientStatus
 
 MAX_SERVICES = 100
 """Services that are remembered for one process."""
@@ -30,8 +28,6 @@ BUILT_IN = (*COMPONENTS, "backups", "covey-queue")
 
 _JOINING_NAME = re.compile(r"join-\d+")
 _ASSIGNED_NAME = re.compile(r"client-[0-9.]+")
-
-Value = TypeVar("Value")
 
 
 def service_of(request: Record) -> str:
@@ -49,14 +45,19 @@ def is_from_broker(response: Record) -> bool:
     return response.kind == "error" and response.source.startswith("bus@")
 
 
+def _list_names(client: ClientStatus) -> list[str]:
+    """Return a client's services. For one that has none, its label stands in."""
+    return client.services or ([client.label] if client.label else [])
+
+
 class Processes:
     """Groups clients, given as `name@node`, into processes. A process is identified by one of its clients."""
 
     def __init__(self) -> None:
-        self._processes: dict[str, str] = {}  # By client, if it is not the only one of its process.
-        self._services: dict[str, set[str]] = {}  # By process.
-        self._providers: dict[str, str] = {}  # The latest of each service.
-        self._components: dict[str, None] = {}  # The clients with the role `component`, as an ordered set.
+        self._processes: Recent[str, str] = Recent()  # By client, if it is not the only one of its process.
+        self._services: Recent[str, set[str]] = Recent()  # By process.
+        self._providers: Recent[str, str] = Recent()  # The latest of each service.
+        self._components: Recent[str, None] = Recent()  # The clients with the role `component`, as an ordered set.
 
     def add_status(self, node: int, status: BrokerStatus) -> None:
         """Learn from a broker's `bus.status`.
@@ -67,16 +68,16 @@ class Processes:
         providers: dict[int, list[str]] = {}
         for client in status.parties:
             if client.role == "component":
-                _remember(self._components, f"{client.name}@{node}", None)
-            if client.services:
+                self._components[f"{client.name}@{node}"] = None
+            if names := _list_names(client):
                 address = f"{client.name}@{node}"
                 providers.setdefault(client.pid, []).append(address)
                 self._processes.pop(address, None)
-                for service in client.services:
+                for service in names:
                     self.add_provider(address, service)
         for client in status.parties:
-            if client.pid and not client.services and len(found := providers.get(client.pid, [])) == 1:
-                _remember(self._processes, f"{client.name}@{node}", found[0])
+            if client.pid and not _list_names(client) and len(found := providers.get(client.pid, [])) == 1:
+                self._processes[f"{client.name}@{node}"] = found[0]
 
     def add_call(self, request: Record, response: Record) -> None:
         """Learn from a request and its response."""
@@ -89,8 +90,8 @@ class Processes:
         services = self._services.get(process, set())
         if len(services) < MAX_SERVICES:
             services.add(service)
-        _remember(self._services, process, services)
-        _remember(self._providers, service, process)
+        self._services[process] = services
+        self._providers[service] = process
 
     def process_of(self, client: str) -> str:
         return self._processes.get(client, client)
@@ -144,11 +145,3 @@ class Processes:
         """Name the process that provides a service."""
         provider = self._providers.get(service, "")
         return self.name(provider) if service in self.provides(provider) else service
-
-
-def _remember(table: dict[str, Value], key: str, value: Value) -> None:
-    """Store a value, and forget the one that was stored longest ago if the table is full."""
-    table.pop(key, None)
-    table[key] = value
-    if len(table) > MAX_CLIENTS:
-        del table[next(iter(table))]

@@ -127,7 +127,7 @@ class _Reader:
         self._node = node
         self._taps: dict[int, RecordedTap] = {}
         self._recorded_nodes: set[int] = set()
-        self._other_requests = OpenRequests()
+        self._other_requests = OpenRequests(view.processes)
         self._waiting: list[Record] = []
         self._was_holding = False
         self._lost = 0
@@ -157,8 +157,7 @@ class _Reader:
     def _learn_programs(self, recorded: RecordedMessage) -> None:
         """Learn the names of another node's programs, which may call the selected node."""
         for record in () if recorded.is_metadata else recorded.message.records:
-            if request := self._other_requests.take(record):
-                self._view.processes.add_call(request, record)
+            self._other_requests.take(record)
 
     def _is_selected(self, node: int) -> bool:
         return self._node in (None, str(node), self._view.node_names.names.get(node))

@@ -19,7 +19,8 @@ from ....config.expressions.expression import parse
 from ..filtering.broker_filter import BrokerFilter
 from ..filtering.criteria import Criteria
 from ..filtering.filters import reads_payload
-from ..model.open_requests import OpenRequests
+from ..model.open_requests import OpenRequests, request_key
+from ..model.recent import Recent
 from ..model.shown_names import ShownNames
 from ..views.summary import Summary
 from ..views.view import View
@@ -38,14 +39,13 @@ class NameWait:
         self.held: deque[Record] = deque()
         self._view = view
         self._seconds = seconds
-        self._open_requests = OpenRequests()
+        self._open_requests = OpenRequests(view.processes)
         self._awaited: dict[str, float] = {}  # By client, the time until which its messages are held.
 
     def take(self, records: list[Record], now: float) -> list[Record]:
         """Add the messages up to `now`, and return those that are ready, in order."""
         for record in records:
-            if request := self._open_requests.take(record):
-                self._view.processes.add_call(request, record)
+            self._open_requests.take(record)
         for record in records:
             if record.source not in self._awaited and self._view.processes.is_unnamed_handler(record):
                 self._await_name(record.source, max(record.at, now))
@@ -84,7 +84,7 @@ class Selection:
         self._criteria: Criteria | None = None
         self._pairs = bool(arguments.get("pairs"))
         self._sample = 1
-        self._pending_requests: dict[tuple[str, int], None] = {}
+        self._pending_requests: Recent[tuple[int, str, int], bool] = Recent(MAX_AWAITED_REQUESTS)
         self._matched = self._rejected = self._sampled_out = self._lost = 0
         if self._filter:
             self._split_filter()
@@ -154,11 +154,9 @@ class Selection:
         if self._view.filters_calls:  # A call within the window keeps its response.
             return record.at in self._view.window or record.kind in ("reply", "error")
         if self._pairs and record.kind != "request":
-            if (record.destination, record.id) in self._pending_requests:
-                del self._pending_requests[record.destination, record.id]
-                return True
-            self._rejected += 1
-            return False
+            is_awaited = self._pending_requests.pop(request_key(record), False)
+            self._rejected += not is_awaited
+            return is_awaited
         if record.at not in self._view.window or (self._criteria and not self._criteria.matches(record)):
             self._rejected += 1
             return False
@@ -167,9 +165,7 @@ class Selection:
             self._sampled_out += 1
             return False
         if self._pairs:
-            self._pending_requests[record.source, record.id] = None
-            if len(self._pending_requests) > MAX_AWAITED_REQUESTS:
-                del self._pending_requests[next(iter(self._pending_requests))]
+            self._pending_requests[request_key(record)] = True
         return True
 
 

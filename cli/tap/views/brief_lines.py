@@ -21,6 +21,10 @@ from .view import View, format_clock, format_headers, payload_fields
 
 MAX_REASON_CHARACTERS = 1000
 
+MAX_PAYLOAD_ROWS = 10
+MAX_PAYLOAD_CHARACTERS = 1000
+"""The limits for the text of one body. Data has it whole."""
+
 _NOUNS = {"call": "call", "event": "event", "job": "job step"}
 
 
@@ -83,7 +87,7 @@ class BriefLines:
         if self._view.payloads is None or (job and job.data is None):
             return {}, []
         if job:
-            return {"body": job.data, **binary_field("body", job.data)}, [f"    {format_plain(job.data)}"]
+            return {"body": job.data, **binary_field("body", job.data)}, _format_body(format_plain(job.data))
         fields: dict[str, Any] = {}
         rows = [f"    {format_headers(call.request.headers)}"] if call.request.headers else []
         for record in call.messages:
@@ -91,7 +95,7 @@ class BriefLines:
                 line, text = self._view.account_for(record)
                 is_response = record is call.response
                 fields = payload_fields(fields, line) if is_response else payload_fields(line, {})
-                rows += f"    {'= ' * is_response}{text.strip()}".split("\n") if text.strip() else []
+                rows += _format_body("= " * is_response + text.strip()) if text.strip() else []
         return fields, rows
 
 
@@ -103,6 +107,15 @@ def terminal_width() -> int | None:
 def _wrap(text: str, indent: str) -> list[str]:
     width = max(terminal_width() or sys.maxsize, 2 * len(indent))
     return textwrap.wrap(text, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
+
+
+def _format_body(text: str) -> list[str]:
+    """Return the rows of a body, or of its beginning if it is long."""
+    shown = "\n".join(text[:MAX_PAYLOAD_CHARACTERS].split("\n")[:MAX_PAYLOAD_ROWS])
+    rows = f"    {shown}".split("\n")
+    if shown != text:
+        rows.append(f"    … {len(text) - len(shown)} more characters; --brief -o json shows all")
+    return rows
 
 
 def _format_outcome(entry: Entry) -> str:

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from ....bus.streams import is_stream
 from ....config.utilities.control_characters import one_line
-from ..model.calls import GRACE_SECONDS
-from ..model.open_requests import latency_ms
+from ..model.calls import Call
+from ..model.open_requests import latency_ms, request_key
 from .view import View, format_ending, format_message, format_route, format_sighting, payload_fields
 
 if TYPE_CHECKING:
@@ -42,11 +42,11 @@ class PairView(View):
             self._hidden_count += record.kind == "request"
             return
         if record.kind == "request":
-            self._pending_requests[record.node, record.source, record.id] = record
+            self._pending_requests[request_key(record)] = record
             return
-        request = self._pending_requests.pop((record.node, record.destination, record.id), None)
+        request = self._pending_requests.pop(request_key(record), None)
         exchange = (request, record) if request else (record,)
-        if not (request and _is_late(request, record)) and self.hide(*exchange):
+        if not (request and Call(request, record).is_late) and self.hide(*exchange):
             return
         line, text = self.pair(request, record)
         if line.get("latency_ms", 0.0) >= self._min_latency_ms:
@@ -55,12 +55,7 @@ class PairView(View):
             self._faster_count += 1
 
     def until(self, at: float) -> None:
-        expired = [
-            key
-            for key, request in self._pending_requests.items()
-            if request.budget and request.at + request.budget + GRACE_SECONDS < at
-        ]
-        for key in expired:
+        for key in [key for key, request in self._pending_requests.items() if Call(request).has_timed_out(at)]:
             if not self.full:
                 self.print(*self.pair(self._pending_requests.pop(key), None))
 
@@ -100,7 +95,7 @@ class PairView(View):
             return {**line, "answer": missing}, self._format_pair(line, first.at, outcome) + body
         response_line, response_body = self.account_for(response)
         seconds = response.at - request.at
-        late = _is_late(request, response)
+        late = Call(request, response).is_late
         line |= {"answer": response.kind, "latency_ms": latency_ms(request, response), "late": late}
         line["answer_size"] = response.size
         line |= payload_fields(line, response_line)
@@ -111,7 +106,3 @@ class PairView(View):
     def _format_pair(self, line: dict[str, Any], at: float, outcome: str) -> str:
         sighting, route = format_sighting(line, at, self.node_names), format_route(line, self.node_names)
         return one_line(f"{sighting} {route}  {line['topic']}  {outcome}{format_ending(line)}")
-
-
-def _is_late(request: Record, response: Record) -> bool:
-    return 0 < request.budget < response.at - request.at

@@ -110,7 +110,7 @@ class View:
         """Whether output has failed, e.g. on a full disk."""
         self.node_names = NodeFormatter()
         self.payloads = Payloads(self.node_names) if payload else None
-        self._open_requests = OpenRequests()
+        self._open_requests = OpenRequests(self.processes)
         self._max_lines = max_lines
         self._gaps: deque[Gap] = deque(maxlen=MAX_GAPS)
         self._unmarked: dict[int, Gap] = {}  # By node, the gap to mark on its next message.
@@ -163,8 +163,7 @@ class View:
     def take(self, record: Record) -> None:
         """Process the next message."""
         self.report_missed(record.lost)
-        if request := self._open_requests.take(record):
-            self.processes.add_call(request, record)
+        request = self._open_requests.take(record)
         if self.hide(record):
             return
         line, body = self.account_for(record)
