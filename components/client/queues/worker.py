@@ -34,6 +34,7 @@ from ....errors import BadArguments, CoveyError, Denied, Timeout
 from ...interfaces.queue import (
     LEASE_SECONDS,
     MAX_WAIT_SECONDS,
+    RECORDED_BATCH_BYTES,
     RENEW_SECONDS,
     TIMEOUT_GRACE_SECONDS,
     Claim,
@@ -65,13 +66,14 @@ BACKOFF_SECONDS = (1.0, 60.0)
 
 
 def _select_outcomes(unreported: dict[Claim, Outcome]) -> dict[Claim, Outcome]:
-    """Return the first outcomes, up to and including the one that reaches `MAX_OUTCOME_BYTES`."""
+    """Return the first outcomes, up to and including the one that reaches the limit in bytes."""
+    limit = RECORDED_BATCH_BYTES if any(outcome.error for outcome in unreported.values()) else MAX_OUTCOME_BYTES
     selected = {}
     size = 0
     for claim, outcome in unreported.items():
         selected[claim] = outcome
         size += len(encode_item(outcome))
-        if size >= MAX_OUTCOME_BYTES:
+        if size >= limit:
             break
     return selected
 
@@ -270,7 +272,11 @@ class Worker:
         """Once the queue seems empty, make one long poll for a ready job. If there is one, prompt an exchange."""
         await self._changed.until(lambda: not self._claims.may_get_more)
         methods = call_queue(self._bus, timeout=MAX_WAIT_SECONDS + CALL_TIMEOUT_SECONDS)
-        if await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS):
+        try:
+            has_job = await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS, worker=self._id)
+        except BadArguments:  # A node lacks `DcmCapability.QUEUE_OFFERS`.
+            has_job = await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS)
+        if has_job:
             self._claims.may_get_more = True
             self._changed.notify()
 
