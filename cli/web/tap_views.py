@@ -14,10 +14,11 @@ from ...config.expressions.expression import quote
 from ...errors import Malformed
 from ..core.options import Settings
 from ..core.output import Stream, to_json, truncate
+from ..tap.model.calls import Call
 from ..tap.model.entries import Entry
 from ..tap.model.work import trace_arguments
 from ..tap.views.brief import BriefView
-from ..tap.views.trace import TraceView
+from ..tap.views.trace import Span, TraceView
 from ..tap.views.view import View
 from .call_map import CallMap
 
@@ -190,6 +191,11 @@ class StepsView(TraceView):
         self._remaining_bytes -= size
         return super().account_for(record)
 
+    def _step(self, span: Span) -> tuple[dict[str, Any], str]:
+        line, text = super()._step(span)
+        call = Call(span.first, span.response) if span.response else Call.from_record(span.first)
+        return line | {"entry": Entry(call, line["from"], span.job).data(self.node_names)}, text
+
     def warn(self, text: str) -> None:
         self._warnings.append(text.removeprefix("warning: "))
 
@@ -197,7 +203,7 @@ class StepsView(TraceView):
         """The page says so."""
 
     def trace(self) -> dict[str, Any]:
-        """Return the lines of `covey tap --trace` as `data`, and `warnings`."""
+        """Return the lines of `covey tap --trace` as `data`, each with its brief `entry`, and `warnings`."""
         if self.lines > MAX_TRACE_STEPS:
             self.warn(f"only the first {MAX_TRACE_STEPS} of {self.lines} steps are shown")
         return {"data": self._collector.lines[:MAX_TRACE_STEPS], "warnings": self._warnings}

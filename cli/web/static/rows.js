@@ -19,21 +19,28 @@ const delivery = (row) => [
   row.headers && ["Headers", h("pre", json(row.headers, 2))],
 ];
 
-/** A call, an event or a step of a job, as `covey tap --brief` has it. */
+const outcomeOf = ({ outcome, failed, undelivered, late, attempt, attempts }) => [
+  badge(outcome, failed ? "bad" : undelivered ? "warn" : tone(outcome)),
+  late && badge("late", "warn"),
+  (attempt > 1 || (failed && attempts > 1)) && muted(` ${attempt}/${attempts}`),
+];
+
+/** A call, an event or a step of a job, as `covey tap --brief` has it. A trace gives its own `time`, `depth` and `bodies`. */
 export function entryRow(entry, onclick) {
-  const { topic, source, id, node, outcome, attempts } = entry;
+  const { topic, source, id, node, depth, time = clock(entry.at, true) } = entry;
   const filter = `topic == ${JSON.stringify(topic)} && id == ${id} && (source == "${source}" || destination == "${source}")`;
   const messages = href("bus", { view: "messages", period: "recent", node, filter, payload: app.about.trusted });
+  const style = `padding-left: ${Math.min(depth ?? 0, 12)}em`;
   return h("details.entry", { "data-key": entry.key },
     h("summary", { onclick },
-      h("span.time.muted", clock(entry.at, true)),
-      h("span.way", way(entry.from, entry.to)),
+      h("span.number.muted", time),
+      h("span.way", { style }, way(entry.from, entry.to)),
       h("span.topic", oneLine(entry.what)),
-      h("span.outcome", badge(outcome, entry.failed ? "bad" : entry.undelivered ? "warn" : tone(outcome)), attempts > 1 && muted(` ${entry.attempt}/${attempts}`), entry.late && badge("late", "warn")),
+      h("span.outcome", outcomeOf(entry)),
       h("span.latency.number", entry.latency_ms != null && ms(entry.latency_ms)),
-      h("span.number", traceLink(entry.cause, `trace ${entry.trace}`)),
-      entry.failed && entry.error?.message && h("span.cause", clip(entry.error.message, 500))),
-    facts([entry.job && ["Job", entry.job], ...delivery(entry), ["Messages", h("a", { href: messages }, topic)]]));
+      h("span.number", depth == null && traceLink(entry.cause, `trace ${entry.trace}`)),
+      entry.failed && entry.error?.message && h("span.cause", { style }, clip(reason(entry), 500))),
+    facts([entry.job && ["Job", entry.job], ...delivery(entry), ...(entry.bodies ?? []), ["Messages", h("a", { href: messages }, topic)]]));
 }
 
 export function messageRow(message, onclick) {

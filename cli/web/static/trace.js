@@ -2,11 +2,11 @@
 
 import { h, svg } from "./dom.js";
 import { bytes, clip, json, ms, plural } from "./format.js";
+import { entryRow } from "./rows.js";
 import { app, changed, href, nodeName, query, recordedNames, withNodeName } from "./state.js";
-import { badge, command, empty, facts, heading, loaded, muted, panel, scrolling } from "./widgets.js";
+import { command, empty, heading, loaded, muted, panel, scrolling } from "./widgets.js";
 
 const [GUTTER, HEAD, ROW] = [76, 84, 32];
-const OUTCOMES = { reply: "ok", none: "no response", awaited: "no response yet" };
 
 export function trace({ cause = "", routine }) {
   const { recording } = app.about;
@@ -30,7 +30,9 @@ function stepsOf(lines) {
   // Date keeps only milliseconds, and the timestamps have six decimals.
   const time = (at) => Date.parse(at.slice(0, 19) + "Z") + Number(at.slice(19, -1)) * 1000;
   const first = Math.min(...lines.map((line) => time(line.at)));
-  return lines.map((line) => ({ ...line, from: withNodeName(line.from), to: withNodeName(line.to), start: time(line.at) - first }));
+  // A worker asks for jobs before they are added, and gets them with the response.
+  const start = (line) => time(line.at) - first + (line.job?.outcome === "started" ? line.latency_ms : 0);
+  return lines.map((line) => ({ ...line, from: withNodeName(line.from), to: withNodeName(line.to), start: start(line) }));
 }
 
 /** Return the arrows in order of time. Clock offsets cannot put a call before its parent, or a response before its call. */
@@ -38,10 +40,12 @@ function arrowsOf(steps) {
   const parents = [];
   return steps.flatMap((step) => {
     const at = (parents[step.depth] = Math.max(step.start, parents[step.depth - 1] ?? 0));
-    const call = { step, at, from: step.from, to: step.to, text: step.topic, kind: step.kind };
-    if (step.latency_ms == null) return [call];
-    const text = `${step.error?.code ?? OUTCOMES[step.answer] ?? step.answer} · ${ms(step.latency_ms)}`;
-    return [call, { step, at: at + step.latency_ms, from: step.to, to: step.from, text, kind: step.expected ? "reply" : step.answer, call }];
+    const { job, what, outcome, failed } = step.entry;
+    const call = { step, at, from: step.from, to: step.to, text: job ? `${what} ${outcome}` : step.topic, kind: job && failed ? "error" : step.kind };
+    if (job && outcome === "started") return [{ ...call, from: step.to, to: step.from }];
+    if (job || step.latency_ms == null) return [call];
+    const text = `${outcome} · ${ms(step.latency_ms)}`;
+    return [call, { step, at: at + step.latency_ms, from: step.to, to: step.from, text, kind: failed ? "error" : "reply", call }];
   }).sort((a, b) => a.at - b.at);
 }
 
@@ -83,35 +87,18 @@ function diagram(steps) {
     groups.map(band), lanes.map(lifeline), arrows.filter((one) => one.call).map(activity), arrows.map(arrow));
 }
 
-function outcome({ kind, id, answer, latency_ms, expected, undelivered }) {
-  if (kind !== "request") return undelivered?.split(/[:,]/)[0] ?? kind;
-  if (expected) return OUTCOMES.reply;
-  return id || latency_ms != null ? OUTCOMES[answer] ?? answer : "one-way";
-}
-
 /** Each step opens to show its bodies. An error's code and message are always visible. */
 function stepList(steps) {
   const body = (step, name, size) =>
     name in step ? h("pre", json(step[name], 2)) : muted(`${bytes(size)}, ${app.about.trusted ? "not available here" : "shown only with the token"}`);
-  const item = (step) =>
-    h("details.step",
-      h("summary",
-        h("span.number.muted", `+${ms(step.start)}`),
-        h("span.topic", { style: `padding-left: ${Math.min(step.depth, 12)}em` }, step.topic),
-        h("span.way", step.from, step.to && [muted(" → "), step.to]),
-        h("span", badge(outcome(step))),
-        h("span.latency.number", step.latency_ms != null && ms(step.latency_ms)),
-        step.error && h("span.cause", { style: `padding-left: ${Math.min(step.depth, 12)}em` }, h("b", step.error.code), `: ${clip(step.error.message, 500)}`)),
-      facts([
-        ["Addresses", [withNodeName(step.source), step.destination && ` → ${withNodeName(step.destination)}`]],
-        step.error?.hint && ["Hint", step.error.hint],
-        step.headers && ["Headers", h("pre", json(step.headers, 2))],
-        [step.kind === "request" ? "Request" : "Body", body(step, "body", step.size)],
-        step.answer_size != null && ["Response", body(step, "answer_body", step.answer_size)],
-      ]));
+  const bodies = (step) => [
+    [step.kind === "request" ? "Request" : "Body", body(step, "body", step.size)],
+    step.answer_size != null && ["Response", body(step, "answer_body", step.answer_size)],
+  ];
+  const item = (step) => entryRow({ ...step, ...step.entry, to: step.job?.queue ?? step.to, latency_ms: step.entry.latency_ms, time: `+${ms(step.start)}`, bodies: bodies(step) });
   const unexplained = steps.some((step) => step.answer === "error" && !step.error?.message);
   return [
     h("div", unexplained && h("p.notice.plain", "Error messages and bodies need the URL with the token, and the admin role.")),
-    h("div", steps.map(item)),
+    h(".rows", steps.map(item)),
   ];
 }
