@@ -147,6 +147,11 @@ class Segments:
         """Mark a time during which a node could not be reached."""
         self._write_metadata(node, GAP_TOPIC, dict(gap))
 
+    def flush(self) -> None:
+        """Pass what is buffered to the kernel, where readers see it and it outlasts this process."""
+        if self._file and not self._file.closed:
+            self._file.flush()
+
     def close(self) -> None:
         """Close the file."""
         if self._file:

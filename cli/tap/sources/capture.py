@@ -347,6 +347,10 @@ class Capture:
 
     def _flush(self) -> None:
         taps = {tap.node: tap for tap in self.taps}
+        if self._live and (seconds := self.view.max_merge_seconds):
+            for tap in self.taps:
+                if not (tap.counters.waiting or tap.selection.is_holding):
+                    self.timeline.add(tap.node, [], time.time() + tap.clock_offset - seconds)
         for record in self.timeline.pop_ready():
             if self.view.full:
                 taps[record.node].beyond_count += 1

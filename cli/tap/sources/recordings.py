@@ -31,6 +31,7 @@ class RecordingView(View):
     """Writes every message into segments instead of printing it."""
 
     summary_verb = "recorded"
+    max_merge_seconds = 0.35  # With a fetch's wait, a message is in the file within a second.
 
     def __init__(self, segments: Segments, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -44,9 +45,8 @@ class RecordingView(View):
         try:
             states = await call_all(lambda broker: broker.tap_state())
             if states or not self._segments.paths:  # During an outage, the current segment stays open.
-                self._segments.open(states)
-        except OSError as error:
-            raise self._write_error(error) from None
+                with self._writing():
+                    self._segments.open(states)
         finally:
             self._rotating = False
 
@@ -66,10 +66,19 @@ class RecordingView(View):
     def gap(self, gap: Gap) -> None:
         super().gap(gap)
         if self._segments.paths:
-            try:
+            with self._writing():
                 self._segments.gap(gap.node, vars(gap))
-            except OSError as error:
-                raise self._write_error(error) from None
+
+    def until(self, at: float) -> None:
+        with self._writing():
+            self._segments.flush()
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise self._write_error(error) from None
 
     def _write_error(self, error: OSError) -> CoveyError:
         self.output_failed = True

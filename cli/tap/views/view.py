@@ -89,6 +89,9 @@ class View:
     filters_calls = False
     """Whether it applies the filter itself, to requests together with their responses."""
 
+    max_merge_seconds = 0.0
+    """How long live messages wait for a silent node's, to be merged with them by time. 0 means until it fails."""
+
     summary_verb = "showed"
 
     def __init__(self, stream: Stream, payload: bool = False, max_lines: int | None = None) -> None:
