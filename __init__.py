@@ -67,6 +67,7 @@ if TYPE_CHECKING:
     from .components.client.operations.nodes import Nodes as Nodes
     from .components.client.operations.overview import Overview as Overview
     from .components.client.operations.restart import Restarted as Restarted
+    from .components.client.operations.waiting import polling as polling
     from .components.client.queues.api import Job as Job
     from .components.client.queues.api import Queue as Queue
     from .components.client.queues.handler import RunningJob as RunningJob
@@ -167,6 +168,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Offloaded", "Request", "Requests", "Service", "verb"), "bus.rpc.services.service"),
     "Interface": "bus.rpc.typed.interface",
     "headers": "bus.rpc.header_context",
+    "polling": "components.client.operations.waiting",
     **dict.fromkeys(("Message", "Middleware"), "bus.rpc.middleware"),
     "RetryDelay": "bus.rpc.timing.retry_delay",
     "Stream": "bus.rpc.streams.reader",

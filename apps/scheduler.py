@@ -77,7 +77,8 @@ class Scheduler:
         delay = covey.RetryDelay(0.1, CHECK_SECONDS)
         while True:
             try:
-                seconds = await self.check()
+                with covey.polling(self._bus):
+                    seconds = await self.check()
             except covey.CoveyError as error:
                 await delay.wait_after(error, log, f"schedule the jobs of '{self._plan.name}'")
             else:

@@ -36,6 +36,9 @@ MAX_CONCURRENT_REQUESTS = 1000
 FIRST_RECEIPT_ID = 1 << 52
 """Ids from here on are chosen by brokers, to learn when a worker has finished a one-way request."""
 
+ROUTINE_MARK = "routine"
+"""In a response's `request_ids`, it says that the method is declared as routine. Releases up to 0.8.0 pass it on."""
+
 MAX_CLIENTS = 4000
 """Maximum clients per node. Each needs a file descriptor."""
 

@@ -18,7 +18,7 @@ import msgspec
 
 from ...errors import InvalidFile, Malformed
 from .. import codec
-from ..messages import Envelope, Kind, NodeInfo
+from ..messages import ROUTINE_MARK, Envelope, Kind, NodeInfo
 from . import pcapng
 from .record import CapturedMessage, Record, TapCounters, TapState
 
@@ -183,6 +183,7 @@ class Segments:
                 compressed=record.compressed,
                 welcome=is_metadata,  # In a recording, the flag of retained events marks metadata.
                 causes=(record.cause,) if record.cause else (),
+                request_ids=(ROUTINE_MARK,) if record.declared_routine else (),
                 headers=(record.headers,) if record.headers else (),
             )
         )
@@ -256,6 +257,8 @@ def _decode_packet(packet: pcapng.Packet, node: int) -> RecordedMessage | None:
     message = CapturedMessage(
         packet.at, node, packet.direction, envelope, envelope.source, body, packet.size - body_start
     )
+    if envelope.request_ids == (ROUTINE_MARK,):  # In a recording, requests have the mark too.
+        message.routine_topics = {envelope.topic}
     if packet.comment.startswith(_UNDELIVERED):
         message.undelivered = packet.comment.removeprefix(_UNDELIVERED)
     return RecordedMessage(message, packet.lost, envelope.welcome)

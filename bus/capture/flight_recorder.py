@@ -10,22 +10,25 @@ three stores, which a replay merges by time:
 A response has the topic and the trace id of its request, so both go to the same store. Messages are stored without
 copying, and only the bodies of routine errors are decoded.
 
-`config/utilities/routine.py` defines routine traffic. A *fault* is an unexpected error response.
+`config/utilities/routine.py` defines routine traffic and its faults.
 """
 
 from __future__ import annotations
 
 import heapq
 import time
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Container, Iterator
+from itertools import cycle
 from typing import Any
 
 from ...config.utilities.routine import is_routine_traffic, routine_causes
+from ..codec import MAX_BATCH_ITEMS, is_valid_envelope
 from ..messages import RESPONSE_KINDS, Envelope
-from ..transport.priorities import SMALL_BYTES
+from ..transport.priorities import SMALL_BYTES, without_user_label
 from .message_ring import BLOCK_BYTES, ENTRY_OVERHEAD_BYTES, Block, Entry, MessageRing
 from .record import CapturedMessage, Record, RecordedPeriods
-from .routine_faults import FAULT_BYTES, Call, RoutineFaults, is_fault
+from .routine_faults import FAULT_BYTES, Call, RoutineFaults
 
 CAPACITY_BYTES = 8 * 1024 * 1024
 """Capacity of all three stores before compression, including overhead."""
@@ -42,6 +45,9 @@ MAX_STORED_BODY_BYTES = 64 * 1024
 MAX_UNSORTED_MESSAGES = 64
 """Small messages are sorted into the stores in runs of this many, which is faster and delays few of them."""
 
+MAX_COUNTED_TOPICS = 1000
+"""Topics whose routine responses are counted."""
+
 TAP_TOPIC_PREFIX = "bus.tap_"
 """Topic prefix of the taps' own traffic, which is never captured."""
 
@@ -52,12 +58,15 @@ class Replay:
     Until `routine_since`, the only routine traffic in it is that of the `failed` calls.
     """
 
-    def __init__(self, stores: list[list[Block]], node: int, routine_since: float, failed: set[Call]) -> None:
+    def __init__(
+        self, stores: list[list[Block]], node: int, routine_since: float, failed: set[Call], declared: Container[str]
+    ) -> None:
         self._entries = heapq.merge(*map(_read_blocks, stores), key=lambda entry: entry.at)
         self._count = sum(block.count for blocks in stores for block in blocks)
         self._node = node
         self._routine_since = routine_since
         self._failed_calls = failed
+        self._declared = declared
         self._clock_offset = time.time() - time.monotonic()
 
     def __len__(self) -> int:
@@ -70,22 +79,24 @@ class Replay:
         self._count -= 1
         entry = next(self._entries)
         message = entry.decode(self._node, self._clock_offset)
-        if message.count == 1 or entry.at > self._routine_since:
+        message.routine_topics = self._declared
+        if entry.at > self._routine_since:
             return message
-        # A batch can have routine requests whose replies were evicted. They would look as if they had got none.
+        # Among the users' messages are routine requests that shared a batch, or came before their method's first reply.
+        # Their replies were evicted, so they would look as if they had got none.
         return message.with_records([record for record in message.records if self._outlasts_routine(record)])
 
     def _outlasts_routine(self, record: Record) -> bool:
         """Whether an item is kept longer than routine traffic: a user's message, a fault or a fault's request."""
-        if not is_routine_traffic(record.topic, record.cause):
-            return True
-        return is_fault(record) or (record.source, record.id) in self._failed_calls
+        return not record.is_routine or record.has_fault or (record.source, record.id) in self._failed_calls
 
 
 class Recorder:
-    """Keep the newest messages of each store."""
+    """Keep the newest messages of each store. `declared` has the topics that providers have declared as routine."""
 
-    def __init__(self) -> None:
+    def __init__(self, declared: Container[str] = ()) -> None:
+        self._declared = declared
+        self._routine_responses: Counter[str] = Counter()
         self._users = MessageRing()
         self._routine = MessageRing()
         self._faults = RoutineFaults()
@@ -120,22 +131,41 @@ class Recorder:
         # This runs for every message, so the usual cases avoid calling Python functions.
         causes = envelope.causes
         if envelope.abouts or len(causes) > 1:
-            is_routine = _is_routine_batch(envelope, source)
-        elif causes:
-            is_routine = causes[0].startswith(routine_causes(envelope.topic))
-        else:  # The trace id begins with the caller's address.
-            caller = envelope.destination if envelope.kind in RESPONSE_KINDS else source
-            is_routine = caller.startswith(routine_causes(envelope.topic))
+            is_routine = self._is_routine_batch(envelope, source)
+        else:  # A missing trace id would begin with the caller's address.
+            cause = causes[0] if causes else envelope.destination if envelope.kind in RESPONSE_KINDS else source
+            is_routine = cause.startswith(routine_causes(envelope.topic)) or envelope.topic in self._declared
         ring = self._users
         if is_routine:
             ring = self._routine
             if envelope.ids or envelope.kind in RESPONSE_KINDS:  # Heartbeats and replication have no response.
                 self._faults.observe(envelope, entry)
+            if envelope.kind in RESPONSE_KINDS:
+                self._add_to_counts(envelope)
         ring.newest.append(entry)
         ring.newest_bytes += len(entry.envelope_frame) + body_size + ENTRY_OVERHEAD_BYTES
         if ring.newest_bytes >= BLOCK_BYTES:
             ring.close_block()
             self._evict()
+
+    def _is_routine_batch(self, envelope: Envelope, source: str) -> bool:
+        """Whether every item of a batch is routine. An item without a trace id is judged by its caller's address."""
+        if not is_valid_envelope(envelope):  # Messages that the broker rejects are captured too.
+            return False
+        caller = envelope.destination if envelope.kind in RESPONSE_KINDS else source
+        items = zip(_list_item_topics(envelope), cycle(envelope.causes or ("",)))
+        return all(is_routine_traffic(topic, cause or caller, self._declared) for topic, cause in items)
+
+    def _add_to_counts(self, envelope: Envelope) -> None:
+        counts = self._routine_responses
+        for topic in map(without_user_label, _list_item_topics(envelope)):
+            if topic in counts or len(counts) < MAX_COUNTED_TOPICS:
+                counts[topic] += 1
+
+    def count_routine_responses(self) -> Counter[str]:
+        """Return how many responses it has stored as routine, by topic."""
+        self._sort_into_stores()
+        return self._routine_responses
 
     def _evict(self) -> None:
         while self._users.block_bytes > _FULL_BLOCKS_BYTES - ROUTINE_RESERVE_BYTES:
@@ -176,29 +206,13 @@ class Recorder:
         # Later faults are still among the routine traffic.
         if faults := [entry for entry in self._faults.entries() if since < entry.at <= routine_since]:
             stores.append([Block.of(faults)])
-        return Replay(stores, node, routine_since, self._faults.calls())
+        return Replay(stores, node, routine_since, self._faults.calls(), self._declared)
 
 
-def _is_routine_batch(envelope: Envelope, source: str) -> bool:
-    """Whether every item of a batch is routine. The items may differ in topic and in trace id (`causes`).
-
-    An item without a trace id is judged by its caller's address. The envelope may be invalid, and an item whose topic
-    cannot be found is not routine.
-    """
-    caller = envelope.destination if envelope.kind in RESPONSE_KINDS else source
-    causes = envelope.causes or ("",)
-    # If the items differ in kind, topic, cluster or timeout, `abouts` lists those variants, and `which` has one index
-    # into that list per item. Otherwise both are empty.
-    for index in range(max(len(causes), len(envelope.which))):
-        try:
-            # A variant is (kind, topic, cluster, timeout).
-            topic = envelope.item_variant(index)[1] if envelope.abouts else envelope.topic
-        except IndexError:
-            return False
-        cause = causes[index % len(causes)]  # There is one trace id for all items, or one for each.
-        if not is_routine_traffic(topic, cause or caller):
-            return False
-    return True
+def _list_item_topics(envelope: Envelope) -> list[str]:
+    if envelope.abouts:  # The batch is mixed. A variant is (kind, topic, cluster, timeout).
+        return [envelope.abouts[index][1] for index in envelope.which]
+    return [envelope.topic] * min(envelope.count, MAX_BATCH_ITEMS)
 
 
 def _read_blocks(blocks: list[Block]) -> Iterator[Entry]:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Container
 from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
 import msgspec
 
+from ...config.utilities.routine import is_fault, is_routine_traffic
 from ...errors import Malformed, TooLarge
 from .. import codec
 from ..headers import check_received_headers, decoded_size
@@ -29,6 +31,7 @@ class Record(msgspec.Struct, frozen=True):
     (0: none). `lost` counts the matching items dropped just before this one.
     `undelivered` says why an event reached nobody. `error` has an error's code, and for an admin its message and hint.
     `headers` are as confidential as the body, and are empty for a reader who does not get bodies.
+    `declared_routine` tells that the provider has declared the method as routine.
     """
 
     at: float
@@ -48,6 +51,19 @@ class Record(msgspec.Struct, frozen=True):
     undelivered: str = ""
     error: dict[str, str] | None = None
     headers: dict[str, str] = {}
+    declared_routine: bool = False
+
+    @property
+    def is_routine(self) -> bool:
+        """Whether it belongs to routine traffic, whatever its outcome."""
+        return self.declared_routine or is_routine_traffic(self.topic, self.cause)
+
+    @property
+    def has_fault(self) -> bool:
+        """Whether it was refused or dropped, or is an error that normal operation does not have."""
+        if self.kind == "error":
+            return is_fault(self.topic, self.cause, (self.read_error() or {}).get("code"))
+        return self.undelivered.startswith(("refused", "dropped"))
 
     @property
     def payload_bytes(self) -> int:
@@ -95,6 +111,9 @@ class TapState(msgspec.Struct, frozen=True):
 
 class CapturedMessage:
     """A message captured on `node`. If it was too large to keep, `body` is None and only `size` is known."""
+
+    routine_topics: Container[str] = frozenset()
+    """The methods that their providers have declared as routine."""
 
     def __init__(
         self,
@@ -174,6 +193,7 @@ class CapturedMessage:
                     budget=timeout if 0 < timeout < float("inf") else 0.0,
                     undelivered=self.undelivered,
                     headers=envelope.item_headers(index) if has_headers else {},
+                    declared_routine=topic in self.routine_topics,
                 )
             )
         return records

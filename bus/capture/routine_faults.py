@@ -7,10 +7,8 @@ from collections import OrderedDict, deque
 
 import msgspec
 
-from ...config.utilities.routine import is_expected_error
 from ..messages import Envelope, Kind
 from .message_ring import Entry
-from .record import Record
 
 FAULT_BYTES = 512 * 1024
 """Capacity for the faults and their requests."""
@@ -40,7 +38,7 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 class RoutineFaults:
-    """The newest faults. A fault is an error that is not expected."""
+    """The newest faults."""
 
     def __init__(self) -> None:
         self.evicted_until = -math.inf
@@ -79,7 +77,7 @@ class RoutineFaults:
 
     def _keep_if_fault(self, error: Entry) -> None:
         """Store an unexpected error with the requests that it answers, and evict the oldest faults to make room."""
-        calls = [(record.destination, record.id) for record in error.decode().records if is_fault(record)]
+        calls = [(record.destination, record.id) for record in error.decode().records if record.has_fault]
         if not calls:
             return
         requests = [self._open_requests[call] for call in calls if call in self._open_requests]
@@ -90,11 +88,6 @@ class RoutineFaults:
             oldest = self._faults.popleft()
             self._bytes -= oldest.size
             self.evicted_until = oldest.entries[-1].at
-
-
-def is_fault(record: Record) -> bool:
-    """Whether an item is an unexpected error. Expected errors include a missing key and a cancelled long poll."""
-    return record.kind == "error" and not is_expected_error(record.topic, (record.read_error() or {}).get("code"))
 
 
 def _distinct(entries: list[Entry]) -> list[Entry]:

@@ -78,7 +78,8 @@ class Broker:
         self.settings = settings
         self.endpoint = f"inproc://covey-broker-{os.getpid()}-{next(_inproc_names)}"
         self.router = router = Router(settings.reserved)
-        self.capture = Capture(router.directory, Redaction(settings.secret, settings.hidden))
+        redaction = Redaction(settings.secret, settings.hidden)
+        self.capture = Capture(router.directory, redaction, router.exchange.responses.routine_topics)
         self.taps = self.capture.taps
         self.recorder = self.capture.recorder
         self._lost_sends = LostSends()

@@ -221,7 +221,9 @@ class BrokerService:
     @verb()
     def latencies(self, *, side: Side = "both") -> dict[str, LatencyHistogram]:
         """Return latency histograms by method since startup. `side` selects the requests made here or served here."""
-        return self._broker.router.exchange.latencies.state(side)
+        self._broker.capture.store_noted()
+        routine = self._broker.recorder.count_routine_responses() if side == "both" else None  # It knows no sides.
+        return self._broker.router.exchange.latencies.state(side, routine)
 
     @verb(Role.COMPONENT)
     def know_classes(self, *, classes: list[dict[str, Any]]) -> None:

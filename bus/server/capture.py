@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Container
 from typing import Any
 
 from .. import codec
@@ -28,11 +29,12 @@ Noted = tuple[str, Envelope, bytes, str, Any, float, str]
 class Capture:
     """Before it routes a message, the broker only appends it to `noted`, which keeps it ahead of its consequences."""
 
-    def __init__(self, directory: Directory, redaction: Redaction) -> None:
+    def __init__(self, directory: Directory, redaction: Redaction, routine_topics: Container[str]) -> None:
         self.taps = Taps(redaction)
-        self.recorder = Recorder()
+        self.recorder = Recorder(routine_topics)
         self.noted: list[Noted] = []
         self._directory = directory
+        self._routine_topics = routine_topics
 
     def store_noted(self) -> None:
         """Pass on the noted messages, except those of the taps themselves, and the calls that read streams."""
@@ -49,7 +51,9 @@ class Capture:
             if self.taps:
                 node = self._directory.node.number
                 arrived_at = time.time() - (time.monotonic() - now)
-                self.taps.offer(CapturedMessage(arrived_at, node, direction, envelope, source, body, 0, undelivered))
+                message = CapturedMessage(arrived_at, node, direction, envelope, source, body, 0, undelivered)
+                message.routine_topics = self._routine_topics
+                self.taps.offer(message)
 
     def store(self, direction: str, envelope: Envelope, body: bytes) -> None:
         """Pass on a message that no socket of the broker has received, such as one of its own errors."""

@@ -129,12 +129,14 @@ class LatencyHistogram(Result, frozen=True):
     """The responses to one method. `steps` are pairs of a bucket and its count.
 
     `recent_steps` has only the responses of the last 10 to 20 seconds. Up to 0.6.0, a broker does not send it.
+    `routine` counts the responses that were routine traffic. Up to 0.8.0, a broker does not send it.
     """
 
     errors: int
     unanswered: int
     steps: list[tuple[int, int]]
     recent_steps: Maybe[list[tuple[int, int]]] = UNSET
+    routine: Maybe[int] = UNSET
 
 
 class TapAttached(Result, frozen=True):

@@ -8,7 +8,7 @@ from functools import partial
 import click
 
 from ...config.utilities.install_hints import install_hint, requirements_of
-from ...config.utilities.routine import is_long_poll, is_routine_topic
+from ...config.utilities.routine import is_long_poll
 from ..core.command_types import standalone_command
 from ..core.options import DURATION, settings
 from ..core.output import Stream, print_blocks, print_note
@@ -61,11 +61,7 @@ def command(every: float, count: int | None, recording: str | None, long_polls: 
             screen = False
 
     async def show(source: SampleSource, interval: float) -> int:
-        take_sample = source
-        if hides_routine:
-            take_sample = partial(_set_routine_aside, source, long_polls)
-        elif not (long_polls or routine):
-            take_sample = partial(_without_long_polls, source)
+        take_sample = source if long_polls or routine else partial(_without_long_polls, source)
         if not screen:
             await _print(take_sample, stream, interval, count)
             return 0
@@ -77,7 +73,7 @@ def command(every: float, count: int | None, recording: str | None, long_polls: 
         return app.return_code or 0
 
     async def watch(session: Session) -> int:
-        sampler = LiveSampler(session, counts_own_listing=not hides_routine, samples_queues=is_table)
+        sampler = LiveSampler(session, hides_routine=hides_routine, long_polls=long_polls, samples_queues=is_table)
         if not screen:
             await sampler.sample()  # This is the baseline for the first sample.
         return await show(sampler.sample, every)
@@ -92,25 +88,11 @@ def command(every: float, count: int | None, recording: str | None, long_polls: 
 
 
 async def _without_long_polls(take_sample: SampleSource) -> Sample | None:
+    """Leave out the long polls. On a terminal, those that have failed stay."""
     sample = await take_sample()
-    return sample and sample | {"services": [row for row in sample["services"] if not is_long_poll(row["topic"])]}
-
-
-async def _set_routine_aside(take_sample: SampleSource, long_polls: bool) -> Sample | None:
-    """Move the routine methods from `services` to `routine`. The figures do not tell who has called a method."""
-    sample = await take_sample()
-    if sample is None:
-        return None
-    shown, hidden = [], []
-    for row in sample["services"]:
-        has_failed = row["errors"] or row["unanswered"]
-        asked_for = long_polls and is_long_poll(row["topic"])
-        by_component = row["topic"] not in ("registry.get", "registry.ls")  # Mostly programs call these.
-        if has_failed or asked_for or not is_routine_topic(row["topic"], by_component=by_component):
-            shown.append(row)
-        else:
-            hidden.append(row)
-    return sample | {"services": shown, "routine": hidden}
+    if sample is None or "routine" in sample:
+        return sample
+    return sample | {"services": [row for row in sample["services"] if not is_long_poll(row["topic"])]}
 
 
 async def _print(take_sample: SampleSource, stream: Stream, interval: float, count: int | None) -> None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...components.client.operations.waiting import polling
+from ...config.utilities.routine import is_long_poll
 from ...errors import CoveyError
 from ..bus.links import fetch_named_loads
 from ..core.output import fields_of, timestamp
@@ -16,13 +17,13 @@ from ..tap.sources.brokers import Histograms, subtract_histograms
 from .failover import sample_failover
 from .queues import sample_queues
 
+if TYPE_CHECKING:
+    from ...bus.server.interface import LatencyHistogram
+
 REQUEST_TIMEOUT_SECONDS = 5.0
 """The timeout of each request, unless --timeout is given."""
 
 NODE_FIELDS = ("number", "name", "state", "health", "other_cluster")
-
-LISTING_TOPICS = ("resources.classes", "resources.ls", "registry.ls")
-"""The requests that list resources and services. Programs make them too, so they are not hidden as a whole."""
 
 Sample = dict[str, Any]
 """One sample, in the format of `top` in `core/schemas.yaml`. One for tables may also have `queues` and `routine`."""
@@ -42,9 +43,10 @@ class Reading(NamedTuple):
 class LiveSampler:
     """Takes successive samples of a node."""
 
-    def __init__(self, session: Session, *, counts_own_listing: bool, samples_queues: bool) -> None:
+    def __init__(self, session: Session, *, hides_routine: bool, long_polls: bool, samples_queues: bool) -> None:
         self._samples_queues = samples_queues
-        self._counts_own_listing = counts_own_listing
+        self._hides_routine = hides_routine
+        self._long_polls = long_polls
         self._session = session
         self._timeout = session.settings.timeout_or(REQUEST_TIMEOUT_SECONDS)
         self._histograms: Histograms = {}
@@ -77,17 +79,21 @@ class LiveSampler:
         }
         if self._samples_queues:
             sample["queues"] = await sample_queues(self._session, self._timeout, has_quorum=status.quorate)
+        if self._hides_routine:
+            gained = subtract_histograms(histograms, self._histograms)
+            routine = {topic for topic in gained if self._is_hidden(topic, gained[topic])}
+            sample["routine"] = [row for row in sample["services"] if row["topic"] in routine]
+            sample["services"] = [row for row in sample["services"] if row["topic"] not in routine]
         self._histograms, self._sampled_at = histograms, now
-        if not self._counts_own_listing:
-            await self._skip_own_listing()
         return sample
 
-    async def _skip_own_listing(self) -> None:
-        """Move the baseline of `LISTING_TOPICS` past this sample's own requests, unless that would hide a failure."""
-        current = await self._session.broker(timeout=self._timeout).latencies()
-        for topic, gained in subtract_histograms(current, self._histograms).items():
-            if topic in LISTING_TOPICS and not (gained.errors or gained.unanswered):
-                self._histograms = {**self._histograms, topic: current[topic]}
+    def _is_hidden(self, topic: str, gained: LatencyHistogram) -> bool:
+        """Whether all new calls of a method were routine and have succeeded."""
+        if gained.errors or gained.unanswered:
+            return False
+        if is_long_poll(topic):
+            return not self._long_polls
+        return (gained.routine or 0) >= sum(count for _, count in gained.steps)
 
     async def _resources(self) -> list[dict[str, Any]]:
         """Return this node's resources, changed ones first."""

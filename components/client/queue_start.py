@@ -10,6 +10,7 @@ from ...errors import NoQuorum, NoVerb, QueuesDown, Refused
 from ..interfaces.dcm import call_dcm
 from ..interfaces.queue import PREFIX, SERVICE, explain_plugin_fault
 from ..interfaces.registry import call_registry
+from .operations.waiting import polling
 
 START_WAIT_SECONDS = 10.0
 
@@ -21,7 +22,7 @@ async def start_queues(bus: Client) -> None:
     Raises QueuesDown if the component has failed, which a restart may cure.
     """
     dcm = call_dcm(bus, timeout=2 * START_WAIT_SECONDS)
-    with housekeeping():  # These calls skip the program's headers and middleware.
+    with housekeeping(), polling(bus):  # These calls skip the program's headers and middleware.
         if not await _release_has_queues(bus):
             raise Refused(f"a queue needs all nodes upgraded, and {bus.node.name} runs an older release", "upgrade it")
         states = [plugin.state for plugin in await dcm.plugins() if plugin.name == SERVICE]

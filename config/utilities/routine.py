@@ -1,20 +1,27 @@
-"""Routine traffic: what covey sends all the time, whatever its users do.
+"""Routine traffic: what is sent all the time, whatever users do. It is uninteresting unless it has a *fault*.
 
-The flight recorder stores it apart, and `tap`, `top` and the console can hide it.
-This layer cannot import the services, so `tests/test_method_lists.py` compares the lists below with the handlers.
+A message is routine if its trace is a poll, if the lists below name its method, or if its provider has declared the
+method with `verb(routine=True)`. The lists also cover older nodes and recordings, and methods that are routine only in
+some traces. The flight recorder stores routine traffic apart, and `tap`, `top` and the console hide it.
+
+This layer cannot import the services, so `tests/test_method_lists.py` compares the lists with the handlers.
 """
 
 from __future__ import annotations
 
+from collections.abc import Container
 from functools import lru_cache
 
-from ...errors import Cancelled, KeyNotFound, NoService
+from ...errors import Cancelled, Denied, KeyNotFound, NoService
 
 POLL_PREFIX = "poll:"
-"""Begins the trace id of a status request that `top`, the console or a waiting command repeats."""
+"""Begins the trace id of a request that is repeated whether or not anything happens, such as an idle worker's."""
 
 COMPONENTS = ("bus", "controllers", "dcm", "failover", "groups", "liveness", "registry", "resources")
 """The addresses of covey's own processes that work in the background."""
+
+BUILT_IN = (*COMPONENTS, "backups", "covey-queue")
+"""The names of covey's own clients."""
 
 # Heartbeats, replication and renewals are routine whoever has caused them.
 _ALWAYS_ROUTINE_METHODS = {
@@ -47,6 +54,11 @@ _READ_METHODS = {
     ),
 }
 
+# These methods add or change jobs, which is routine in no trace.
+_JOB_METHODS = {
+    "covey-queue": ("publish", "publish_all", "put", "put_all", "remove", "retry", "submit", "submit_events"),
+}
+
 # These methods wait for something to happen, so their latency says nothing about speed.
 _LONG_POLLS = frozenset(
     {
@@ -70,7 +82,7 @@ _LONG_POLLS = frozenset(
 
 _ANY_CAUSE = ("",)
 _POLL_CAUSES = (POLL_PREFIX,)
-_POLL_OR_COMPONENT_CAUSES = (POLL_PREFIX, *(f"{component}@" for component in COMPONENTS))
+_POLL_OR_COMPONENT_CAUSES = (POLL_PREFIX, *(f"{component}@" for component in BUILT_IN))
 
 
 def is_long_poll(topic: str) -> bool:
@@ -88,24 +100,29 @@ def is_expected_error(topic: str, code: str | None) -> bool:
     return code == Cancelled.code if is_long_poll(topic) else code == KeyNotFound.code
 
 
-def is_routine_topic(topic: str, *, by_component: bool) -> bool:
-    """Whether a topic is routine, given whether one of covey's components has begun the trace."""
-    causes = routine_causes(topic)
-    return causes == _ANY_CAUSE or (by_component and causes == _POLL_OR_COMPONENT_CAUSES)
+def is_fault(topic: str, cause: str, code: str | None) -> bool:
+    """Whether an error must stay visible although its call is routine. Those of a starting cluster need not."""
+    is_own_status = topic.partition(".")[0] in COMPONENTS or routine_causes(topic) == _POLL_OR_COMPONENT_CAUSES
+    if code == NoService.code and is_own_status and cause.startswith(POLL_PREFIX):
+        return False  # A waiting command asks the components before they have started.
+    if code == Denied.code and topic == "dcm.whereabouts":  # Nodes turn each other away until they form a cluster.
+        return False
+    return not is_expected_error(topic, code)
 
 
-def is_routine_traffic(topic: str, cause: str) -> bool:
-    """Whether a call or an event with this trace id is routine, whatever its outcome."""
-    return cause.startswith(routine_causes(topic))
+def is_routine_traffic(topic: str, cause: str, declared: Container[str] = ()) -> bool:
+    """Whether a message with this trace id is routine, whatever its outcome. Providers have `declared` some topics."""
+    return topic in declared or cause.startswith(routine_causes(topic))
 
 
 @lru_cache(maxsize=512)
 def routine_causes(topic: str) -> tuple[str, ...]:
     """Return the prefixes of trace ids (causes) that make a message of this topic routine. "" matches every id.
 
-    A trace id's prefix tells what has begun the trace: a poll (a repeated status request), or a client, by its name.
+    A trace id's prefix tells what has begun the trace: a poll, or a client, by its name.
     - Long polls, heartbeats, replication and renewals are routine in any trace.
     - The methods in `_READ_METHODS` are routine if a poll or one of covey's components has begun the trace.
+    - The methods in `_JOB_METHODS` never are.
     - All other topics are routine only if a poll has begun the trace.
     """
     service, _, method = topic.partition(".")
@@ -113,6 +130,8 @@ def routine_causes(topic: str) -> tuple[str, ...]:
         return _POLL_CAUSES
     if service == "controller":  # The topic is `controller.NAME.METHOD`.
         method = method.rpartition(".")[2]
+    if method in _JOB_METHODS.get(service, ()):
+        return ()
     if is_long_poll(topic) or method in _ALWAYS_ROUTINE_METHODS.get(service, ()):
         return _ANY_CAUSE
     return _POLL_OR_COMPONENT_CAUSES if method in _READ_METHODS.get(service, ()) else _POLL_CAUSES

@@ -28,7 +28,7 @@ from ....errors import (
     is_declined,
 )
 from ... import codec
-from ...messages import Envelope, Kind, Role
+from ...messages import ROUTINE_MARK, Envelope, Kind, Role
 from ...streams import PROVIDER_PREFIX
 from ...transport.priorities import is_for_user, serves_cluster, without_user_label
 from ..calls.batching import Outbox
@@ -101,6 +101,7 @@ class RequestDispatcher:
         self._running: dict[int, _Running] = {}
         self._running_count = 0  # The requests in `_running`, except long polls; a batch handler has several.
         self._long_polls = LongPolls()
+        self._routine_topics: set[str] = set()  # Those of the routine methods that have been called.
         self._waiting = WaitingRequests()
         self._lost_sends = LostSends()
         self._deadlines = Deadlines(self._loop, self._running, self._on_expired)
@@ -123,6 +124,8 @@ class RequestDispatcher:
         except CoveyError as error:
             self.reject(envelope, error)
             return
+        if verb.is_routine:
+            self._routine_topics.add(f"{name}.{verb.name}")
         # Only async handlers have a limit, but the first request of a batch may show that its handler is one.
         limit = _concurrency_limit(service, envelope) if verb.is_async or envelope.count > 1 else 0
         make_request = request_factory(envelope) if verb.signature.takes_request else None
@@ -186,6 +189,7 @@ class RequestDispatcher:
     def remove_service(self, name: str) -> None:
         """Remove a service, cancel its running handlers and fail its requests."""
         del self.services[name]
+        self._routine_topics.clear()  # Another service may take the name.
         for waiting in self._waiting.take_matching(lambda each: each.service.name == name):
             self._refuse(waiting.envelope, waiting.position, NoService(f"service '{name}' has stopped"))
         own = {number: running for number, running in self._running.items() if _service_of(running.envelope) == name}
@@ -505,8 +509,9 @@ class RequestDispatcher:
         number = envelope.ids[index] if envelope.ids else 0
         causes = envelope.causes or ("",)
         cause = causes[index] if len(causes) > 1 else causes[0]
+        mark = ROUTINE_MARK if envelope.topic in self._routine_topics else ""
         # A one-way request has the number 0. Its error has no destination, and is sent only for the broker to count.
-        self._outbox.add(kind, envelope.source if number else "", envelope.topic, item, number, cause)
+        self._outbox.add(kind, envelope.source if number else "", envelope.topic, item, number, cause, mark)
 
 
 def _withdraw_unstarted(requests: dict[int, _Running]) -> set[int]:

@@ -75,6 +75,7 @@ def verb(
     anywhere: bool = False,
     together: type[msgspec.Struct] | None = None,
     long_poll: bool = False,
+    routine: bool = False,
 ) -> Callable[[Function], Function]:
     """Mark an RPC method for callers with at least `role`. `anywhere` also admits callers from other clusters.
 
@@ -86,6 +87,9 @@ def verb(
 
     A `long_poll` only waits. Such requests have limits of their own, beyond which an older one fails with Overloaded,
     and their callers can cancel them even in a component.
+
+    A `routine` method is called all the time, as a health check is. Unless they fail, its calls are hidden in
+    `covey tap`, `covey top` and the console, and displace no others from the flight recorder.
     """
 
     def mark(function: Function) -> Function:
@@ -93,6 +97,7 @@ def verb(
         function.__covey_anywhere__ = anywhere  # type: ignore[attr-defined]
         function.__covey_together__ = together  # type: ignore[attr-defined]
         function.__covey_long_poll__ = long_poll  # type: ignore[attr-defined]
+        function.__covey_routine__ = routine  # type: ignore[attr-defined]
         return function
 
     return mark
@@ -243,6 +248,7 @@ class Verb:
         self.anywhere = _get_mark(function, "__covey_anywhere__", False) or name in ("ping", "describe")
         self.handles_batches = _get_mark(function, "__covey_together__", None) is not None
         self.is_long_poll = _get_mark(function, "__covey_long_poll__", False) and not self.handles_batches
+        self.is_routine = _get_mark(function, "__covey_routine__", False)
         self.function = function
         method = getattr(function, "__func__", None)
         # The dispatcher also sets this when a plain function returns an awaitable.

@@ -9,8 +9,10 @@ of its buckets from before its first use in a period.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
+
+from msgspec import UNSET
 
 from ...streams import PROVIDER_PREFIX, START_SUFFIX, is_stream
 from ...transport.counted_names import CountedNames
@@ -96,8 +98,8 @@ class Latencies:
             self._baselines.append({})
             self._clear_cache()
 
-    def state(self, side: Side = "both") -> dict[str, LatencyHistogram]:
-        """Return the histograms by topic."""
+    def state(self, side: Side = "both", routine: Mapping[str, int] | None = None) -> dict[str, LatencyHistogram]:
+        """Return the histograms by topic, with these counts of `routine` responses."""
         state = {}
         for topic, by_route in sorted(self._topics.items()):
             if parts := [by_route[route] for route in _ROUTES[side] if route in by_route]:
@@ -106,6 +108,7 @@ class Latencies:
                     unanswered=sum(part.unanswered for part in parts),
                     steps=_sum_buckets(part.buckets for part in parts),
                     recent_steps=_sum_buckets(map(self._recent_buckets, parts)),
+                    routine=UNSET if routine is None else routine.get(topic, 0),
                 )
         return state
 

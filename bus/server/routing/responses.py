@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import zip_longest
 from typing import Any
 
 from ....errors import (
@@ -20,6 +21,7 @@ from ....errors import (
 from ... import codec
 from ...messages import (
     FIRST_RECEIPT_ID,
+    ROUTINE_MARK,
     Envelope,
     ErrorBody,
     ItemVariant,
@@ -38,7 +40,7 @@ from ...transport.priorities import SMALL_BYTES, mixed_topic
 from .client_queues import admit_response
 from .failures import Failures
 from .held_responses import HeldResponses
-from .latencies import Latencies
+from .latencies import MAX_TOPICS, Latencies
 from .pending import PendingRequests
 from .requests import Requests
 
@@ -64,6 +66,8 @@ class Responses:
         latencies: Latencies,
     ) -> None:
         self.held = HeldResponses(failures.replace_dropped_reply)
+        self.routine_topics: set[str] = set()
+        """The methods whose latest reply had the `ROUTINE_MARK`. The caller's broker thus learns them too."""
         self._counters = counters
         self._pending = pending
         self._locator = requests.locator
@@ -120,6 +124,8 @@ class Responses:
             self._counters["replies"] += count
             return self._locator.handle_probe_responses(envelope, body, now)
 
+        if envelope.request_ids or pending.topic in self.routine_topics:
+            self._learn_routine_topics(envelope, entries)
         if envelope.abouts or (count > 1 and len({entry.topic for entry in set(entries) if entry}) > 1):
             variants, variant_indexes = self._describe_mixed_batch(envelope, [entry for entry in entries if entry], now)
             topic = mixed_topic(pending.topic)
@@ -133,6 +139,18 @@ class Responses:
         if envelope.kind is ERROR:
             self._count_errors(envelope, body)
         return outputs
+
+    def _learn_routine_topics(self, envelope: Envelope, entries: list[Pending | None]) -> None:
+        """Note which of these calls' methods are routine. A service can say so only of its own."""
+        for pending, mark in zip_longest(entries, envelope.request_ids):
+            if pending is None or not pending.topic.startswith(f"{pending.destination.partition('@')[0]}."):
+                continue
+            if mark == ROUTINE_MARK:
+                if len(self.routine_topics) >= MAX_TOPICS:
+                    self.routine_topics.pop()
+                self.routine_topics.add(pending.topic)
+            elif envelope.kind is REPLY:  # An error may come from a broker, or precede the choice of a method.
+                self.routine_topics.discard(pending.topic)
 
     def _send(
         self,

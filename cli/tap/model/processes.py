@@ -10,7 +10,7 @@ import re
 from fnmatch import filter as filter_names
 from typing import TYPE_CHECKING, TypeVar
 
-from ....config.utilities.routine import COMPONENTS, POLL_PREFIX
+from ....config.utilities.routine import BUILT_IN, COMPONENTS, POLL_PREFIX
 
 if TYPE_CHECKING:
     from ....bus.capture.record import Record
@@ -24,9 +24,6 @@ MAX_SERVICES = 100
 
 ANONYMOUS = "client"
 """The name of a process that has chosen no name and provides no service."""
-
-BUILT_IN = (*COMPONENTS, "backups", "covey-queue")
-"""The names of covey's own clients."""
 
 _JOINING_NAME = re.compile(r"join-\d+")
 _ASSIGNED_NAME = re.compile(r"client-[0-9.]+")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ....config.utilities.routine import is_expected_error, is_long_poll, is_routine_traffic
+from ....config.utilities.routine import is_expected_error, is_long_poll
 
 if TYPE_CHECKING:
     from ....bus.capture.record import Record
@@ -37,10 +37,8 @@ def is_expected(record: Record) -> bool:
 
 
 def is_routine(record: Record) -> bool:
-    """Whether a message may be hidden as routine. A fault or a refused event never may."""
-    if (record.kind == "error" and not is_expected(record)) or record.undelivered.startswith("refused"):
-        return False
-    return is_routine_traffic(record.topic, record.cause)
+    """Whether a message may be hidden as routine."""
+    return record.is_routine and not record.has_fault
 
 
 def is_terminal(stream: Stream) -> bool:

@@ -150,7 +150,9 @@ def subtract_histograms(after: Histograms, before: Histograms) -> Histograms:
         if old <= new:  # Otherwise the broker has restarted or has forgotten the topic, and all of it is new.
             new -= old
         steps = [(step, count) for step, count in new.items() if isinstance(step, int)]
-        gained[topic] = LatencyHistogram(errors=new["errors"], unanswered=new["unanswered"], steps=steps)
+        gained[topic] = LatencyHistogram(
+            errors=new["errors"], unanswered=new["unanswered"], steps=steps, routine=new["routine"]
+        )
     return gained
 
 
@@ -158,4 +160,5 @@ def _counts(histogram: LatencyHistogram | None) -> Counter[int | str]:
     counts: Counter[int | str] = Counter()
     if histogram is not None:
         counts.update(dict(histogram.steps), errors=histogram.errors, unanswered=histogram.unanswered)
+        counts["routine"] = histogram.routine or 0
     return counts

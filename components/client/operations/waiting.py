@@ -30,7 +30,10 @@ _poll_numbers = count(1)
 
 @contextmanager
 def polling(bus: Client) -> Iterator[None]:
-    """Mark the requests within the context, and all that they cause, as routine, which a tap hides."""
+    """Mark the calls and events in a `with` block, and all that they cause, as routine traffic.
+
+    Unless they fail, they are hidden in `covey tap`, `covey top` and the console. Jobs are never routine.
+    """
     from ....bus.rpc.services.service import current_cause
 
     token = current_cause.set(f"{POLL_PREFIX}{bus.name}@{bus.node.number}#{next(_poll_numbers)}")

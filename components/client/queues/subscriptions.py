@@ -17,6 +17,7 @@ from ....bus.rpc.header_context import housekeeping
 from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....errors import CoveyError, UsageError
 from ...interfaces.queue import RENEW_SECONDS, call_queue
+from ..operations.waiting import polling
 from .calls import CALL_TIMEOUT_SECONDS, RETRY_SECONDS, repeat_in_outage, require_events, start_component_if_missing
 from .producer import PUT_SECONDS
 
@@ -70,7 +71,8 @@ class Subscriptions:
             await asyncio.sleep(RENEW_SECONDS)
             for topic, lock in list(self._topics.items()):
                 try:
-                    await self._repeat(topic, lock)
+                    with polling(self._bus):
+                        await self._repeat(topic, lock)
                 except CoveyError as error:
                     await delay.wait_after(error, log, f"keep the queue '{self._queue}' subscribed to '{topic}'")
 

@@ -19,7 +19,7 @@ import logging
 import math
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 
 from ....bus.codec import encode_item
@@ -28,6 +28,7 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.header_context import housekeeping
 from ....bus.rpc.services.exit_signal import draining_before_exit, draining_workers_on_exit
 from ....bus.rpc.services.running_workers import running_worker
+from ....bus.rpc.services.service import current_cause
 from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
 from ....bus.rpc.timing.wakeups import Signal
 from ....errors import BadArguments, CoveyError, Denied, Timeout
@@ -42,6 +43,7 @@ from ...interfaces.queue import (
     Outcome,
     call_queue,
 )
+from ..operations.waiting import polling
 from .calls import CALL_TIMEOUT_SECONDS, RETRY_SECONDS, repeat_in_outage, start_component_if_missing
 from .claims import STOP_SECONDS, Claims
 from .handler import JobHandler
@@ -189,6 +191,7 @@ class Worker:
 
     async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
         """Run `step` again and again, with a delay after each error. Once the connection closes, cancel the jobs."""
+        current_cause.set("")  # The worker outlasts the trace in which it was started, which may be a poll.
         delay = RetryDelay(*RETRY_SECONDS)
         while not self._bus.closed:
             try:
@@ -300,8 +303,16 @@ class Worker:
             take=take,
             leaving=leaving,
         )
-        response = await start_component_if_missing(self._bus, self._call_with_defaults(call))
+        is_idle = not (self._claims.states or (take and self._claims.may_get_more))
+        with polling(self._bus) if is_idle else nullcontext():
+            response = await start_component_if_missing(self._bus, self._call_with_defaults(call))
         self._renewed_at = sent_at
+        if is_idle:
+            # A job that has overtaken the long poll must not start in routine traffic. The next exchange omits it,
+            # and so takes it again.
+            self._claims.may_get_more |= bool(response.jobs)
+            self._changed.notify()
+            return
         for claim in outcomes:
             del self._claims.states[claim]
         for claim in response.lost:
