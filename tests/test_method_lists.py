@@ -13,7 +13,6 @@ from covey.bus import messages
 from covey.bus.machine import Message
 from covey.bus.rpc.component_context import ComponentMethods
 from covey.bus.transport import priorities
-from covey.cli.top.sampling import LISTING_TOPICS
 from covey.components.daemon.hosting import middleware
 from covey.components.dcm.network.topology import CORE_SERVICES
 from covey.components.dcm.settings import JOIN_TOPICS
@@ -76,6 +75,7 @@ def to_topics(methods_by_service: Mapping[str, Iterable[str]]) -> list[str]:
 LISTS = {
     "always routine": to_topics(routine._ALWAYS_ROUTINE_METHODS),
     "routine reads": to_topics(routine._READ_METHODS),
+    "jobs": to_topics(routine._JOB_METHODS),
     "long polls": routine._LONG_POLLS,
     "urgent": [prefix for prefix in priorities._URGENT_PREFIXES if not prefix.endswith(".")],
     "replication": priorities._LOG_TOPICS,
@@ -83,7 +83,6 @@ LISTS = {
     "component supervision": middleware._COMPONENT_SUPERVISION,
     "join port": JOIN_TOPICS,
     "applications": to_topics({"registry": APPLICATION_METHODS}),
-    "listings": LISTING_TOPICS,
 }
 
 

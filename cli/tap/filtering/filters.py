@@ -20,8 +20,8 @@ from ....config.expressions.expression import (
     quote,
 )
 from ....config.expressions.predicate import FieldType, Predicate, compile_predicate
+from ....config.utilities.routine import BUILT_IN
 from ....errors import BadExpression
-from ..model.processes import BUILT_IN
 
 BODY = "body"
 _PAYLOAD_FIELDS = {BODY: FieldType("any"), "headers": FieldType("map", entries=FieldType("text"))}

@@ -16,9 +16,9 @@ from ....bus.capture.record import Record
 from ....bus.streams import is_stream
 from .calls import GRACE_SECONDS, Call, Calls
 from .entries import Entry, Unanswered
-from .jobs import Jobs, JobStep
-from .own_steps import OwnSteps
+from .jobs import EXCHANGE, Jobs, JobStep
 from .processes import Processes
+from .queue_starts import QueueStarts
 from .window import Window
 
 LIVE_PATIENCE_SECONDS = 1.0
@@ -55,7 +55,7 @@ class Activity:
     def __post_init__(self) -> None:
         self._calls = Calls()
         self._jobs = Jobs()
-        self._own_steps = OwnSteps()
+        self._queue_starts = QueueStarts()
         self._queue: OrderedDict[Call, list[JobStep]] = OrderedDict()
         self._open: OrderedDict[Call, None] = OrderedDict()
         self._next_timeout_check = 0.0
@@ -71,6 +71,7 @@ class Activity:
             self._watch(call)
         else:
             self._open.pop(call, None)
+            self._queue_starts.observe(call)
             self._queue[call] = self._jobs.read(call)
         self._show_ready(record.at)
 
@@ -116,7 +117,9 @@ class Activity:
         entry = Entry(call, sender, unanswered=self._describe_unanswered(call))
         if not self._is_wanted(entry):
             return
-        if self._is_hidden(call) and not self._own_steps.has_fault(call) and entry.outcome != "no answer":
+        has_fault = call.is_late or entry.outcome == "no answer" or any(each.has_fault for each in call.messages)
+        is_queue_start = self.hides_routine and self._queue_starts.explains(call)
+        if is_queue_start or (self._is_hidden(call) and not has_fault):
             self.hidden += 1
         else:
             self.show(entry)
@@ -131,8 +134,9 @@ class Activity:
         return is_slow and self.filter.matches_entry(entry)
 
     def _is_hidden(self, call: Call) -> bool:
-        """Whether a call is one of covey's own steps that the user has not asked for."""
-        if self._own_steps.is_upkeep(call):
+        """Whether a call is routine, or a component's step, and the user has not asked for it."""
+        # A busy worker's exchange is not routine, but the steps of its jobs stand for it.
+        if call.request.topic == EXCHANGE or any(each.is_routine for each in call.messages):
             return self.hides_routine
         source = call.request.source
         return self.hides_routine and self.processes.is_component(source) and not self.filter.names_sender(source)

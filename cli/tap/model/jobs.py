@@ -90,6 +90,8 @@ class Jobs:
         is_forwarded = request.source.startswith(f"{SERVICE}@")
         if request.topic not in JOB_TOPICS or is_forwarded or response is None or response.kind != "reply":
             return []
+        if request.is_routine:  # An idle worker's exchange starts no job.
+            return []
         try:
             if request.topic == EXCHANGE:
                 return self._read_exchange(request, response)

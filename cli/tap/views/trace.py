@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from ....config.utilities.control_characters import one_line
-from ....config.utilities.routine import COMPONENTS, is_routine_traffic
+from ....config.utilities.routine import COMPONENTS
 from ....errors import NoService, UsageError
 from ...core.output import print_note
 from ..model.jobs import JOB_TOPICS
@@ -103,7 +103,7 @@ class TraceView(PairView):
             print_note("no recent messages have this trace id: it is mistyped or no longer in the flight recorder")
         if not self._records and not self._short_id:
             print_note("hint: for OpenTelemetry, an admin must pass the trace's id of 32 digits, not that of a span")
-        is_all_routine = all(is_routine_traffic(record.topic, record.cause) for record in self._records)
+        is_all_routine = all(record.is_routine for record in self._records)
         for node, (until, periods) in self._histories.items():
             since = until - (periods.routine if is_all_routine else periods.users)
             if self._records and since > self._records[0].at:

@@ -1,0 +1,34 @@
+"""Tells the start of the queue component from its absence.
+
+A node starts that component on first use: a program's call finds no service, and the client library then wakes it. If
+the service is still missing later, that is a fault.
+"""
+
+from __future__ import annotations
+
+from ....components.client.queue_start import START_WAIT_SECONDS
+from ....components.interfaces.queue import SERVICE
+from ....errors import NoService
+from .calls import Call
+
+
+class QueueStarts:
+    """Remembers when a call first found no queue component on each node."""
+
+    def __init__(self) -> None:
+        self._deadlines: dict[int, float] = {}
+
+    def observe(self, call: Call) -> None:
+        """Process the next call that has ended."""
+        if _found_no_queue(call):
+            self._deadlines.setdefault(call.request.node, call.request.at + START_WAIT_SECONDS)
+
+    def explains(self, call: Call) -> bool:
+        """Whether a call has failed only because the component was still starting."""
+        return _found_no_queue(call) and call.request.at < self._deadlines.get(call.request.node, 0.0)
+
+
+def _found_no_queue(call: Call) -> bool:
+    if call.response is None or not call.request.topic.startswith(f"{SERVICE}."):
+        return False
+    return (call.response.read_error() or {}).get("code") == NoService.code
