@@ -20,8 +20,8 @@ from ....config.expressions.expression import (
     quote,
 )
 from ....config.expressions.predicate import FieldType, Predicate, compile_predicate
+from ....config.utilities.routine import BUILT_IN
 from ....errors import BadExpression
-from ..model.processes import BUILT_IN
 
 BODY = "body"
 OUTCOME = "outcome"
