@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from ....bus.capture.trace_selector import w3c_trace_id
 from ....bus.messages import FIRST_RECEIPT_ID
 from ....config.utilities.control_characters import one_line
-from ....config.utilities.routine import COMPONENTS, is_routine_traffic
+from ....config.utilities.routine import COMPONENTS
 from ....errors import NoService, UsageError
 from ...core.output import print_note
 from ..model.jobs import JOB_TOPICS, JobStep
@@ -128,7 +128,7 @@ class TraceView(PairView):
         if not records:
             self.report_no_match()
             return
-        is_all_routine = all(is_routine_traffic(record.topic, record.cause) for record in records)
+        is_all_routine = all(record.is_routine for record in records)
         for node, (until, periods) in self._histories.items():
             if until - (periods.routine if is_all_routine else periods.users) > records[0].at:
                 self.warn(f"warning: steps may be missing, since the flight recorder of {node} begins after this trace")
