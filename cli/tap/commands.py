@@ -22,7 +22,7 @@ from ..core.session import Session, print_local_result, run_in_session
 from .latency import hist
 from .model.routine import is_terminal
 from .model.window import Window, live_window, recorded_window
-from .options import TapOptions, with_tap_options
+from .options import TapOptions, node_option, with_tap_options
 from .views.view import View
 
 WHOLE_HISTORY_SECONDS = 365 * 86_400.0
@@ -103,9 +103,6 @@ class BufferSize(Converter):
         return int(size)
 
 
-node_option = click.option(
-    "--node", type=NODE, metavar="NODE|all", help="Node number or name, or all members (default: the local node)."
-)
 duration_option = click.option(
     "--for", "duration", type=DURATION, metavar="TIME", help="Stop after this time, e.g. 5s."
 )
@@ -246,9 +243,7 @@ def snap(file: str | None, last: float, node: str | None) -> int:
     FILE defaults to a timestamped name; view it with `covey tap read`. Requires the admin role.
     """
     if file is None:
-        from datetime import datetime
-
-        file = f"covey-{datetime.now().astimezone():%Y%m%d-%H%M%S}.pcapng"
+        file = time.strftime("covey-%Y%m%d-%H%M%S.pcapng")
     return _run_capture(_recording_view(file, (), None), {"payload": True, "last": last}, node, None)
 
 
@@ -329,8 +324,8 @@ def command(
     Why, and for whom?   covey tap --trace k3f9 --payload
 
     Without --last or --since, it follows this node until Ctrl-C. covey's own steps are only counted, unless they fail.
-    Jobs and bodies need the admin role. A pipe gets messages as JSON, without jobs or short ids; add --brief to grep
-    these lines. Losses are reported on standard error.
+    Jobs and bodies need the admin role. A pipe gets single messages as JSON; add --brief for these lines, or
+    --brief -o json for an object per line. Losses are reported on standard error.
 
     A line's sender, recipient, `what` and trace work in filters, and a name without @NODE means any node. FILTER is a
     topic pattern, or an expression over kind, topic, source, destination, direction, cause (the trace id), id, size,

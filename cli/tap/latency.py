@@ -11,11 +11,11 @@ import click
 from ...config.utilities.control_characters import one_line
 from ...config.utilities.routine import is_long_poll
 from ..core.command_types import standalone_command
-from ..core.node_names import NODE
 from ..core.options import DURATION
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from .model.routine import long_polls_option
+from .options import node_option
 from .sources.brokers import Brokers
 
 if TYPE_CHECKING:
@@ -27,9 +27,7 @@ QUANTILES = {"p50_ms": 0.5, "p90_ms": 0.9, "p99_ms": 0.99, "max_ms": 1.0}
 @standalone_command(
     "hist", examples=["covey tap hist", "covey tap hist --by p99_ms --node all", "covey tap hist --for 10s -o json"]
 )
-@click.option(
-    "--node", type=NODE, metavar="NODE|all", help="Node number or name, or all members (default: the local node)."
-)
+@node_option
 @click.option("--for", "duration", type=DURATION, metavar="TIME", help="Measure only the next TIME, e.g. 10s.")
 @click.option("--top", type=click.IntRange(min=1), metavar="N", help="Show only the first N topics.")
 @click.option("--by", type=click.Choice(["count", *QUANTILES]), default="count", show_default=True, help="Sort column.")

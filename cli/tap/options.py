@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
 import click
 
 from ..core.command_types import command_summary
+from ..core.node_names import NODE
 from ..core.options import DURATION, Converter, settings
 from ..core.output import Fields, Stream, print_note
+from ..core.session import print_local_result
 from .model.routine import is_open_ended, is_terminal, long_polls_option, routine_option
 from .model.window import Moment, MomentType
 from .views.view import View
@@ -79,19 +81,19 @@ class TapOptions:
         stream = Stream(settings())
         if self.layout and not settings().output:
             stream.output_format = "table"
-        is_brief = self.layout == "brief" or (self.layout is None and is_terminal(stream))
+        is_brief = self.layout == "brief" or (not self.layout and is_terminal(stream))
         if self.trace is not None:
             folds = (is_brief or stream.output_format == "table") and not self.routine
             view_type = BriefTraceView if is_brief else TraceView
             return view_type(stream, self.payload, self.count, trace=self.trace, folds=folds)
-        slower, hidden = self.slower or 0.0, self._hides_topic
+        view: View
         if is_brief:
-            view = BriefView(stream, self.payload, self.count, filter=self.filter, slower=slower, hidden=hidden)
+            view = BriefView(stream, self.payload, self.count, filter=self.filter)
             view.hides_routine = not self.asks_for_routine
-            return view
-        if self.pairs:
-            return PairView(stream, self.payload, self.count, slower=slower, hidden=hidden)
-        return View(stream, self.payload, self.count)
+        else:
+            view = (PairView if self.pairs else View)(stream, self.payload, self.count)
+        view.slower, view.hides_topic = self.slower or 0.0, self._hides_topic
+        return view
 
     def _hides_topic(self, topic: str) -> bool:
         """Whether --slower leaves out a topic: an open-ended one that neither --long-polls nor the filter asks for."""
@@ -109,6 +111,10 @@ def _complete_subcommand(context: click.Context, _: click.Parameter, prefix: str
         if name.startswith(prefix)
     ]
 
+
+node_option = click.option(
+    "--node", type=NODE, metavar="NODE|all", help="Node number or name, or all members (default: the local node)."
+)
 
 _KINDS = ["request", "reply", "error", "event", "control"]
 _OPTIONS = [
@@ -138,47 +144,30 @@ def with_tap_options(function: Callable[..., int]) -> Callable[..., int]:
     """Add the filter and display options to a command, which receives them as its first argument."""
 
     @functools.wraps(function)
-    def wrapper(
-        filter: str | None,
-        kind: tuple[str, ...],
-        topic: tuple[str, ...],
-        source: tuple[str, ...],
-        destination: tuple[str, ...],
-        count: int | None,
-        payload: bool,
-        pairs: bool,
-        trace: str | None,
-        slower: float | None,
-        long_polls: bool,
-        routine: bool,
-        sample: int,
-        explain: bool,
-        layout: Literal["brief", "wide"] | None,
-        since: Moment | None,
-        until: Moment | None,
-        **others: Any,
-    ) -> int:
-        pairing_option = "--pairs" if pairs else "--slower"
-        pairs = pairs or slower is not None
-        if pairs and (unpaired := [name for name in kind if name != "request"]):
-            hint = f"{pairing_option} matches requests and adds their responses"
-            raise click.UsageError(f"{pairing_option} cannot be used with --kind {unpaired[0]}: {hint}")
-        if long_polls and slower is None:
-            raise click.UsageError("--long-polls requires --slower")
-        if trace == "":
-            raise click.UsageError("--trace requires a trace id: see the end of a line of `covey tap`, or the log")
-        if pairs and trace is not None:
-            raise click.UsageError(f"{pairing_option} and --trace cannot be used together; a trace has the responses")
-        patterns = {"topic": topic, "source": source, "destination": destination}
-        expression = _combine_filters(filter, kind, patterns)
-        options = TapOptions(
-            expression, payload, count, pairs, trace, sample, slower, long_polls, routine, layout or None, since, until
-        )
-        return _explain_filter(options) if explain else function(options, **others)
+    def wrapper(filter: str | None, kind: tuple[str, ...], explain: bool, **values: Any) -> int:
+        patterns = {name: values.pop(name) for name in ("topic", "source", "destination")}
+        options = TapOptions("", **{field.name: values.pop(field.name) for field in fields(TapOptions)[1:]})
+        _refuse_conflicts(options, kind)
+        pairs = options.pairs or options.slower is not None
+        options = replace(options, filter=_combine_filters(filter, kind, patterns), pairs=pairs)
+        return _explain_filter(options) if explain else function(options, **values)
 
     for option in reversed(_OPTIONS):
         wrapper = option(wrapper)
     return wrapper
+
+
+def _refuse_conflicts(options: TapOptions, kinds: Sequence[str]) -> None:
+    pairing = "--pairs" if options.pairs else "--slower" if options.slower is not None else ""
+    if pairing and (unpaired := [name for name in kinds if name != "request"]):
+        hint = f"{pairing} matches requests and adds their responses"
+        raise click.UsageError(f"{pairing} cannot be used with --kind {unpaired[0]}: {hint}")
+    if options.long_polls and options.slower is None:
+        raise click.UsageError("--long-polls requires --slower")
+    if options.trace == "":
+        raise click.UsageError("--trace requires a trace id: see the end of a line of `covey tap`, or the log")
+    if pairing and options.trace is not None:
+        raise click.UsageError(f"{pairing} and --trace cannot be used together; a trace has the responses")
 
 
 def _combine_filters(filter: str | None, kinds: Sequence[str], patterns: Mapping[str, Sequence[str]]) -> str:
@@ -212,7 +201,6 @@ def _explain_filter(options: TapOptions) -> int:
     from ...bus.capture.tap import FIELDS, MESSAGE_FIELDS
     from ...config.expressions.expression import format_expression, parse
     from ...config.expressions.predicate import compile_predicate
-    from ..core.session import print_local_result
     from .filtering.broker_filter import BrokerFilter
     from .filtering.filters import conjunction
     from .sources.selection import Selection

@@ -90,9 +90,7 @@ class Jobs:
     """Follows jobs through the calls of their producers and workers."""
 
     def __init__(self) -> None:
-        self._running: Recent[tuple[str, str], tuple[float, JobStep]] = (
-            Recent()
-        )  # By queue and id.
+        self._running: Recent[tuple[str, str], tuple[float, JobStep]] = Recent()  # By queue and id.
 
     def read(self, call: Call) -> list[JobStep]:
         """Return the steps of jobs in a call. There are none unless it has succeeded and its bodies were captured."""

@@ -13,6 +13,7 @@ from ....config.expressions.expression import quote
 from ....config.utilities.control_characters import one_line
 from ....config.utilities.display_units import format_quantity
 from ....config.utilities.node_names import NodeFormatter, node_in_address
+from ....errors import Malformed
 from ...core.output import binary_field, format_cell, to_plain
 from .open_requests import request_key
 from .recent import Recent
@@ -99,8 +100,6 @@ class Payloads:
 
     def read(self, record: Record) -> Contents:
         """Decode the body of a message that has one."""
-        from ....errors import Malformed
-
         try:
             body = decode_payload(record)
             return replace(self._read(record, body), binary=binary_field("body", body))
@@ -257,7 +256,6 @@ def _format_value(value: Any, description: Mapping[str, Any] | None) -> str:
 def _decode_nested(body: Any) -> Any:
     """Decode a nested encoded message: either the whole body or its `body` field."""
     from ....bus import codec
-    from ....errors import Malformed
 
     packed = body.get("body") if isinstance(body, dict) else body
     if not isinstance(packed, bytes):

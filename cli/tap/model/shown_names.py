@@ -8,13 +8,10 @@ from __future__ import annotations
 
 import hashlib
 import re
-from typing import TYPE_CHECKING
 
+from ....bus.capture.record import Record
 from ....config.utilities.node_names import NodeFormatter
 from .processes import Processes
-
-if TYPE_CHECKING:
-    from ....bus.capture.record import Record
 
 SHORT_ID_LENGTH = 4
 _SHORT_ID_ALPHABET = "23456789abcdefghjkmnpqrstuvwxyz"  # It has no characters that look alike.

@@ -5,26 +5,24 @@ from __future__ import annotations
 import math
 import shutil
 import tempfile
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, cast
+from typing import Any, BinaryIO, cast
 
 import click
+import msgspec
 
-from ....errors import CoveyError, NotFound, Refused
+from ....bus.capture.capture_file import GAP_TOPIC, RecordedMessage, Segments, read
+from ....bus.capture.record import CapturedMessage, Record, TapCounters
+from ....errors import CoveyError, InvalidFile, NotFound, Refused
 from ...core.file_arguments import input_name
 from ...core.output import print_note, print_warning
 from ..model.open_requests import OpenRequests
 from ..model.window import Window
 from ..views.view import CallAll, Gap, View
 from .selection import RecordedTap
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from ....bus.capture.capture_file import RecordedMessage, Segments
-    from ....bus.capture.record import CapturedMessage, Record, TapCounters
 
 
 class RecordingView(View):
@@ -214,10 +212,6 @@ class _Reader:
 
 def _report_gap(view: View, message: CapturedMessage) -> None:
     """Pass one of the recorder's own events to a view, if it marks a gap within the view's period."""
-    import msgspec
-
-    from ....bus.capture.capture_file import GAP_TOPIC
-
     if message.envelope.topic != GAP_TOPIC:
         return
     gap = msgspec.msgpack.decode(message.body, type=Gap)
@@ -227,9 +221,6 @@ def _report_gap(view: View, message: CapturedMessage) -> None:
 
 def recorded_period(path: str) -> Window:
     """Return the times of a recording's first and last message. What is wrong with the file is left to its reader."""
-    from ....bus.capture.capture_file import RecordedMessage, read
-    from ....errors import InvalidFile
-
     first, last = math.inf, -math.inf
     with Path(path).open("rb") as file, suppress(InvalidFile):
         for item in read(file):
@@ -253,13 +244,10 @@ def rereadable(path: str) -> Iterator[str]:
 
 def read_messages(path: str) -> Iterator[RecordedMessage]:
     """Yield a recording's messages; `-` is standard input. Raises InvalidFile or OSError."""
-    from ....bus.capture.capture_file import RecordedMessage, read
-    from ....errors import InvalidFile
-
     has_content = False
     with click.open_file(path, "rb") as file:
         try:
-            for item in read(cast("BinaryIO", file)):
+            for item in read(cast(BinaryIO, file)):
                 has_content = True
                 if isinstance(item, RecordedMessage):
                     yield item

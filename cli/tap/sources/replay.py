@@ -6,13 +6,23 @@ bus, since a real node would act on them.
 
 from __future__ import annotations
 
+import asyncio
 import os
+import signal
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import msgspec
+
+from ....bus.capture.capture_file import STATE_TOPIC
+from ....bus.capture.record import Record
+from ....bus.codec import decode_body, unpack_body
+from ....bus.messages import NodeInfo
+from ....bus.server.broker import Broker, BrokerSettings
+from ....bus.server.broker_service import run_broker
 from ....components.client.operations.node_numbers import node_number
 from ....config.utilities.node_names import format_node
 from ....errors import BadArguments, InvalidFile, NotFound
@@ -20,13 +30,9 @@ from ...core.output import print_note
 from ...core.session import Session
 from ..views.view import View
 from .recordings import read_messages
+from .selection import RecordedTap
 
-if TYPE_CHECKING:
-    from ....bus.capture.record import Record
-    from ....bus.messages import NodeInfo
-    from ....bus.server.broker import Broker
-
-Publish = Callable[["Record", bytes], Awaitable[bool]]
+Publish = Callable[[Record, bytes], Awaitable[bool]]
 """Publishes an event, given with its uncompressed body; returns False if it is not allowed."""
 
 SETTLE_SECONDS = 0.3
@@ -51,8 +57,6 @@ class Player:
 
     def __init__(self, file: str, view: View, filter: str, speed: float, node: str | None) -> None:
         """Open the recording and select a node (None: the first); raises InvalidFile or NotFound."""
-        from .selection import RecordedTap
-
         self.reads_standard_input = file == "-"
         self._view = view
         self._speed = speed
@@ -64,12 +68,6 @@ class Player:
 
     def _find_node(self, node: str | None) -> NodeInfo:
         """Find a node's segment header. In merged recordings, it may come after the messages of other nodes."""
-        import msgspec
-
-        from ....bus.capture.capture_file import STATE_TOPIC
-        from ....bus.codec import decode_body
-        from ....bus.messages import NodeInfo
-
         recorded_nodes = []
         for recorded in self._messages:
             if not recorded.is_metadata:
@@ -97,10 +95,6 @@ class Player:
 
     async def play(self, publish: Publish) -> int:
         """Publish and print the events on schedule, then the summary; return the number published."""
-        import asyncio
-
-        from ....bus.codec import unpack_body
-
         now, view = asyncio.get_running_loop().time, self._view
         origin: float | None = None
         count = 0
@@ -140,12 +134,6 @@ async def play_on_node(session: Session, node: str, player: Player) -> None:
 
 async def play_on_private_bus(player: Player, command: Sequence[str]) -> int:
     """Replay the events on a private bus, running `command` if given; return its exit code."""
-    import asyncio
-    import signal
-
-    from ....bus.server.broker import BrokerSettings
-    from ....bus.server.broker_service import run_broker
-
     playing = asyncio.current_task()
     assert playing is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, playing.cancel)  # The program must not outlive us.
@@ -167,11 +155,7 @@ async def play_on_private_bus(player: Player, command: Sequence[str]) -> int:
 async def _play_to_program(
     command: Sequence[str], directory: str, broker: Broker, player: Player, publish: Publish
 ) -> int:
-    import asyncio
-
     async def play() -> None:
-        import msgspec
-
         await _wait_for_subscriber(broker)
         count = await player.play(publish)
         broker.replay("replay", END_TOPIC, msgspec.msgpack.encode({"events": count}))
@@ -195,8 +179,6 @@ async def _play_to_program(
 
 async def _wait_for_subscriber(broker: Broker) -> None:
     """Wait until there is a subscriber and its subscriptions have settled."""
-    import asyncio
-
     before: list[set[tuple[int, str]]] = []
     while True:
         now = [set(client.subscriptions) for client in broker.router.clients.values() if client.subscriptions]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
@@ -20,24 +19,15 @@ from .view import Gap, View
 
 
 class BriefView(View):
-    """Prints what programs did. It leaves out what took less than `slower` seconds, and the `hidden` topics."""
+    """Prints what programs did."""
 
     prefers_bodies = True
     body_topics = JOB_TOPICS
     filters_calls = True
 
-    def __init__(
-        self,
-        *args: Any,
-        filter: str = "",
-        slower: float = 0.0,
-        hidden: Callable[[str], bool] = lambda topic: False,
-        **kwargs: Any,
-    ) -> None:
+    def __init__(self, *args: Any, filter: str = "", **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._criteria = Criteria(filter, ShownNames(self.processes, self.node_names))
-        self._slower = slower
-        self._hidden = hidden
         self._keeps_bodies = self.payloads is not None or "body" in filter
         self.output = BriefLines(self)
         self._has_explained_jobs = False
@@ -46,7 +36,7 @@ class BriefView(View):
     def activity(self) -> Activity:
         """The model. It is created on first use, when the view's source has said whether it is live."""
         return Activity(
-            self.processes, self._criteria, self.show, self.window, self.is_live, self.hides_routine, self._slower
+            self.processes, self._criteria, self.show, self.window, self.is_live, self.hides_routine, self.slower
         )
 
     @property
@@ -62,7 +52,7 @@ class BriefView(View):
 
     def show(self, entry: Entry) -> None:
         """Print an entry that the filter has passed."""
-        if not self.full and (entry.job or not self._hidden(entry.call.request.topic)):
+        if not self.full and (entry.job or not self.hides_topic(entry.call.request.topic)):
             self.output.print(entry)
 
     def gap(self, gap: Gap) -> None:

@@ -5,18 +5,15 @@ A response is `late` if it follows the caller's timeout. A request still in flig
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Mapping
+from typing import Any, Literal
 
+from ....bus.capture.record import Record
 from ....bus.streams import is_stream
 from ....config.utilities.control_characters import one_line
 from ..model.calls import Call
 from ..model.open_requests import latency_ms, request_key
 from .view import View, format_ending, format_message, format_route, format_sighting, payload_fields
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from ....bus.capture.record import Record
 
 Outcome = Literal["reply", "error", "none", "awaited", "unseen"]
 """`none`: no response arrived. `unseen`: the response was captured without its request."""
@@ -25,19 +22,14 @@ Outcome = Literal["reply", "error", "none", "awaited", "unseen"]
 class PairView(View):
     """Prints each request once it completes or times out."""
 
-    def __init__(
-        self, *args: Any, slower: float = 0.0, hidden: Callable[[str], bool] = lambda topic: False, **kwargs: Any
-    ) -> None:
-        """Responses faster than `slower` seconds, and the long polls that are `hidden`, are counted but not printed."""
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._min_latency_ms = slower * 1000
-        self._hidden = hidden
         self._faster_count = self._hidden_count = 0
         self._pending_requests: dict[tuple[int, str, int], Record] = {}
 
     def take(self, record: Record) -> None:
         self.report_missed(record.lost)
-        if self._hidden(record.topic):
+        if self.hides_topic(record.topic):
             self.account_for(record)
             self._hidden_count += record.kind == "request"
             return
@@ -49,7 +41,7 @@ class PairView(View):
         if not (request and Call(request, record).is_late) and self.hide(*exchange):
             return
         line, text = self.pair(request, record)
-        if line.get("latency_ms", 0.0) >= self._min_latency_ms:
+        if line.get("latency_ms", 0.0) >= self.slower * 1000:
             self.print(line, text)
         else:
             self._faster_count += 1

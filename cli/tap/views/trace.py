@@ -12,8 +12,9 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from ....bus.capture.record import Record, RecordedPeriods
 from ....bus.capture.trace_selector import w3c_trace_id
 from ....bus.messages import FIRST_RECEIPT_ID
 from ....config.utilities.control_characters import one_line
@@ -27,9 +28,6 @@ from ..model.shown_names import is_short_trace_id
 from ..model.work import Selected, Work, needs_all_traces
 from .pairs import PairView
 from .view import format_clock, format_message
-
-if TYPE_CHECKING:
-    from ....bus.capture.record import Record, RecordedPeriods
 
 LONG_WAIT_SECONDS = 0.5
 MAX_LISTED_CANDIDATES = 20

@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ....config.utilities.control_characters import one_line
@@ -23,8 +25,6 @@ from ..model.window import Window
 from .summary import Summary
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
     from ....bus.capture.record import CapturedMessage, Record, RecordedPeriods, TapCounters
     from ....bus.server.interface import BrokerMethods, BrokerStatus
 
@@ -102,6 +102,9 @@ class View:
         self.lines = 0
         self._start_times: dict[str, float] = {}  # By node, when its flight recorder began.
         self.hides_routine = False
+        self.slower = 0.0
+        """A view of calls leaves out those that took fewer seconds, and the topics for which `hides_topic` is true."""
+        self.hides_topic: Callable[[str], bool] = lambda topic: False
         self.window = Window()
         self.is_live = False
         self.home_node = 0
@@ -322,8 +325,6 @@ def format_headers(headers: dict[str, str]) -> str:
 
 def format_clock(at: float) -> str:
     """Format a timestamp as local time of day."""
-    from datetime import datetime
-
     return datetime.fromtimestamp(at).astimezone().strftime("%H:%M:%S.%f")[:-3]
 
 
