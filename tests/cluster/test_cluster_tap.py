@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import os
 import re
 import signal
@@ -66,6 +68,19 @@ def test_a_program_that_starts_after_the_tap_is_found_by_its_name(lab: Cluster) 
             assert re.search(r"shop@n1 > dcm +version +ok ", past.out)
 
 
+async def test_an_app_without_methods_is_shown_under_its_name(lab: Cluster) -> None:
+    """No program can take the name of a component in that way."""
+    async with (
+        covey.App("auditor").running(lab[1].state) as app_bus,
+        covey.connect(lab[1].state, label="registry") as other,
+    ):
+        for bus in (app_bus, other):
+            await bus.publish("audit.began")
+            await bus.call("bus", "ping")
+        answer = await asyncio.to_thread(lab[1].covey, "tap", "--brief", "--last", "1m", "--topic", "audit.began")
+    assert re.findall(r"(\S+) +audit.began", answer.out) == ["auditor", other.name]
+
+
 def test_a_flood_into_grep_is_reported_on_standard_error(lab: Cluster) -> None:
     command = [sys.executable, "-m", "covey.cli", *tap_words(lab[1], "flood.*", "-o", "table")]
     reading, writing = os.pipe()
@@ -109,6 +124,10 @@ def test_a_failed_job_leads_to_its_steps_and_its_body(lab: Cluster) -> None:
     assert "no such mailbox" in trace.out and re.search(r"job j1 +added", trace.out)
     steps = lab[1].covey("tap", "--brief", "--last", "5m", "--topic", "job j1", "--payload").out
     assert re.findall(r"job j1 +(\w+)", steps) == ["added", "started", "failed"] and '"nobody"' in steps
+    output = lab[1].covey("tap", "--brief", "-o", "json", "--last", "5m", "--topic", "job j1").out
+    job = json.loads(output.splitlines()[2])
+    assert (job["type"], job["to"], job["job"], job["outcome"], job["failed"]) == ("job", "mail", "j1", "failed", True)
+    assert "no such mailbox" in job["error"]["message"]
     assert "only with --brief" in lab[1].covey("tap", "--last", "5m", "--topic", "job j1").err
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import random
 import re
 import time
@@ -21,6 +22,7 @@ from covey.errors import BadArguments, Denied
 from rich.cells import cell_len
 from support.bus.fake_tap import FakeTap, record
 from support.bus.samples import tap_state
+from support.nodes.output_schema import check
 from support.terminal import covey_on_terminal
 
 RELEASED_RECORDINGS = sorted(Path(__file__).parents[2].glob("upgrade/fixtures/*/recording.pcapng"))
@@ -141,6 +143,37 @@ def test_a_failed_job_is_an_error_of_its_queue(covey: Any, bus: Any) -> None:
     line, _ = covey("tap", "--brief", "--kind", "error", "--destination", "mail").stdout.splitlines()
     assert re.search(r"client-1 > mail +job a +failed ", line)
     assert "covey-queue.exchange" in tap.attached[0]["payload_topics"]
+
+
+def read_objects(covey: Any, *words: str) -> list[dict[str, Any]]:
+    """Return what `covey tap` prints with `--brief -o json`, which must have the published format."""
+    arguments = ["tap", *words, "--brief", "-o", "json"]
+    output = covey(*arguments).stdout
+    check(arguments, output)
+    return [json.loads(line) for line in output.splitlines()]
+
+
+@pytest.mark.parametrize("words", [[], ["--kind", "error"], ["--trace", "till@1#1"], ["--payload"]])
+def test_json_has_an_object_for_each_line(covey: Any, tmp_path: Path, words: list[str]) -> None:
+    file = record_traffic(tmp_path, 0)
+    *objects, summary = read_objects(covey, "read", file, *words)
+    lines = covey("tap", "read", file, *words, "--brief").stdout.splitlines()
+    cells = [line.split() for line in lines if line[0].isdecimal()]
+    assert objects and summary["summary"]["shown"] == len(objects)
+    assert [[each["what"], each["outcome"], each["trace"]] for each in objects] == [
+        [*row[4:6], row[-1]] for row in cells
+    ]
+    assert [each["failed"] for each in objects] == [each["outcome"] != "ok" for each in objects]
+
+
+@pytest.mark.parametrize("body", [[{"n": number} for number in range(2000)], "x" * 5000], ids=["rows", "one row"])
+def test_a_long_payload_is_cut_in_lines_and_whole_in_json(covey: Any, bus: Any, body: Any) -> None:
+    event = record(kind="event", id=0, destination="", topic="app.big", body=msgspec.msgpack.encode(body))
+    FakeTap([event]).put_on(bus)
+    text = covey("tap", "--brief", "--payload").stdout
+    assert len(text) < 1300 and text.count("\n") <= 13 and "more characters; --brief -o json shows all" in text
+    FakeTap([event]).put_on(bus)
+    assert read_objects(covey, "--payload")[0]["body"] == body
 
 
 def test_a_durable_event_is_a_job_in_each_of_its_queues(covey: Any, bus: Any) -> None:
