@@ -333,9 +333,9 @@ def command(
     these lines. Losses are reported on standard error.
 
     A line's sender, recipient, `what` and trace work in filters, and a name without @NODE means any node. FILTER is a
-    topic pattern, or an expression over kind, topic, source, destination, direction, cause (the trace id), id, size,
-    body and headers, with == != < <= > >=, =~ (glob), like (SQL pattern), in (list), &&, || and !. All filters must
-    match; a repeated option means any of its values.
+    service's name, a topic pattern, or an expression over kind, topic, source, destination, direction, outcome, cause
+    (the trace id), id, size, body and headers, with == != < <= > >=, =~ (glob), like (SQL pattern), in (list), &&, ||
+    and !. All filters must match; a repeated option means any of its values.
     """
     _refuse_two_starts(options, last)
     arguments = options.arguments

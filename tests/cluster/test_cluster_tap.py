@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import os
 import re
 import signal
@@ -110,6 +112,38 @@ def test_a_failed_job_leads_to_its_steps_and_its_body(lab: Cluster) -> None:
     steps = lab[1].covey("tap", "--brief", "--last", "5m", "--topic", "job j1", "--payload").out
     assert re.findall(r"job j1 +(\w+)", steps) == ["added", "started", "failed"] and '"nobody"' in steps
     assert "only with --brief" in lab[1].covey("tap", "--last", "5m", "--topic", "job j1").err
+
+
+async def test_an_orders_trace_leads_to_its_failed_job_among_others(lab: Cluster) -> None:
+    """All jobs fail at once, with more bytes of errors than a flight recorder keeps of one message."""
+    orders = range(40)
+    all_run = asyncio.Barrier(len(orders) + 1)
+
+    async def order(number: int) -> None:
+        await shop.publish("shop.ordered", number, durable=True)
+
+    async def invoice(number: int) -> None:
+        await worker.queue("books").put(number, id=f"b{number}", attempts=1)
+
+    async def book(number: int) -> None:
+        await worker.call("bus", "ping")
+        await all_run.wait()
+        raise covey.NotFound(f"no account {number}" + "." * 1900)
+
+    async with covey.connect(lab[1].state) as shop, covey.connect(lab[2].state) as worker:
+        await worker.queue("invoices").subscribe("shop.ordered")
+        async with (
+            shop.serve("orders", {"order": order}),
+            worker.queue("invoices").work(invoice, concurrency=len(orders)),
+            worker.queue("books").work(book, concurrency=len(orders)),
+        ):
+            await asyncio.gather(*(shop.call("orders", "order", number=n, cause=f"order-{n}") for n in orders))
+            await all_run.wait()  # Leaving the block then waits until the errors are reported.
+    out = (await asyncio.to_thread(lab[1].covey, "tap", "--brief", "-o", "json", "--trace", "order-7")).out
+    entries = [entry for entry in map(json.loads, out.splitlines()) if entry.get("cause", "").startswith("job:")]
+    steps = [(entry["depth"], entry["outcome"]) for entry in entries if entry["to"] != "invoices"]
+    assert steps == [(3, "added"), (4, "started"), (5, "ok"), (4, "failed")]
+    assert re.findall(r"no account \d+", out) == ["no account 7"]
 
 
 @pytest.mark.parametrize("last", [0.0, 60.0])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from contextlib import suppress
 
 import covey
@@ -54,6 +55,31 @@ class FailingJobs(Area):
         if world.is_calm_since(started_at - GRACE_SECONDS):
             for kind, detail in problems.items():
                 world.report(kind, detail)
+
+    @step("locks", commands=["tap"], node=NODES, worker=NODES, on=NODES)
+    async def trace_job(self, node: str, worker: str, on: str) -> None:
+        """Add a job on `node` that fails on `worker`. The trace of its put must have the attempt's call and error."""
+        world = self.world
+        started_at = world.now()
+        trace = f"order-{started_at}"
+
+        async def handle(_body: None) -> None:
+            await world.buses[worker].call("bus", "ping")
+            raise covey.NotFound(trace)
+
+        with suppress(covey.CoveyError):  # A node is down.
+            async with world.buses[worker].queue(QUEUE).work(handle):
+                await world.buses[node].call(
+                    "covey-queue", "put", {"queue": QUEUE, "id": trace, "attempts": 1}, cause=trace
+                )
+                await asyncio.sleep(RETRY_SECONDS)
+                outcome = await world.covey(f"tap --trace {trace} --brief", on)
+                entries = [json.loads(line) for line in outcome.stdout.splitlines()]
+                found = {(entry.get("what"), entry.get("error", {}).get("message")) for entry in entries}
+                is_complete = found >= {("ping", None), (f"job {trace}", trace)} or "may be missing" in outcome.stderr
+                if not is_complete and world.is_calm_since(started_at - GRACE_SECONDS):
+                    world.report("trace-ends-early", f"the trace of a failed job has only {found}")
+                await world.buses[node].call("covey-queue", "remove", queue=QUEUE, id=trace)
 
     async def _has_alert(self) -> bool:
         firing = await self.world.area(Alerts).firing(routed_only=False)

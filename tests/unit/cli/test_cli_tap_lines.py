@@ -179,6 +179,7 @@ def test_each_line_is_found_by_what_it_shows(tap: Any) -> None:
         for option, value in options.items():
             if value:
                 wanted.setdefault((option, value), set()).add(line)
+        wanted.setdefault((f'outcome == "{line[3]}"', "--routine"), set()).add(line)
         wanted.setdefault((f'cause == "{trace}"', "--routine"), set()).add(line)
     for words, lines in wanted.items():
         assert lines <= set(tap(*words)), words
@@ -207,3 +208,13 @@ def test_an_error_never_names_a_wrong_node(tap: Any, source: str) -> None:
 def test_a_caller_keeps_its_name_on_the_node_that_it_calls(tap: Any) -> None:
     calls = [line for line in tap("--source", "shop", node="n2") if line[2] == "reserve"]
     assert [line[1] for line in calls] == ["shop@n1 > stock"] * 3
+
+
+def test_an_outcome_selects_only_its_lines(tap: Any) -> None:
+    assert tap('outcome in ["sent", "added"]') == [line for line in tap() if line[3] in ("sent", "added")]
+
+
+def test_a_name_selects_what_a_service_sends_and_receives(tap: Any) -> None:
+    expected = [line for line in tap() if "shop" in line[1]]
+    assert {"reserve"} < {line[2] for line in expected}
+    assert tap("shop") == expected

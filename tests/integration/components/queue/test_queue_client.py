@@ -14,7 +14,8 @@ from pathlib import Path
 
 import covey
 import pytest
-from covey.components.interfaces.queue import LEASE_SECONDS, MAX_VALUE_BYTES, call_queue
+from covey.bus.rpc.services.service import current_cause
+from covey.components.interfaces.queue import LEASE_SECONDS, MAX_VALUE_BYTES, call_queue, job_trace_id
 from covey.plugins.builtin.tracing.middleware import OpenTelemetry
 from covey.testing import clock, cluster, node
 from opentelemetry import baggage, context
@@ -55,6 +56,30 @@ class Sleeper:
 
 async def read_stats(node):
     return (await call_queue(node.bus).stats()).queues[0]
+
+
+@on_node
+async def test_a_jobs_puts_share_a_call_only_with_each_other(node, queue):
+    """The call has the job's trace id, by which a tap finds the jobs that it has added."""
+    both_run = asyncio.Barrier(2)
+    calls = {}
+    real_call = node.bus.call
+
+    async def call(service, method, *arguments, **keywords):
+        if method in ("put", "put_all") and current_cause.get():
+            calls.setdefault(current_cause.get(), []).append(method)
+        return await real_call(service, method, *arguments, **keywords)
+
+    async def fan_out(_):
+        await both_run.wait()
+        await asyncio.gather(*map(node.bus.queue("next").put, range(3)))
+
+    jobs = [await queue.put(id=id) for id in "ab"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(node.bus, "call", call)
+        async with queue.work(fan_out, concurrency=2):
+            await asyncio.gather(*(job.result() for job in jobs))
+    assert calls == {job_trace_id("q", id): ["put_all"] for id in "ab"}
 
 
 @on_node
