@@ -16,7 +16,6 @@ from ....bus.capture.record import Record
 from ....bus.codec import decode_body
 from ....components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published, job_trace_id
 from ....errors import Malformed, NotFound
-from ....components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published, job_trace_id
 from .calls import Call
 from .recent import Recent
 
