@@ -16,7 +16,6 @@ from ....bus.capture.record import Record
 from ....bus.codec import decode_body
 from ....components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published, job_trace_id
 from ....errors import Malformed, NotFound
-from ....components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published, job_trace_id
 from .calls import Call
 from .recent import Recent
 
@@ -91,15 +90,15 @@ class Jobs:
     """Follows jobs through the calls of their producers and workers."""
 
     def __init__(self) -> None:
-        self._running: Recent[tuple[str, str], tuple[float, JobStep]] = (
-            Recent()
-        )  # By queue and id.
+        self._running: Recent[tuple[str, str], tuple[float, JobStep]] = Recent()  # By queue and id.
 
     def read(self, call: Call) -> list[JobStep]:
         """Return the steps of jobs in a call. There are none unless it has succeeded and its bodies were captured."""
         request, response = call.request, call.response
         is_forwarded = request.source.startswith(f"{SERVICE}@")
         if request.topic not in JOB_TOPICS or is_forwarded or response is None or response.kind != "reply":
+            return []
+        if request.is_routine:  # An idle worker's exchange starts no job.
             return []
         try:
             if request.topic == EXCHANGE:

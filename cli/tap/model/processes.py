@@ -11,7 +11,7 @@ from fnmatch import filter as filter_names
 from typing import TYPE_CHECKING
 
 from ....components.interfaces.queue import JOB_TRACE_PREFIX
-from ....config.utilities.routine import COMPONENTS, POLL_PREFIX
+from ....config.utilities.routine import BUILT_IN, COMPONENTS, POLL_PREFIX
 from .recent import Recent
 
 if TYPE_CHECKING:
@@ -23,9 +23,6 @@ MAX_SERVICES = 100
 
 ANONYMOUS = "client"
 """The name of a process that has chosen no name and provides no service."""
-
-BUILT_IN = (*COMPONENTS, "backups", "covey-queue")
-"""The names of covey's own clients."""
 
 _JOINING_NAME = re.compile(r"join-\d+")
 _ASSIGNED_NAME = re.compile(r"client-[0-9.]+")

@@ -5,14 +5,18 @@ from __future__ import annotations
 import math
 import shutil
 import tempfile
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, cast
+from typing import Any, BinaryIO, cast
 
 import click
+import msgspec
 
-from ....errors import CoveyError, NotFound, Refused
+from ....bus.capture.capture_file import GAP_TOPIC, RecordedMessage, Segments, read
+from ....bus.capture.record import CapturedMessage, Record, TapCounters
+from ....errors import CoveyError, InvalidFile, NotFound, Refused
 from ...core.file_arguments import input_name
 from ...core.output import print_note, print_warning
 from ..model.open_requests import OpenRequests
@@ -20,17 +24,12 @@ from ..model.window import Window
 from ..views.view import CallAll, Gap, View
 from .selection import RecordedTap
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from ....bus.capture.capture_file import RecordedMessage, Segments
-    from ....bus.capture.record import CapturedMessage, Record, TapCounters
-
 
 class RecordingView(View):
     """Writes every message into segments instead of printing it."""
 
     summary_verb = "recorded"
+    max_merge_seconds = 0.35  # With a fetch's wait, a message is in the file within a second.
 
     def __init__(self, segments: Segments, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -44,9 +43,8 @@ class RecordingView(View):
         try:
             states = await call_all(lambda broker: broker.tap_state())
             if states or not self._segments.paths:  # During an outage, the current segment stays open.
-                self._segments.open(states)
-        except OSError as error:
-            raise self._write_error(error) from None
+                with self._writing():
+                    self._segments.open(states)
         finally:
             self._rotating = False
 
@@ -66,10 +64,19 @@ class RecordingView(View):
     def gap(self, gap: Gap) -> None:
         super().gap(gap)
         if self._segments.paths:
-            try:
+            with self._writing():
                 self._segments.gap(gap.node, vars(gap))
-            except OSError as error:
-                raise self._write_error(error) from None
+
+    def until(self, at: float) -> None:
+        with self._writing():
+            self._segments.flush()
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise self._write_error(error) from None
 
     def _write_error(self, error: OSError) -> CoveyError:
         self.output_failed = True
@@ -205,10 +212,6 @@ class _Reader:
 
 def _report_gap(view: View, message: CapturedMessage) -> None:
     """Pass one of the recorder's own events to a view, if it marks a gap within the view's period."""
-    import msgspec
-
-    from ....bus.capture.capture_file import GAP_TOPIC
-
     if message.envelope.topic != GAP_TOPIC:
         return
     gap = msgspec.msgpack.decode(message.body, type=Gap)
@@ -218,9 +221,6 @@ def _report_gap(view: View, message: CapturedMessage) -> None:
 
 def recorded_period(path: str) -> Window:
     """Return the times of a recording's first and last message. What is wrong with the file is left to its reader."""
-    from ....bus.capture.capture_file import RecordedMessage, read
-    from ....errors import InvalidFile
-
     first, last = math.inf, -math.inf
     with Path(path).open("rb") as file, suppress(InvalidFile):
         for item in read(file):
@@ -244,13 +244,10 @@ def rereadable(path: str) -> Iterator[str]:
 
 def read_messages(path: str) -> Iterator[RecordedMessage]:
     """Yield a recording's messages; `-` is standard input. Raises InvalidFile or OSError."""
-    from ....bus.capture.capture_file import RecordedMessage, read
-    from ....errors import InvalidFile
-
     has_content = False
     with click.open_file(path, "rb") as file:
         try:
-            for item in read(cast("BinaryIO", file)):
+            for item in read(cast(BinaryIO, file)):
                 has_content = True
                 if isinstance(item, RecordedMessage):
                     yield item

@@ -12,12 +12,13 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from ....bus.capture.record import Record, RecordedPeriods
 from ....bus.capture.trace_selector import w3c_trace_id
 from ....bus.messages import FIRST_RECEIPT_ID
 from ....config.utilities.control_characters import one_line
-from ....config.utilities.routine import COMPONENTS, is_routine_traffic
+from ....config.utilities.routine import COMPONENTS
 from ....errors import NoService, UsageError
 from ...core.output import print_note
 from ..model.jobs import JOB_TOPICS, JobStep
@@ -27,9 +28,6 @@ from ..model.shown_names import is_short_trace_id
 from ..model.work import Selected, Work, needs_all_traces
 from .pairs import PairView
 from .view import format_clock, format_message
-
-if TYPE_CHECKING:
-    from ....bus.capture.record import Record, RecordedPeriods
 
 LONG_WAIT_SECONDS = 0.5
 MAX_LISTED_CANDIDATES = 20
@@ -128,7 +126,7 @@ class TraceView(PairView):
         if not records:
             self.report_no_match()
             return
-        is_all_routine = all(is_routine_traffic(record.topic, record.cause) for record in records)
+        is_all_routine = all(record.is_routine for record in records)
         for node, (until, periods) in self._histories.items():
             if until - (periods.routine if is_all_routine else periods.users) > records[0].at:
                 self.warn(f"warning: steps may be missing, since the flight recorder of {node} begins after this trace")
