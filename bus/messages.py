@@ -97,7 +97,8 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `destination` is `service`, `service@node` or `service@host:port[#key]`; the sender's broker replaces a node name or
     `any` by a number. A response goes to the request's `source`. `topic` is `service.verb`. `budget` is the remaining
     timeout in seconds, so clocks are never compared. `cluster` is the expected cluster id, if any. `request_ids` is
-    empty or has one per item. The receiving broker sets `key` to the sending node's authenticated public key, in hex.
+    empty or has one per item; in a response it has only `ROUTINE_MARK`. The receiving broker sets `key` to the sending
+    node's authenticated public key, in hex.
 
     Events: `sequence` is the number of the first item, counted from 1 per source, topic and `run` (0: unnumbered).
     `run` is when the numbering began, and `at` when the event was first published (0: now), both in

@@ -11,12 +11,14 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 
 import covey
 import pytest
 from covey.bus.server.interface import call_broker
 from covey.testing import Cluster, Node, running_cluster
 from support.terminal import covey_on_terminal
+from support.waiting import block_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("tap")]
 
@@ -134,3 +136,19 @@ async def test_payload_topics_limit_bodies_and_need_the_admin_role(lab: Cluster,
         assert await bodies(guest, payload=False) == {"a": False, "b": False}
         with pytest.raises(covey.Denied):
             await bodies(guest, payload=True)
+
+
+@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGKILL])
+def test_a_recording_can_be_read_at_once_and_survives_its_tap(lab: Cluster, tmp_path: Path, number: int) -> None:
+    file = tmp_path / "bell.pcapng"
+
+    def count_events() -> int:
+        return lab[1].covey("tap", "read", str(file), "-o", "json").out.count('"bell.rang"')
+
+    with covey_on_terminal(*tap_words(lab[1], "bell.*", "--write", str(file))) as terminal:
+        assert "Ctrl-C" in terminal.process.stderr.readline()
+        lab[1].covey("publish", "bell.rang", "1")
+        block_until(count_events)
+        terminal.process.send_signal(number)
+        terminal.process.wait(30)
+    assert count_events()

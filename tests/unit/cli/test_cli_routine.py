@@ -143,6 +143,7 @@ def polled_node(bus: Any) -> None:
     def latencies() -> dict[str, Any]:
         return {
             topic: {"errors": count if topic == "dcm.ping" else 0, "unanswered": 0, "steps": [(40, count)]}
+            | {"routine": count // 2 if topic == "registry.get" else count}
             for topic, count in counts.items()
         }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -69,3 +70,19 @@ def test_a_response_lost_in_transit_is_counted_in_place(nodes: Any, covey: Any) 
     shown, summary = lines(covey("tap", "--node", "all"))
     assert [(line["id"], line["lost"]) for line in shown] == [(2, 1)]
     assert (summary["matched"], summary["shown"], summary["dropped"]) == (2, 1, 1)
+
+
+def test_a_recording_does_not_wait_for_a_silent_node(bus: Any, covey: Any, tmp_path: Path) -> None:
+    file, tap, seen = tmp_path / "x.pcapng", FakeTap([record(topic="shop.order")]), []
+    tap.put_on(bus)
+    stop = tap.at_end
+    tap.at_end = lambda: (seen.append(b"shop.order" in file.read_bytes()), stop())
+
+    def fetch(**arguments: Any) -> Any:
+        return tap.next(**arguments) if bus.options[-1]["node"] == 1 else {"records": [], "counters": {}, "at": 0.0}
+
+    bus.responses["bus", "tap_next"] = fetch
+    bus.responses["bus", "tap_state"] = {"node": {}, "nodes": {}, "classes": [], "records": []}
+    bus.responses["dcm", "node_ls"] = [node_row(1), node_row(2)]
+    assert covey("tap", "--node", "all", "--write", str(file)).exit_code == 0
+    assert seen == [True]
