@@ -16,10 +16,10 @@ from ..core.options import Settings
 from ..core.output import Stream, to_json, truncate
 from ..tap.model.calls import Call
 from ..tap.model.entries import Entry
+from ..tap.model.open_requests import latency_ms
 from ..tap.model.work import trace_arguments
 from ..tap.views.brief import BriefView
 from ..tap.views.trace import Span, TraceView
-from ..tap.views.view import View
 from .call_map import CallMap
 
 MAX_BATCH_MESSAGES = 200
@@ -53,22 +53,43 @@ class _Collector(Stream):
             self.lines.append(data)
 
 
-class Batches(View):
-    """Counts every row, but keeps only one batch: the newest rows, or those from `offset` on."""
+class BatchView(BriefView):
+    """Counts every entry of the brief view, but keeps only one batch: the newest, or those from `offset` on.
 
-    def __init__(self, payload: bool, offset: int | None = None) -> None:
-        super().__init__(_Collector(), payload)
+    Jobs and the messages of errors are in bodies, so they need a `trusted` visitor.
+    """
+
+    def __init__(self, filter: str, trusted: bool, offset: int | None = None, payload: bool = False) -> None:
+        super().__init__(_Collector(), payload, filter=filter)
+        self.prefers_bodies = trusted
+        self.explains_missing_jobs = trusted  # The page tells a guest.
         self.is_hidden_trace: Callable[[str], bool] = lambda cause: False
         self._offset = offset
+        self._map = CallMap(self.processes, RATE_WINDOW_SECONDS if offset is None else None)
         self._rows: deque[tuple[int, Any]] = deque(maxlen=MAX_BATCH_MESSAGES)
         self._warnings: deque[str] = deque(maxlen=20)
         self._seen = self._sent = self._dropped = 0
 
-    def keep(self, row: Any) -> None:
-        """Count a row, and keep it with its number if it belongs to the batch."""
+    def take(self, record: Record) -> None:
+        self._map.until(record.at)
+        if self.is_hidden_trace(record.cause):
+            self.report_missed(record.lost)
+        else:
+            super().take(record if self.prefers_bodies else _without_body(record))
+
+    def show(self, entry: Entry) -> None:
+        self._map.take(entry)
+        self._keep(entry)
+
+    def _keep(self, row: Any) -> None:
         self._seen += 1
         if self._offset is None or self._offset < self._seen <= self._offset + MAX_BATCH_MESSAGES:
             self._rows.append((self._seen, row))
+
+    def until(self, at: float) -> None:
+        super().until(at)
+        if at:
+            self._map.until(at)
 
     def report_missed(self, count: int) -> None:
         self._dropped += count
@@ -77,59 +98,39 @@ class Batches(View):
         self._warnings.append(text.removeprefix("warning: ").strip("- "))
 
     def batch(self) -> dict[str, Any]:
-        """Return the totals and the warnings, and forget the rows. A subclass adds those to the result."""
+        """Return the kept rows, which are then forgotten, with the totals and the call map."""
         self._sent += len(self._rows)
         counts = {"seen": self._seen, "skipped": self._seen - self._sent, "dropped": self._dropped}
         if self.hides_routine:
-            counts["routine"] = self.summary.routine
-        batch = {"counts": counts, "warnings": [*self._warnings]}
+            counts["routine"] = self.activity.hidden if self.filters_calls else self.summary.routine
+        batch = self._describe_rows() | {"counts": counts, "map": self._map.snapshot(), "warnings": [*self._warnings]}
         self._rows.clear()
         self._warnings.clear()
         return batch
 
-
-class ActivityView(BriefView, Batches):
-    """Collects the entries of the brief view. Jobs and errors' messages are in bodies, so they need `trusted`."""
-
-    def __init__(self, filter: str, trusted: bool, offset: int | None = None) -> None:
-        super().__init__(False, filter=filter, offset=offset)
-        self.prefers_bodies = trusted
-
-    def take(self, record: Record) -> None:
-        super().take(record if self.prefers_bodies else _without_body(record))
-
-    def show(self, entry: Entry) -> None:
-        if not self.is_hidden_trace(entry.cause):
-            self.keep(entry)
-
-    def batch(self) -> dict[str, Any]:
-        self.summary.routine = self.activity.hidden
-        entries = [entry.data(self.node_names) | {"number": number} for number, entry in self._rows]
-        return {"entries": entries, **super().batch()}
+    def _describe_rows(self) -> dict[str, Any]:
+        return {"entries": [entry.data(self.node_names) | {"number": number} for number, entry in self._rows]}
 
 
-class BatchView(Batches):
-    """Collects single messages, and the call map."""
+class MessagesView(BatchView):
+    """Keeps single messages in place of the entries, which only feed the call map."""
+
+    filters_calls = False
 
     def __init__(self, payload: bool, offset: int | None = None) -> None:
-        super().__init__(payload, offset)
-        self._calls = CallMap(RATE_WINDOW_SECONDS if offset is None else None)
-        self.processes = self._calls.processes
+        super().__init__("", False, offset, payload)
 
     def take(self, record: Record) -> None:
-        self.report_missed(record.lost)
-        if self.is_hidden_trace(record.cause):
-            return
-        latency = self._calls.take(record, self.hides_routine)
-        if not self.hide(record):
+        request = self._open_requests.take(record)
+        super().take(record)
+        if not (self.is_hidden_trace(record.cause) or self.hide(record)):
             keeps_body = self.payloads is not None and len(record.body or b"") <= MAX_BODY_BYTES
-            self.keep((record if keeps_body else _without_body(record), latency))
+            self._keep((record if keeps_body else _without_body(record), request and latency_ms(request, record)))
 
-    def until(self, at: float) -> None:
-        if at:
-            self._calls.until(at)
+    def show(self, entry: Entry) -> None:
+        self._map.take(entry)
 
-    def batch(self) -> dict[str, Any]:
+    def _describe_rows(self) -> dict[str, Any]:
         messages, remaining = [], MAX_BATCH_BYTES
         for number, (record, latency) in self._rows:
             size = _unpacked_size(record) if remaining else 0
@@ -137,7 +138,7 @@ class BatchView(Batches):
             message = self._message(number, record if decode else replace(record, body=None))
             messages.append(message | {"latency_ms": latency})
             remaining = max(remaining - size, 0)
-        return {"messages": messages, "map": self._calls.snapshot(), **super().batch()}
+        return {"messages": messages}
 
     def _message(self, number: int, record: Record) -> dict[str, Any]:
         line, text = self.account_for(record)
@@ -150,8 +151,6 @@ class BatchView(Batches):
 
 def _without_body(record: Record) -> Record:
     """Return a message with at most an error's code. A recording has all bodies, whatever the visitor may see."""
-    if record.body is None:
-        return record
     error = record.read_error()
     return replace(record, body=None, error=record.error or (error and {**error, "message": "", "hint": ""}))
 

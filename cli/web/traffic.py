@@ -16,7 +16,7 @@ from ..tap.filtering import filters
 from ..tap.sources import recordings
 from ..tap.sources.capture import Capture
 from ..tap.views.view import View
-from .tap_views import ActivityView, Batches, BatchView, StepsView
+from .tap_views import BatchView, MessagesView, StepsView
 
 FLUSH_SECONDS = 0.5
 """Interval between the batches of a live tap."""
@@ -33,17 +33,17 @@ class Search:
     hides_routine: bool = False
     brief: bool = False
 
-    def prepare(self, trusted: bool, offset: int | None = None) -> tuple[Batches, dict[str, Any]]:
+    def prepare(self, trusted: bool, offset: int | None = None) -> tuple[BatchView, dict[str, Any]]:
         """Return a view and the tap arguments for it; raises BadExpression."""
         expression = filters.to_expression(self.filter)
-        view = ActivityView(expression, trusted, offset) if self.brief else BatchView(self.payload, offset)
+        view = BatchView(expression, trusted, offset) if self.brief else MessagesView(self.payload, offset)
         view.hides_routine = self.hides_routine and not filters.names_traffic(expression)
         for hint in filters.filter_hints(self.filter):
             view.warn(f"hint: {hint}")
         return view, {"filter": expression, "payload": view.payloads is not None}
 
 
-async def follow(session: Session, view: Batches, arguments: dict[str, Any], node: str | None, send: Send) -> None:
+async def follow(session: Session, view: BatchView, arguments: dict[str, Any], node: str | None, send: Send) -> None:
     """Send batches until the capture fails or the browser leaves. A slow browser gets fewer of them."""
     capture = Capture(session, view, arguments)
     await capture.attach(node)

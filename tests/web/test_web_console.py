@@ -16,11 +16,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from covey.bus.capture.record import Record
 from covey.cli.web.api import MAX_TAPS
-from covey.cli.web.tap_views import MAX_BATCH_MESSAGES
+from covey.cli.web.tap_views import MAX_BATCH_MESSAGES, BatchView
 from covey.errors import NotFound
 from covey.testing import Cluster, Node
 from playwright.sync_api import Locator, Page, Route, expect
+from support.bus.fake_tap import record
 from support.nodes.output_schema import check
 from support.queue_samples import failed_job, queue_stats
 from support.status import service_status
@@ -29,6 +31,8 @@ from support.web import MARKUP, SECRET, Console, events, running_console
 
 # The cluster must start before the browser, whichever tests are selected: it needs this thread's event loop.
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("web"), pytest.mark.usefixtures("lab")]
+
+SUPPORT = Path(__file__).parents[1] / "support"
 
 
 def run_in_thread(function: Any, *arguments: Any, **keywords: Any) -> Any:
@@ -337,7 +341,7 @@ def test_networks_page_shows_paths_and_traffic(page: Page, console: Console) -> 
 
 
 def open_tap(page: Page, console: Console, expression: str) -> Locator:
-    page.goto(f"{console.url}#/bus?payload=true&filter=size<0")
+    page.goto(f"{console.url}#/bus?view=messages&payload=true&filter=size<0")
     with page.expect_response(lambda response: "api/tap" in response.url and "size" not in response.url):
         page.get_by_label("Filter").fill(expression)
         page.keyboard.press("Enter")
@@ -346,6 +350,7 @@ def open_tap(page: Page, console: Console, expression: str) -> Locator:
 
 def test_tap_hides_routine_traffic_until_it_is_asked_for(page: Page, console: Console) -> None:
     page.goto(f"{console.url}#/bus")
+    page.get_by_role("link", name="Messages").click()
     messages = panel(page, "Messages")
     heartbeats = messages.locator(".topic", has_text="groups.message.beat")
     expect(messages).to_contain_text(re.compile(r"\d routine hidden"))
@@ -362,9 +367,6 @@ def test_tap_can_be_filtered_and_opens_a_trace(lab: Cluster, page: Page, console
     expect(messages.locator(".preview").last).to_contain_text(MARKUP)
     expect(page.locator("main script, main img")).to_have_count(0)
 
-    page.get_by_role("link", name="Call map").click()
-    expect(panel(page, "Calls").locator("tbody tr")).to_have_text([re.compile(r"clientresources.*/s.* m?s10")])
-    page.get_by_role("link", name="Messages").click()
     messages.locator("summary").first.click()
     expect(messages.get_by_role("button", name="Resume")).to_be_visible()
     messages.get_by_role("link").first.click()
@@ -387,7 +389,7 @@ def shop(lab: Cluster) -> Iterator[None]:
         programs = [
             stack.enter_context(
                 subprocess.Popen(
-                    [sys.executable, "-P", Path(__file__).parents[1] / "support" / "shop.py", service],
+                    [sys.executable, "-P", SUPPORT / "shop.py", service],
                     env=os.environ | {"COVEY_STATE": str(lab[number].state)},
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
@@ -402,24 +404,25 @@ def shop(lab: Cluster) -> Iterator[None]:
 @pytest.mark.usefixtures("shop")
 def test_nested_calls_are_mapped_traced_and_counted_once(lab: Cluster, page: Page, console: Console) -> None:
     page.goto(f"{console.url}#/bus?node=all&filter=*.get")
-    messages = panel(page, "Messages")
-    expect(messages.locator(".badge").first).to_have_text("live")
+    activity = panel(page, "Activity")
+    expect(activity.locator(".badge").first).to_have_text("live")
     assert [lab[2].covey("call", "shop", "get", f"item={item}").code for item in ("tea", MARKUP)] == [0, 4]
     page.get_by_role("link", name="Call map").click()
     for edge in ("clientshop", "shopstock", "stockprice"):
-        expect(panel(page, "Calls").locator("tbody tr", has_text=edge)).to_have_text(re.compile(r"s21$"))
+        expect(panel(page, "Call map").locator("tbody tr", has_text=edge)).to_have_text(re.compile(r"s21$"))
 
-    page.get_by_role("link", name="Messages").click()
-    failed = messages.locator(".message", has_text="errorshop.get")
+    page.get_by_role("link", name="Activity").click()
+    expect(activity.locator(".entry")).to_have_count(6)
+    failed = activity.locator(".entry", has_text="→ shop@n2").first
     expect(failed.locator(".latency")).to_have_text(re.compile(r"\d m?s"))
-    failed.locator("summary").click()
-    failed.get_by_role("link").click()
+    failed.get_by_role("link", name="trace").click()
     lanes = page.get_by_role("img", name="Sequence diagram").locator("text.strong title")
     expect(lanes).to_have_text([re.compile("client-.*@n2"), "shop@n2", "stock@n3", "price@n1"])
     expect(panel(page, "Steps").locator(".way").last).to_have_text("stock@n3 → price@n1")
-    expect(panel(page, "Steps").locator(".step", has_text=re.compile(r"@\d"))).to_have_count(0)
-    price = panel(page, "Steps").locator(".step", has_text="price.get")
-    expect(price.locator(".cause")).to_have_text(f"{NotFound.code}: {MARKUP} has no price")
+    expect(panel(page, "Steps").locator(".entry", has_text=re.compile(r"@\d"))).to_have_count(0)
+    price = panel(page, "Steps").locator(".entry", has_text="price.get")
+    expect(price.locator(".outcome")).to_have_text(NotFound.code)
+    expect(price.locator(".cause")).to_have_text(f"{MARKUP} has no price")
     expect(price.locator("pre").first).to_contain_text(f'"item": "{MARKUP}"')
     expect(page.locator("main script, main img")).to_have_count(0)
     guest = console.get("/api/trace?" + page.url.partition("?")[2])
@@ -438,9 +441,55 @@ def test_nested_calls_are_mapped_traced_and_counted_once(lab: Cluster, page: Pag
     assert [counts[f"{service}.get"] for service in ("shop", "stock", "price")] == [(2, 1)] * 3
 
     panel(page, "Programs").get_by_role("row", name="shop").get_by_role("link", name="1", exact=True).click()
-    expect(messages.locator(".preview")).to_have_text([f"{NotFound.code}: {MARKUP} has no price"])
+    expect(activity.locator(".cause")).to_have_text([f"{MARKUP} has no price"])
+    activity.locator(".topic").click()
+    activity.get_by_role("link", name="shop.get").click()
+    expect(panel(page, "Messages").locator(".kind")).to_have_text(["error", "request"])
+    expect(panel(page, "Messages").locator(".latency").first).to_have_text(re.compile(r"\d m?s"))
+    guest = console.get("/api/recent?filter=shop.get&brief=true")
+    assert guest.json["data"]["entries"] and "script" not in guest.text
     guest = console.get("/api/recent?filter=shop.get")
     assert guest.json["data"]["messages"] and "script" not in guest.text
+
+
+def test_a_failed_job_is_shown_and_leads_to_its_call(lab: Cluster, page: Page, console: Console) -> None:
+    words = [sys.executable, "-P", "-m", "covey.cli", "--state", lab[2].state, "run", "parcels:app"]
+    with ExitStack() as stack:
+        app = stack.enter_context(subprocess.Popen(words, cwd=SUPPORT, stderr=subprocess.PIPE, text=True))
+        stack.callback(app.terminate)
+        assert any("is ready" in line for line in app.stderr or ())
+        page.goto(f"{console.url}#/bus?filter=orders")
+        activity = panel(page, "Activity")
+        expect(activity).to_contain_text(re.compile(r"\d routine hidden"))  # The idle app has renewed its subscription.
+        expect(activity.locator(".entry")).to_have_count(0)
+
+        assert lab[2].covey("call", "orders", "order", f"item={MARKUP}").code == 0
+        failed = activity.locator(".entry", has=page.locator(".outcome", has_text="failed"))
+        expect(failed.locator("summary")).to_contain_text(re.compile(r"orders@n2 → parcelsjob \w+failed"))
+        expect(failed.locator(".cause")).to_contain_text(f"{MARKUP} fits into no parcel")
+        expect(page.locator("main script, main img")).to_have_count(0)
+        failed.get_by_role("link", name="trace").click()
+        steps = panel(page, "Steps").locator(".entry")
+        expect(steps.first).to_contain_text(re.compile(r"client-[\d.]+@n2 → orders@n2orderok"))
+        expect(steps.first.locator("pre").first).to_contain_text(MARKUP)
+        outcomes = steps.filter(has_text="→ parcels").locator(".outcome .badge")
+        expect(outcomes).to_have_text(["added", "started", "failed"])
+        expect(page.locator(".arrow.error")).to_contain_text(re.compile(r"job \w+ failed"))
+    assert lab[2].covey("queue", "rm", "parcels", "--failed", "--yes").code == 0  # Its alert would disturb others.
+
+
+def test_a_calls_outcome_replaces_the_row_that_was_waiting(page: Page, console: Console) -> None:
+    view = BatchView("", trusted=False)
+    view.is_live = True
+    request = record(at=1.0, source="shop@2", destination="stock", topic="stock.count")
+    view.take(Record(**request))
+    view.until(3.0)
+    view.take(Record(**request | {"at": 4.0, "kind": "reply", "source": "stock@2", "destination": "shop@2"}))
+    batch = view.batch()
+    assert [entry["outcome"] for entry in batch["entries"]] == ["waiting", "ok"]
+    page.route("**/api/recent?*", lambda route: route.fulfill(json={"data": batch, "warnings": []}))
+    page.goto(f"{console.url}#/bus?period=recent")
+    expect(page.locator(".outcome")).to_have_text(["ok"])
 
 
 def test_the_tap_does_not_round_large_integers(lab: Cluster, page: Page, console: Console) -> None:
@@ -471,7 +520,7 @@ def test_a_recording_needs_no_cluster(lab: Cluster, page: Page, tmp_path: Path) 
         message.locator("summary").click()
         expect(message).to_contain_text(json.dumps(MARKUP))
         message.get_by_role("link").click()
-        expect(page.locator(".step")).to_contain_text(json.dumps(MARKUP))
+        expect(page.locator(".entry")).to_contain_text(json.dumps(MARKUP))
 
 
 def test_a_flood_does_not_grow_the_page(lab: Cluster, page: Page, console: Console) -> None:

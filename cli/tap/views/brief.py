@@ -30,7 +30,7 @@ class BriefView(View):
         self._criteria = Criteria(filter, ShownNames(self.processes, self.node_names))
         self._keeps_bodies = self.payloads is not None or "body" in filter
         self.output = BriefLines(self)
-        self._has_explained_jobs = False
+        self.explains_missing_jobs = True
 
     @cached_property
     def activity(self) -> Activity:
@@ -78,6 +78,6 @@ class BriefView(View):
         """Warn once that jobs pass unseen. A failed job has no line then, since the call that reports it succeeds."""
         lacks_body = record.kind == "request" and record.topic in JOB_TOPICS and record.body is None
         is_too_large = record.size > MAX_STORED_BODY_BYTES
-        if lacks_body and not is_too_large and not self._has_explained_jobs:
-            self._has_explained_jobs = True
+        if lacks_body and not is_too_large and self.explains_missing_jobs:
+            self.explains_missing_jobs = False
             self.warn("warning: jobs are not shown: that needs the admin role, and --payload on a node of 0.7.0")

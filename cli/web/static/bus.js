@@ -64,7 +64,7 @@ class LiveTap {
 
 export function bus({ filter, node, payload, routine, period, view = payload ? "messages" : "activity", offset }) {
   const { recording, trusted } = app.about;
-  const brief = view === "activity";
+  const brief = view !== "messages";
   const hint = trusted ? null : "Needs the URL with the token";
   const form = filters([
     searchField("filter", filter, "Filter", 'order.*   or   kind == "error" && source == "shop"'),
@@ -80,6 +80,7 @@ export function bus({ filter, node, payload, routine, period, view = payload ? "
     heading("Bus", { below: recording && `Recording ${recording}` }),
     tabs("Views", Object.entries(TITLES).map(([name, title]) => [title, changed({ view: name, offset: null }), name === view])),
     form,
+    brief && !trusted && h("p.muted", "Jobs and the messages of errors are shown only with the token."),
     panel(TITLES[view], content, controls),
   ];
 }

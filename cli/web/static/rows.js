@@ -39,7 +39,7 @@ export function entryRow(entry, onclick) {
       h("span.outcome", outcomeOf(entry)),
       h("span.latency.number", entry.latency_ms != null && ms(entry.latency_ms)),
       h("span.number", depth == null && traceLink(entry.cause, `trace ${entry.trace}`)),
-      entry.failed && entry.error?.message && h("span.cause", { style }, clip(reason(entry), 500))),
+      entry.failed && entry.error?.message && h("span.cause", { style }, clip(entry.job ? reason(entry) : entry.error.message, 500))),
     facts([entry.job && ["Job", entry.job], ...delivery(entry), ...(entry.bodies ?? []), ["Messages", h("a", { href: messages }, topic)]]));
 }
 

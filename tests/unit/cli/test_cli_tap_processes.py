@@ -121,10 +121,11 @@ def test_the_console_shows_a_traces_errors_and_small_bodies_only_with_the_token(
 
 
 def edges(records: list[dict[str, Any]]) -> dict[tuple[str, str], int]:
-    calls = call_map.CallMap()
+    view = BatchView("", trusted=False)
     for message in records:
-        calls.take(Record(**message))
-    return {(edge["from"], edge["to"]): edge["calls"] for edge in calls.snapshot()["edges"]}
+        view.take(Record(**message))
+    view.end()
+    return {(edge["from"], edge["to"]): edge["calls"] for edge in view.batch()["map"]["edges"]}
 
 
 def test_the_call_map_connects_services_from_the_first_call_on() -> None:
@@ -140,7 +141,7 @@ def test_a_process_with_two_services_is_one_box() -> None:
 
 
 def test_short_lived_callers_do_not_fill_the_call_map() -> None:
-    count = 3 * call_map.MAX_UNNAMED_EDGES
+    count = 3 * call_map.MAX_EDGES
     assert edges([call(1.0, f"client-{number}@1", "shop") for number in range(count)]) == {("client", "shop"): count}
 
 
@@ -168,7 +169,7 @@ def test_pairs_beyond_the_count_are_unread_and_not_dropped(covey: Any, bus: Any)
 
 @pytest.mark.parametrize(("hides_routine", "calls"), [(False, 2), (True, 1)])
 def test_the_map_hides_routine_calls_unless_they_fail(hides_routine: bool, calls: int) -> None:
-    view = BatchView(payload=False)
+    view = BatchView("", trusted=False)
     view.hides_routine = hides_routine
     for service, outcome in (("controller.host", "reply"), ("controller.file", "error")):
         request = call(1.0, "resources@1", service, cause="resources@1#1") | {"topic": f"{service}.read"}

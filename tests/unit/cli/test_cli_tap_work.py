@@ -11,10 +11,13 @@ import msgspec
 import pytest
 from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
+from covey.bus.codec import encode_error
 from covey.cli.tap.model import work
 from covey.cli.tap.model.shown_names import short_trace_id
-from covey.cli.web.traffic import Recording
+from covey.cli.web.traffic import Recording, Search
 from covey.components.interfaces.queue import job_trace_id
+from covey.errors import NotFound
+from msgspec.structs import replace
 from support.bus.fake_tap import lines, record
 from support.bus.samples import tap_state
 
@@ -164,3 +167,23 @@ def test_a_message_is_selected_by_its_outcome(covey: Any, traffic: Traffic) -> N
     traffic.call(SHOP, "stock.count", "order")
     shown, _ = lines(covey("tap", "read", traffic.save(), 'outcome in ["no subscriber", "ok"]'))
     assert [(line["kind"], line.get("undelivered")) for line in shown] == [("event", "no subscriber"), ("reply", None)]
+
+
+@pytest.mark.parametrize("trusted", [True, False])
+async def test_the_console_shows_jobs_and_errors_messages_only_with_the_token(trusted: bool, tmp_path: Path) -> None:
+    traffic = Traffic(tmp_path)
+    traffic.put(SHOP, "order", "a")
+    traffic.exchange(start="a")
+    traffic.call(WORKER, "bank.pay", "pay")
+    traffic.records[-1] = replace(traffic.records[-1], kind="error", body=encode_error(NotFound("no account")))
+    traffic.exchange(fail="a")
+    page = await Recording(Path(traffic.save())).page(Search(hides_routine=True, brief=True), 0, trusted)
+    outcomes = [entry["outcome"] for entry in page["entries"]]
+    edges = {(edge["from"], edge["to"]): edge["errors"] for edge in page["map"]["edges"]}
+    if trusted:
+        assert outcomes == ["added", "started", NotFound.code, "failed"]
+        assert edges == {("shop", "q"): 0, ("q", "worker"): 1, ("worker", "bank"): 1}
+    else:
+        assert outcomes == ["ok", NotFound.code]
+    assert json.dumps(page).count("no account") == (2 if trusted else 0)
+    assert not page["warnings"]

@@ -26,7 +26,7 @@ from covey.cli.web.certificate import Certificate
 from covey.cli.web.paging import Paging
 from covey.cli.web.queries import COMMANDS, prepare
 from covey.cli.web.server import application
-from covey.cli.web.tap_views import MAX_BATCH_MESSAGES, MAX_BODY_BYTES, BatchView
+from covey.cli.web.tap_views import MAX_BATCH_MESSAGES, MAX_BODY_BYTES, BatchView, MessagesView
 from covey.testing import run_covey
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -219,7 +219,7 @@ def test_unknown_values_sort_last() -> None:
 
 
 def test_a_call_is_mapped_once_although_two_brokers_see_it() -> None:
-    calls = call_map.CallMap(window=30)
+    view = BatchView("", trusted=False)
     reply = {"source": "shop@2", "destination": "client-1@1"}
     for message in (
         record(1.0),
@@ -227,27 +227,38 @@ def test_a_call_is_mapped_once_although_two_brokers_see_it() -> None:
         record(1.2, "error", node=2, **reply),
         record(1.5, "error", **reply),
     ):
-        calls.take(message)
+        view.take(message)
     edge = {"from": "client", "to": "shop", "calls": 1, "errors": 1, "rate": 1.0, "p50_ms": 500.0, "p99_ms": 500.0}
-    assert calls.snapshot()["edges"] == [edge]
-    calls.until(60.0)
-    assert calls.snapshot()["edges"] == [edge | {"rate": 0.0}]
+    assert view.batch()["map"]["edges"] == [edge]
+    view.until(60.0)
+    assert view.batch()["map"]["edges"] == [edge | {"rate": 0.0}]
+
+
+def test_a_waiting_call_is_mapped_at_once_and_not_again_when_it_ends() -> None:
+    view = BatchView("", trusted=False)
+    view.is_live = True
+    view.take(record(1.0))
+    view.until(3.0)
+    assert [(edge["calls"], edge["errors"]) for edge in view.batch()["map"]["edges"]] == [(1, 0)]
+    view.take(record(4.0, "error", source="shop@2", destination="client-1@1"))
+    assert [(edge["calls"], edge["errors"]) for edge in view.batch()["map"]["edges"]] == [(1, 1)]
 
 
 def test_idle_edges_make_room_in_a_full_map() -> None:
-    calls = call_map.CallMap(window=30)
+    view = BatchView("", trusted=False)
     for number in range(call_map.MAX_EDGES):
-        calls.take(record(1.0, destination=f"job{number}"))
-    calls.take(record(60.0, destination="job0"))
-    calls.snapshot()
-    calls.take(record(61.0))
-    assert {edge["to"]: edge["calls"] for edge in calls.snapshot()["edges"]} == {"job0": 2, "shop": 1}
+        view.take(record(1.0, destination=f"job{number}", id=0))
+    view.take(record(60.0, destination="job0", id=0))
+    view.batch()
+    view.take(record(61.0, id=0))
+    assert {edge["to"]: edge["calls"] for edge in view.batch()["map"]["edges"]} == {"job0": 2, "shop": 1}
 
 
 def test_a_batch_is_bounded_and_counts_the_rest() -> None:
-    view = BatchView(payload=True)
+    view = MessagesView(payload=True)
     for number in range(1000):
         view.take(record(destination=f"shop{number}", body=b"\x01" * (MAX_BODY_BYTES + 1), lost=1))
+    view.end()
     batch = view.batch()
     assert batch["counts"] == {"seen": 1000, "skipped": 1000 - MAX_BATCH_MESSAGES, "dropped": 1000}
     assert [message["number"] for message in batch["messages"]] == list(range(1001 - MAX_BATCH_MESSAGES, 1001))
