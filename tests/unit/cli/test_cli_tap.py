@@ -34,8 +34,9 @@ def test_invalid_filter_attaches_no_tap(covey, bus) -> None:
 
 
 def test_mistyped_subcommand_gets_a_suggestion(covey, bus) -> None:
-    result = covey("tap", "hst")
-    assert result.exit_code == 2 and "Did you mean hist?" in result.stderr
+    FakeTap().put_on(bus)
+    result = covey("tap", "hst", "--last", "1m")
+    assert result.exit_code == 0 and result.stderr.count("Did you mean the command hist?") == 1
 
 
 def test_ctrl_c_prints_the_summary_after_the_messages(covey, bus) -> None:

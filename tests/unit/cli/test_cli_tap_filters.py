@@ -89,6 +89,7 @@ def test_filters_select_and_count_exactly(words: list[str], ids: list[int], file
         (['topic =~ "^app"'], 'try "app*"'),
         (['topic =~ "app"'], '"*app*"'),
         (['source =~ ".*client"'], "regular expression"),
+        (["failed"], 'outcome == "failed"'),
         (["--topic", "app.%"], 'try "app.*"'),
     ],
 )
@@ -100,7 +101,7 @@ def test_a_likely_mistake_keeps_its_meaning_and_gets_a_hint(words: list[str], hi
 
 @pytest.mark.parametrize(
     ("text", "message"),
-    [("error", "--kind error"), ("alarm", "--topic alarm"), ("bdy.a > 2", "body?"), ("body.a > 1kB", "no unit")],
+    [("error", "--kind error"), ("no subscriber", "outcome =="), ("bdy.a > 2", "body?"), ("body.a > 1kB", "no unit")],
 )
 def test_invalid_filters_are_explained(text: str, message: str, file: str, covey: Any) -> None:
     result = covey("tap", "read", file, text)
