@@ -140,8 +140,8 @@ async def test_an_orders_trace_leads_to_its_failed_job_among_others(lab: Cluster
             await asyncio.gather(*(shop.call("orders", "order", number=n, cause=f"order-{n}") for n in orders))
             await all_run.wait()  # Leaving the block then waits until the errors are reported.
     out = (await asyncio.to_thread(lab[1].covey, "tap", "--brief", "-o", "json", "--trace", "order-7")).out
-    entries = [entry for entry in map(json.loads, out.splitlines()) if entry.get("cause", "").startswith("job:")]
-    steps = [(entry["depth"], entry["outcome"]) for entry in entries if entry["to"] != "invoices"]
+    entries = [entry for entry in map(json.loads, out.splitlines()) if entry.get("what") in ("job b7", "ping")]
+    steps = [(entry["depth"], entry["outcome"]) for entry in entries]
     assert steps == [(3, "added"), (4, "started"), (5, "ok"), (4, "failed")]
     assert re.findall(r"no account \d+", out) == ["no account 7"]
 

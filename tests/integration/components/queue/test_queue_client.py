@@ -61,7 +61,7 @@ async def read_stats(node):
 @on_node
 async def test_a_jobs_puts_share_a_call_only_with_each_other(node, queue):
     """The call has the job's trace id, by which a tap finds the jobs that it has added."""
-    both_run = asyncio.Barrier(2)
+    go = asyncio.Event()
     calls = {}
     real_call = node.bus.call
 
@@ -71,13 +71,15 @@ async def test_a_jobs_puts_share_a_call_only_with_each_other(node, queue):
         return await real_call(service, method, *arguments, **keywords)
 
     async def fan_out(_):
-        await both_run.wait()
+        await go.wait()  # Both jobs continue in the same loop iteration.
         await asyncio.gather(*map(node.bus.queue("next").put, range(3)))
 
     jobs = [await queue.put(id=id) for id in "ab"]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(node.bus, "call", call)
         async with queue.work(fan_out, concurrency=2):
+            await asyncio.sleep(1)
+            go.set()
             await asyncio.gather(*(job.result() for job in jobs))
     assert calls == {job_trace_id("q", id): ["put_all"] for id in "ab"}
 
