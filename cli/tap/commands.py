@@ -16,7 +16,7 @@ from ...config.utilities.suggestions import closest_match
 from ...errors import Refused
 from ..core.command_types import Command, command_summary, standalone_command
 from ..core.node_names import NODE
-from ..core.options import DURATION, Converter, GlobalOption, settings
+from ..core.options import DURATION, GlobalOption, settings
 from ..core.output import Stream, print_note
 from ..core.session import Session, print_local_result, run_in_session
 from .latency import hist
@@ -75,32 +75,23 @@ class TapCommand(Command):
             )
 
 
-class SegmentLimit(Converter):
-    """Parses a segment limit such as `100MB` or `1h` into `(bytes, seconds)`."""
-
-    name = "limit"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[float, float]:
-        size, seconds, unlimited = parse_bytes(str(value)), parse_seconds(str(value)), float("inf")
-        if size is not None:
-            return float(size), unlimited
-        if seconds is None:
-            self.fail(f"{value!r} is not a size or duration; use e.g. 100MB or 1h", param, ctx)
-        return unlimited, seconds
+def _parse_segment_limit(text: str) -> tuple[float, float]:
+    """Parse a segment limit such as `100MB` or `1h` into `(bytes, seconds)`."""
+    if (size := parse_bytes(text)) is not None:
+        return float(size), math.inf
+    if (seconds := parse_seconds(text)) is None:
+        raise click.BadParameter(f"{text!r} is not a size or duration; use e.g. 100MB or 1h")
+    return math.inf, seconds
 
 
-class BufferSize(Converter):
-    """Parses a size such as `64MB` into bytes, within the limits of a broker."""
+def _parse_buffer_size(text: str) -> int:
+    """Parse a size such as `64MB` into bytes, within the limits of a broker."""
+    from ...bus.capture.tap import MAX_BUFFER_BYTES, MIN_BUFFER_BYTES
 
-    name = "size"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        from ...bus.capture.tap import MAX_BUFFER_BYTES, MIN_BUFFER_BYTES
-
-        size = parse_bytes(str(value))
-        if size is None or not MIN_BUFFER_BYTES <= size <= MAX_BUFFER_BYTES:
-            self.fail(f"{value!r} is not a size from 1kB to {MAX_BUFFER_BYTES >> 30}GiB; use e.g. 64MB", param, ctx)
-        return int(size)
+    size = parse_bytes(text)
+    if size is None or not MIN_BUFFER_BYTES <= size <= MAX_BUFFER_BYTES:
+        raise click.BadParameter(f"{text!r} is not a size from 1kB to {MAX_BUFFER_BYTES >> 30}GiB; use e.g. 64MB")
+    return int(size)
 
 
 duration_option = click.option(
@@ -108,7 +99,7 @@ duration_option = click.option(
 )
 segment_option = click.option(
     "--segment",
-    type=SegmentLimit(),
+    type=_parse_segment_limit,
     multiple=True,
     metavar="SIZE|TIME",
     help="Start a new file at this size or age, e.g. 100MB or 1h.",
@@ -164,16 +155,12 @@ def _refuse_two_starts(options: TapOptions, last: float | None) -> None:
         raise click.UsageError("--since and --last cannot be used together")
 
 
-class Speed(Converter):
-    """Parses a speed factor such as `10x` or `10`."""
-
-    name = "speed"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        match = re.fullmatch(r"(\d+(?:\.\d+)?)x?", str(value))
-        if match is None or not float(match[1]):
-            self.fail(f"invalid speed {value!r}; use a positive factor such as 10x or 0.5x", param, ctx)
-        return float(match[1])
+def _parse_speed(text: str) -> float:
+    """Parse a speed factor such as `10x` or `10`."""
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)x?", text)
+    if match is None or not float(match[1]):
+        raise click.BadParameter(f"invalid speed {text!r}; use a positive factor such as 10x or 0.5x")
+    return float(match[1])
 
 
 @standalone_command(
@@ -189,7 +176,9 @@ class Speed(Converter):
 @click.option(
     "-s", "--select", default="", metavar="EXPR", help="Replay only events that match this `covey tap` filter."
 )
-@click.option("--speed", type=Speed(), default="1x", show_default=True, metavar="Nx", help="Playback speed factor.")
+@click.option(
+    "--speed", type=_parse_speed, default="1x", show_default=True, metavar="Nx", help="Playback speed factor."
+)
 @click.option("--from", "node", metavar="NODE", help="Replay the events of this recorded node (default: the first).")
 @click.option("--into", type=NODE, metavar="NODE", help="Publish the events on this running node.")
 def play(file: str, program: tuple[str, ...], select: str, speed: float, node: str | None, into: str | None) -> int:
@@ -297,7 +286,7 @@ def dissector() -> int:
 @segment_option
 @click.option(
     "--buffer",
-    type=BufferSize(),
+    type=_parse_buffer_size,
     metavar="SIZE",
     help="The broker's buffer for a burst, e.g. 64MB (the default with --write).",
 )
@@ -379,8 +368,7 @@ def _recording_view(file: str, limits: tuple[tuple[float, float], ...], count: i
         raise click.UsageError("a recording cannot go to standard output; pass a file name, or use -o json")
     if Path(file).exists():
         raise Refused(f"{file} already exists", "recordings are never overwritten; choose another file")
-    unlimited = (float("inf"), float("inf"))
-    max_bytes, max_seconds = map(min, zip(unlimited, *limits, strict=True))
+    max_bytes, max_seconds = map(min, zip((math.inf, math.inf), *limits, strict=True))
     stream = Stream(settings(), needs_reader=False)
     return RecordingView(Segments(Path(file), max_bytes, max_seconds), stream, False, count)
 

@@ -75,7 +75,7 @@ async def test_an_app_without_methods_is_shown_under_its_name(lab: Cluster) -> N
         covey.connect(lab[1].state, label="registry") as other,
     ):
         for bus in (app_bus, other):
-            await bus.publish("audit.began")
+            await bus.publish("audit.began", None)
             await bus.call("bus", "ping")
         answer = await asyncio.to_thread(lab[1].covey, "tap", "--brief", "--last", "1m", "--topic", "audit.began")
     assert re.findall(r"(\S+) +audit.began", answer.out) == ["auditor", other.name]

@@ -51,9 +51,9 @@ class BriefLines:
         if view.stream.output_format != "table":
             view.stream.line(entry.data(view.node_names) | fields | ({} if depth is None else {"depth": depth}), [])
             return
-        route = self._shorten(entry.sender), self._shorten(entry.recipient)
-        ending = _format_outcome(entry), entry.seconds, short_trace_id(entry.cause)
-        row = Row(format_clock(request.at), *route, entry.subject, *ending, depth or 0)
+        sender, recipient = self._shorten(entry.sender), self._shorten(entry.recipient)
+        clock, trace = format_clock(request.at), short_trace_id(entry.cause)
+        row = Row(clock, sender, recipient, entry.subject, _format_outcome(entry), entry.seconds, trace, depth or 0)
         view.stream.line({}, [format_row(row, terminal_width()), *self._format_reason(entry), *payload_rows])
 
     def print_summary(self, hidden: int) -> None:

@@ -306,7 +306,7 @@ async def fetch_status(broker: BrokerMethods) -> BrokerStatus | None:
 
 def payload_fields(request: dict[str, Any], response: dict[str, Any]) -> dict[str, Any]:
     """Return the fields for the payloads of a call, given its request and its response as data."""
-    fields = {name: request[name] for name in ("headers", "body", "undecodable") if name in request}
+    fields: dict[str, Any] = {name: request[name] for name in ("headers", "body", "undecodable") if name in request}
     if "body" in response:
         fields["answer_body"] = response["body"]
     if "undecodable" in response:
