@@ -257,7 +257,7 @@ answers:
       to_node_name: text, bytes_per_second: int, rtt_seconds~: number, loss~: number, lossy~: bool, queue_bytes~: int,
       queue_seconds~: number, congested~: bool, topics: [{topic: text, events: bool, share: number}]}],
     parties: [{name: text, services: [text], role: text, uid: int, pid: int, waiting: int, queue: int, queue_bytes: int,
-      subscriptions: int, events_dropped: int, (unresponsive): bool}],
+      subscriptions: int, events_dropped: int, (unresponsive): bool, (label): text}],
     (pools): [{service: text, balanced: bool, capacity: int, queued: int,
       workers: [{party: text, concurrency~: int, active: int, requests: int}]}],
     sessions: [&session {peer: text, up: bool, waiting: int, messages_out: int, bytes_out: int, messages_in: int,
@@ -339,7 +339,7 @@ lines:
   tap --pairs: &pair {<<: [*message, &answered {(late): bool, (answer_size): int,
     (answer_body): any}], answer: &how reply|error|none|awaited|unseen}
   tap --trace: &step {<<: [*message, *answered], (answer): *how, depth: int, nodes: [int], (internal): bool,
-    node_names: [text]}
+    node_names: [text], (job): {queue: text, id: text, outcome: text, (error): *error}}
   tap --brief: &entry {at: time, type: call|event|job, from: text, to: text, what: text, outcome: text, failed: bool,
     trace: text, cause: text, topic: text, source: text, id: int, node: int, (node_name): text, (latency_ms): number,
     (error): *error, (undelivered): text, (late): bool, (job): text, (attempt): int, (attempts): int, (depth): int,

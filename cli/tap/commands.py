@@ -22,7 +22,7 @@ from ..core.session import Session, print_local_result, run_in_session
 from .latency import hist
 from .model.routine import is_terminal
 from .model.window import Window, live_window, recorded_window
-from .options import TapOptions, with_tap_options
+from .options import TapOptions, node_option, with_tap_options
 from .views.view import View
 
 WHOLE_HISTORY_SECONDS = 365 * 86_400.0
@@ -47,14 +47,15 @@ class TapCommand(Command):
         word = arguments[index] if index < len(arguments) else ""
         if word in self.verbs:
             return self.verbs[word], f"{name} {word}", arguments[:index] + arguments[index + 1 :]
-        if word.isidentifier() and (similar := closest_match(word, self.verbs)):
-            raise click.UsageError(f"{word!r} is neither a command nor a filter. Did you mean {similar}?")
         return self, name, arguments
 
     def make_context(
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
         command, name, args = self.route(info_name or "tap", args)
+        word = "".join(args[self._first_argument_index(args) :][:1])
+        if command is self and word.isidentifier() and (similar := closest_match(word, self.verbs)):
+            print_note(f"hint: {word!r} is taken as a service's name. Did you mean the command {similar}?")
         make = super().make_context if command is self else command.make_context
         return make(name, args, parent, **extra)
 
@@ -102,9 +103,6 @@ class BufferSize(Converter):
         return int(size)
 
 
-node_option = click.option(
-    "--node", type=NODE, metavar="NODE|all", help="Node number or name, or all members (default: the local node)."
-)
 duration_option = click.option(
     "--for", "duration", type=DURATION, metavar="TIME", help="Stop after this time, e.g. 5s."
 )
@@ -245,9 +243,7 @@ def snap(file: str | None, last: float, node: str | None) -> int:
     FILE defaults to a timestamped name; view it with `covey tap read`. Requires the admin role.
     """
     if file is None:
-        from datetime import datetime
-
-        file = f"covey-{datetime.now().astimezone():%Y%m%d-%H%M%S}.pcapng"
+        file = time.strftime("covey-%Y%m%d-%H%M%S.pcapng")
     return _run_capture(_recording_view(file, (), None), {"payload": True, "last": last}, node, None)
 
 
@@ -328,13 +324,13 @@ def command(
     Why, and for whom?   covey tap --trace k3f9 --payload
 
     Without --last or --since, it follows this node until Ctrl-C. covey's own steps are only counted, unless they fail.
-    Jobs and bodies need the admin role. A pipe gets messages as JSON, without jobs or short ids; add --brief to grep
-    these lines. Losses are reported on standard error.
+    Jobs and bodies need the admin role. A pipe gets single messages as JSON; add --brief for these lines, or
+    --brief -o json for an object per line. Losses are reported on standard error.
 
     A line's sender, recipient, `what` and trace work in filters, and a name without @NODE means any node. FILTER is a
-    topic pattern, or an expression over kind, topic, source, destination, direction, cause (the trace id), id, size,
-    body and headers, with == != < <= > >=, =~ (glob), like (SQL pattern), in (list), &&, || and !. All filters must
-    match; a repeated option means any of its values.
+    service's name, a topic pattern, or an expression over kind, topic, source, destination, direction, outcome, cause
+    (the trace id), id, size, body and headers, with == != < <= > >=, =~ (glob), like (SQL pattern), in (list), &&, ||
+    and !. All filters must match; a repeated option means any of its values.
     """
     _refuse_two_starts(options, last)
     arguments = options.arguments

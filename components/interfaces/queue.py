@@ -5,6 +5,7 @@ registry's primary. Every response describes durable state. Times are Unix times
 """
 
 from collections.abc import Iterable
+from hashlib import blake2s
 from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
@@ -32,11 +33,14 @@ MAX_WAIT_SECONDS = 20.0
 MAX_VALUE_BYTES = 256 * 1024
 """The limit for a body with its headers, and for a result, as MessagePack."""
 MAX_JOBS_PER_CALL = 1000
+RECORDED_BATCH_BYTES = 48 * 1024
+"""A batch of new jobs or of errors ends at this size, so that a flight recorder keeps it for `covey tap --trace`."""
 MAX_SECONDS = 366 * 86_400
 MAX_TRACEBACK_CHARACTERS = 8000
 DEFAULT_ATTEMPTS = 5
 DURABLE_HEADER = "covey-durable"
 """Marks the plain copy of a durable event, so that the dispatcher does not report it as a mistake."""
+JOB_TRACE_PREFIX = "job:"
 
 QueueName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$(?!\n)", max_length=100)]
 Identifier = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=128)]
@@ -347,6 +351,11 @@ class QueueMethods(Protocol):
 
 
 call_queue = Interface(SERVICE, QueueMethods)
+
+
+def job_trace_id(queue: str, id: str) -> str:
+    """Return the trace id of what a job's attempts send. It is derived, so nothing has to store it."""
+    return JOB_TRACE_PREFIX + blake2s(f"{queue}/{id}".encode(), digest_size=8).hexdigest()
 
 
 def explain_plugin_fault(states: Iterable[str], node_name: str) -> tuple[str, str] | None:

@@ -5,18 +5,15 @@ A response is `late` if it follows the caller's timeout. A request still in flig
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Mapping
+from typing import Any, Literal
 
+from ....bus.capture.record import Record
 from ....bus.streams import is_stream
 from ....config.utilities.control_characters import one_line
-from ..model.calls import GRACE_SECONDS
-from ..model.open_requests import latency_ms
+from ..model.calls import Call
+from ..model.open_requests import latency_ms, request_key
 from .view import View, format_ending, format_message, format_route, format_sighting, payload_fields
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from ....bus.capture.record import Record
 
 Outcome = Literal["reply", "error", "none", "awaited", "unseen"]
 """`none`: no response arrived. `unseen`: the response was captured without its request."""
@@ -25,42 +22,32 @@ Outcome = Literal["reply", "error", "none", "awaited", "unseen"]
 class PairView(View):
     """Prints each request once it completes or times out."""
 
-    def __init__(
-        self, *args: Any, slower: float = 0.0, hidden: Callable[[str], bool] = lambda topic: False, **kwargs: Any
-    ) -> None:
-        """Responses faster than `slower` seconds, and the long polls that are `hidden`, are counted but not printed."""
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._min_latency_ms = slower * 1000
-        self._hidden = hidden
         self._faster_count = self._hidden_count = 0
         self._pending_requests: dict[tuple[int, str, int], Record] = {}
 
     def take(self, record: Record) -> None:
         self.report_missed(record.lost)
-        if self._hidden(record.topic):
+        if self.hides_topic(record.topic):
             self.account_for(record)
             self._hidden_count += record.kind == "request"
             return
         if record.kind == "request":
-            self._pending_requests[record.node, record.source, record.id] = record
+            self._pending_requests[request_key(record)] = record
             return
-        request = self._pending_requests.pop((record.node, record.destination, record.id), None)
+        request = self._pending_requests.pop(request_key(record), None)
         exchange = (request, record) if request else (record,)
-        if not (request and _is_late(request, record)) and self.hide(*exchange):
+        if not (request and Call(request, record).is_late) and self.hide(*exchange):
             return
         line, text = self.pair(request, record)
-        if line.get("latency_ms", 0.0) >= self._min_latency_ms:
+        if line.get("latency_ms", 0.0) >= self.slower * 1000:
             self.print(line, text)
         else:
             self._faster_count += 1
 
     def until(self, at: float) -> None:
-        expired = [
-            key
-            for key, request in self._pending_requests.items()
-            if request.budget and request.at + request.budget + GRACE_SECONDS < at
-        ]
-        for key in expired:
+        for key in [key for key, request in self._pending_requests.items() if Call(request).has_timed_out(at)]:
             if not self.full:
                 self.print(*self.pair(self._pending_requests.pop(key), None))
 
@@ -100,7 +87,7 @@ class PairView(View):
             return {**line, "answer": missing}, self._format_pair(line, first.at, outcome) + body
         response_line, response_body = self.account_for(response)
         seconds = response.at - request.at
-        late = _is_late(request, response)
+        late = Call(request, response).is_late
         line |= {"answer": response.kind, "latency_ms": latency_ms(request, response), "late": late}
         line["answer_size"] = response.size
         line |= payload_fields(line, response_line)
@@ -111,7 +98,3 @@ class PairView(View):
     def _format_pair(self, line: dict[str, Any], at: float, outcome: str) -> str:
         sighting, route = format_sighting(line, at, self.node_names), format_route(line, self.node_names)
         return one_line(f"{sighting} {route}  {line['topic']}  {outcome}{format_ending(line)}")
-
-
-def _is_late(request: Record, response: Record) -> bool:
-    return 0 < request.budget < response.at - request.at
