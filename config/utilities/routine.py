@@ -20,7 +20,7 @@ POLL_PREFIX = "poll:"
 COMPONENTS = ("bus", "controllers", "dcm", "failover", "groups", "liveness", "registry", "resources")
 """The addresses of covey's own processes that work in the background."""
 
-BUILT_IN = (*COMPONENTS, "backups", "covey-queue")
+BUILT_IN = (*COMPONENTS, "backups", "bus/locator", "covey-queue")
 """The names of covey's own clients."""
 
 # Heartbeats, replication and renewals are routine whoever has caused them.
@@ -29,7 +29,10 @@ _ALWAYS_ROUTINE_METHODS = {
     "dcm": ("ping",),
     "groups": ("message.beat",),
     "liveness": ("message.probekey",),
-    "registry": ("lease_renew", "lease_renew.user", "message.heartbeat", "message.append", "message.appended"),
+    "registry": (
+        *("lease_renew", "lease_renew.user", "message.heartbeat", "message.append", "message.appended"),
+        "message",  # Without a label, it asks who the primary is.
+    ),
 }
 
 # These methods only read. They are routine in a trace that a component has begun.
