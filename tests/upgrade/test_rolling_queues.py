@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import random
 import subprocess
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import covey
 import pytest
 from covey.testing import PATIENCE, Node
+from support.queues import faults
+from support.queues.site import Site
 from upgrade.mixed_cluster import CURRENT, PYTHONS, form_with_three_servers, make_primary, nodes_of, upgrade
-from upgrade.releases import V0_7, since
+from upgrade.releases import V0_7, V0_8, since
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
@@ -104,3 +107,24 @@ def test_a_rolling_upgrade_keeps_every_job_with_its_headers_and_its_place(releas
         with covey.connect_sync(first.state) as bus, bus.queue("backlog").work(receive):
             bus.queue("backlog").job(backlog[-1]).result(PATIENCE)
         assert received == [(name, {"tenant": name}) for name in backlog]
+
+
+@pytest.mark.parametrize("first_version", [V0_8, CURRENT])
+def test_kills_lose_no_job_beside_workers_and_nodes_of_the_last_release(first_version: str) -> None:
+    """Only the cluster without an older node offers jobs to its workers."""
+    rng = random.Random(0)
+    with nodes_of(first_version, CURRENT, CURRENT, isolation="process") as cluster:
+        first, second, third = form_with_three_servers(cluster)
+        with closing(Site(cluster, None, pace_seconds=0.08)) as site:
+            site.worker_pythons = {second: PYTHONS[V0_8]}
+            for node in cluster:
+                site.start_worker(node)
+            for inject in (faults.kill_worker, faults.kill_component, faults.kill_host):
+                for primary in (first, second, third):
+                    make_primary(primary)
+                    faults.add_jobs_through_fault(site, faults.Fault(inject, "primary", 0.5), primary, 300, rng)
+            site.wait_until_empty()
+            for node in cluster:
+                site.stop_worker(node)
+            assert site.records.find_violations(site.added) == []
+            assert site.records.find_repeated(), "no kill has interrupted a job"

@@ -34,6 +34,8 @@ class Site:
         self.nodes = list(cluster)
         self.records = Records(cluster.folder / "records")
         self.workers: dict[Node, subprocess.Popen[bytes]] = {}
+        self.worker_pythons: dict[Node, str] = {}
+        """The interpreters of the workers that run another release."""
         self.added: set[int] = set()
         """The jobs whose `put` has returned."""
         self.failed_puts = 0
@@ -56,7 +58,8 @@ class Site:
     # --- the workers ---
 
     def start_worker(self, node: Node) -> None:
-        command = [sys.executable, "-m", "support.queues.worker", str(self.records.path), str(self._pace_seconds)]
+        python = self.worker_pythons.get(node, sys.executable)
+        command = [python, "-m", "support.queues.worker", str(self.records.path), str(self._pace_seconds)]
         command += self.queues
         self.workers[node] = subprocess.Popen(command, cwd=TESTS, env=node.environment, stdin=subprocess.PIPE)
 
