@@ -250,6 +250,8 @@ def _load(name: str) -> Any:
     elif name in _HOMES:
         _require_linux()
         value = getattr(import_module(f".{_HOMES[name]}", __name__), name)
+    elif name == "CeleryTransport":  # It needs the extra `celery`, so it is not in `__all__`.
+        value = import_module(".plugins.builtin.celery.transport", __name__).CeleryTransport
     elif name[:1].isupper() and name in _errors():
         value = _errors()[name]
     else:

@@ -1,0 +1,25 @@
+"""The connection that the transport and the result backend share."""
+
+from __future__ import annotations
+
+import os
+from urllib.parse import unquote
+
+import covey
+
+_connections: dict[str | None, covey.SyncConnection] = {}
+
+
+def connect(url: str | None) -> covey.SyncConnection:
+    """Return this process's connection to the node of `covey://` or `covey:///PATH`; raises NoDaemon.
+
+    It is never closed, and connects again by itself after a fork or a restart of the node.
+    """
+    path = unquote((url or "").partition("://")[2])
+    if path and not path.startswith("/"):
+        raise covey.UsageError(f"{url!r} names a host", "write covey:// for the local node, or covey:///PATH")
+    state = path.rstrip("/") or os.environ.get("COVEY_STATE")
+    if state not in _connections:
+        # A fork could inherit a lock while it is held. Without one, a thread that loses the race drops its connection.
+        _connections.setdefault(state, covey.connect_sync(state))
+    return _connections[state]
