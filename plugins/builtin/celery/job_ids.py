@@ -1,0 +1,29 @@
+"""The ids of tasks' jobs. The queue ignores a second job with the same id, which lets a chord send its body once."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+_occasion: ContextVar[str | None] = ContextVar("occasion", default=None)
+
+
+@contextmanager
+def sending_once(occasion: str) -> Iterator[None]:
+    """Make the tasks that this context sends run once, however many processes send them for the same occasion."""
+    token = _occasion.set(occasion)
+    try:
+        yield
+    finally:
+        _occasion.reset(token)
+
+
+def make_job_id(headers: Mapping[str, object]) -> str:
+    """Return 24 hexadecimal digits for a message with these headers. They are random except in `sending_once`."""
+    occasion = _occasion.get()
+    if occasion is None or "id" not in headers:
+        return os.urandom(12).hex()
+    return hashlib.sha256(f"{occasion} {headers['id']} {headers.get('group_index')}".encode()).hexdigest()[:24]
