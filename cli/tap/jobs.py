@@ -24,8 +24,8 @@ PUT, PUT_ALL, PUBLISH, PUBLISH_ALL, EXCHANGE = JOB_TOPICS
 MAX_RUNNING_JOBS = 10_000
 """Started jobs that are remembered, for their durations. The oldest is forgotten first."""
 
-_RANDOM_ID = re.compile(r"[0-9a-f]{24}(@[0-9a-f]{16})?")
-"""The job of an event has a digest after the event's id."""
+_RANDOM_ID = re.compile(r"(?P<start>(.+:)?[0-9a-f]{4})[0-9a-f]{20}(@[0-9a-f]{16})?")
+"""The job of an event has a digest after the event's id, and that of a Celery task has the task's name before it."""
 
 Body = TypeVar("Body")
 
@@ -44,7 +44,8 @@ class JobStep:
     @property
     def title(self) -> str:
         """The job as a line shows it. A random id is shortened."""
-        return f"job {self.id[:4] if _RANDOM_ID.fullmatch(self.id) else self.id}"
+        random_id = _RANDOM_ID.fullmatch(self.id)
+        return f"job {random_id['start'] if random_id else self.id}"
 
 
 class _NewJob(msgspec.Struct):

@@ -110,7 +110,10 @@ class Claim(Result, frozen=True):
 
 
 class Assignment(Claim, frozen=True):
-    """A job for a worker to start now. `attempt` counts from 1 up to `attempts`. Only an event has a `topic`."""
+    """A job for a worker to start now. `attempt` counts from 1 up to `attempts`. Only an event has a `topic`.
+
+    `has_lost_worker` is set if a worker fell silent while it had the job, which may have used no attempt.
+    """
 
     body: Any
     headers: dict[str, str]
@@ -118,6 +121,7 @@ class Assignment(Claim, frozen=True):
     attempts: int
     timeout: float | None
     topic: Maybe[str] = msgspec.UNSET
+    has_lost_worker: Maybe[bool] = msgspec.UNSET
 
 
 class JobError(Result, frozen=True):

@@ -51,6 +51,8 @@ class SyncJob(SyncPart):
 class SyncQueue(SyncPart):
     """The blocking form of `covey.Queue`, which documents the options."""
 
+    count = make_blocking(Queue.count)
+    purge = make_blocking(Queue.purge)
     subscribe = make_blocking(Queue.subscribe)
     unsubscribe = make_blocking(Queue.unsubscribe)
 

@@ -6,7 +6,7 @@ import asyncio
 import math
 import os
 import warnings
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -26,6 +26,7 @@ from ....errors import JobFailed, JobNotFound, NoService, ResultDropped, Timeout
 from ...interfaces.queue import (
     DEFAULT_ATTEMPTS,
     MAX_WAIT_SECONDS,
+    STATES,
     JobDefaults,
     JobDetails,
     NewJob,
@@ -126,13 +127,10 @@ class Job:
     async def _poll(self, deadline: float) -> JobDetails:
         wait = clamp_wait(deadline - asyncio.get_running_loop().time(), MAX_WAIT_SECONDS)
         methods = call_queue(self._bus, timeout=wait + CALL_TIMEOUT_SECONDS)
-        try:
-            return await methods.job(queue=self.queue, id=self.id, wait=wait)
-        except NoService:
-            if await are_queues_unused(self._bus):
-                raise JobNotFound(f"the queue '{self.queue}' has no job {self.id}") from None
-            await start_queues(self._bus)  # Its error explains a plugin that cannot run.
-            raise
+        job = await _query(self._bus, partial(methods.job, queue=self.queue, id=self.id, wait=wait))
+        if job is None:
+            raise JobNotFound(f"the queue '{self.queue}' has no job {self.id}")
+        return job
 
 
 class Queue:
@@ -184,6 +182,33 @@ class Queue:
     def job(self, id: str) -> Job:
         """Return the job with this id, without checking that it exists."""
         return Job(self._bus, self.name, id)
+
+    async def count(self) -> dict[str, int]:
+        """Return the numbers of jobs that are "ready", "delayed", "running", "failed" and "done".
+
+        Raises the error of an outage of 20 s.
+        """
+        methods = call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS)
+        stats = await repeat_in_outage(self._bus, partial(_query, self._bus, methods.stats), PUT_SECONDS)
+        row = next((row for row in stats.queues if row.name == self.name), None) if stats else None
+        return {state: getattr(row, state) if row else 0 for state in STATES}
+
+    async def purge(self) -> int:
+        """Remove the jobs that are ready or delayed, and return how many. Jobs that are added meanwhile stay.
+
+        Raises Denied, or the error of an outage of 20 s. After a shorter outage, the number may be too low.
+        """
+        methods = call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS)
+        count = 0
+        for state in ("delayed", "ready"):  # In this order, a job cannot escape by becoming ready.
+            select = partial(methods.jobs, queue=self.name, state=state, limit=0)
+            listing = await repeat_in_outage(self._bus, partial(_query, self._bus, select), PUT_SECONDS)
+            if listing is None:
+                break
+            remove = partial(methods.remove, queue=self.name, state=state, cutoff=listing.cutoff)
+            while (removed := await repeat_in_outage(self._bus, remove, PUT_SECONDS)).count:
+                count += removed.count
+        return count
 
     async def subscribe(self, topic: str) -> None:
         """Get each later durable event of a topic, or of all that match `prefix.*`, as a job.
@@ -237,6 +262,17 @@ class Queue:
             return Worker(self._bus, job_handler, defaults, on_stuck).working(drain_seconds)
 
         return Subscriptions(self._bus, self.name).repeating_during(work)
+
+
+async def _query(bus: Client, call: Callable[[], Awaitable[T]]) -> T | None:
+    """Return the response to a call, or None if the cluster has never used queues, so that their component is off."""
+    try:
+        return await call()
+    except NoService:
+        if await are_queues_unused(bus):
+            return None
+        await start_queues(bus)  # Its error explains a plugin that cannot run.
+        raise
 
 
 def _given_options(attempts: int | None, timeout: DurationLike | None) -> dict[str, Any]:

@@ -75,7 +75,10 @@ class Claims:
         claim = Claim(assignment.id, assignment.claim)
         headers = FrozenHeaders(assignment.headers)
         topic = assignment.topic or None
-        job = RunningJob(self._handler.queue, assignment.id, assignment.attempt, assignment.attempts, headers, topic)
+        redelivered = assignment.attempt > 1 or bool(assignment.has_lost_worker)
+        job = RunningJob(
+            self._handler.queue, assignment.id, assignment.attempt, assignment.attempts, headers, topic, redelivered
+        )
         if job.id in self.busy_slots:
             log.warning("the job %s of '%s' waits for its cancelled handler, which still runs", job.id, job.queue)
             self.states[claim] = Parked()

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 class RunningJob(msgspec.Struct, frozen=True):
     """What a handler's parameter `job` receives. `attempt` counts from 1 up to `attempts`.
 
-    `topic` is that of a durable event, or None for a job from `put`.
+    `topic` is that of a durable event, or None for a job from `put`. `redelivered` says that the job has failed an
+    attempt or lost a worker, so that some of its work may be done.
     """
 
     queue: str
@@ -40,6 +41,7 @@ class RunningJob(msgspec.Struct, frozen=True):
     attempts: int = 1
     headers: Mapping[str, str] = NO_HEADERS
     topic: str | None = None
+    redelivered: bool = False
 
 
 class JobFunction:

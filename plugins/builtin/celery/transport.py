@@ -1,151 +1,331 @@
-"""kombu's transport."""
+"""kombu's transport. Tasks are jobs. Remote control, monitoring events and broadcast tasks are events."""
 
-import asyncio
-import collections
-import concurrent.futures
-import contextlib
+from __future__ import annotations
+
+import logging
 import os
 import select
-import socket
-import threading
-from datetime import datetime, timezone
+import time
+import warnings
+import weakref
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
 
 import covey
-from kombu.transport import virtual
+from amqp.protocol import queue_declare_ok_t
+from celery.exceptions import CeleryWarning
+from kombu.exceptions import ChannelError, EncodeError
+from kombu.transport import base, virtual
+from kombu.utils.uuid import uuid
 
 from .connection import connect
+from .inbox import Delivery, Inbox
+from .routing import Binding, Bindings, to_covey_name, to_topic
+from .sending import put_message
 
-FOR_EVER = 366 * 86400
+log = logging.getLogger(__name__)
+
+MAX_SLOTS = 1000
+"""The most jobs that one worker of a queue can hold."""
+
+DEFAULT_TIMEOUT_SECONDS = 4.0
+"""The default of `broker_connection_timeout`, which Celery unsets under gevent."""
+
+TRANSIENT = 1
+"""The `delivery_mode` of a message that need not be stored."""
+
+RETRY_OPTIONS = {
+    "max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout", "retry_errors",
+    "errback", "callback", "on_revive",
+}  # fmt: skip
+"""The transport options that kombu itself applies."""
 
 
-class Channel(virtual.Channel):
-    supports_fanout = True
-    body_encoding = None  # the bus carries bytes
-    do_restore = False  # the queue takes back what we have not acknowledged
+def _warn_of_unsupported(settings: Iterable[str]) -> None:
+    for setting in settings:
+        warnings.warn(f"covey does not support {setting}, and ignores it", CeleryWarning, stacklevel=1)
 
-    def __init__(self, *args, **kwargs):
-        super().__init__(*args, **kwargs)
-        self.bus = connect(self.connection.client.hostname)
-        self.transient, self.subscriptions, self.stops, self.workers, self.held = set(), {}, {}, [], {}
 
-    def basic_publish(self, message, exchange, routing_key, **kwargs):
-        if not exchange or (message["properties"].get("delivery_mode") != 1 and self.typeof(exchange).type != "fanout"):
-            return super().basic_publish(message, exchange, routing_key, **kwargs)
-        self._inplace_augment_message(message, exchange, routing_key)
-        self.bus.publish(f"kombu.{exchange}", message)
+@dataclass(eq=False)
+class Consumer:
+    """Gives the messages of an inbox to a callback, as far as the channel's prefetch count allows."""
 
-    def _put(self, queue, message, **kwargs):
-        headers = message["headers"]
-        eta = datetime.fromisoformat(headers["eta"]) if headers.get("eta") else None
-        delay = max(0.0, (eta - datetime.now(timezone.utc)).total_seconds()) if eta and eta.tzinfo else 0.0
-        id = f"{headers.get('task', '')}:{message['properties']['delivery_tag']}".encode("ascii", "ignore").decode()
-        self.bus.queue(queue).put(message, id=id.replace(" ", "_")[-128:], delay=delay)
+    channel: Channel
+    inbox: Inbox
+    callback: Callable[[virtual.Message], object]
+    no_ack: bool
+    takes_jobs: bool
 
-    def _new_queue(self, queue, auto_delete=False, **kwargs):
-        if auto_delete:
-            self.transient.add(queue)
+    def poll(self) -> bool:
+        """Ask for as many jobs as Celery wants, and return whether a message can be delivered."""
+        qos = self.channel.qos
+        if not (self.no_ack or qos.can_consume()):
+            return False
+        if self.takes_jobs:
+            self.inbox.grow(min(qos.prefetch_count or MAX_SLOTS, MAX_SLOTS))
+        return self.inbox.is_ready
 
-    def _queue_bind(self, exchange, routing_key, pattern, queue):
-        if queue in self.transient and queue not in self.subscriptions:
-            events = self.subscriptions[queue] = self.bus.subscribe(f"kombu.{exchange}", node="all")
-            events.ready()
-            threading.Thread(target=self._listen, args=(events, exchange, queue, self.connection), daemon=True).start()
+    def deliver(self, delivery: Delivery) -> None:
+        """Run the callback. Each delivery has its own tag, so a late acknowledgement cannot end a later one."""
+        tag = delivery.message["properties"]["delivery_tag"] = uuid()
+        message = virtual.Message(delivery.message, channel=self.channel)
+        if self.no_ack:
+            delivery.settle(requeue=False)
+        else:
+            self.channel.unacknowledged[tag] = delivery
+            self.channel.qos.append(message, tag)
+        self.callback(message)
 
-    def _listen(self, events, exchange, queue, transport):
-        for event in events:
-            if not self.closed and queue in self._lookup(exchange, event.body["properties"]["delivery_info"]["routing_key"]):
-                transport.arrive(queue, event.body)
 
-    def _delete(self, queue, *args, **kwargs):
-        if events := self.subscriptions.pop(queue, None):
-            events.close()
-        self.connection.inbox.pop(queue, None)
+class Channel(virtual.Channel):  # type: ignore[misc]
+    """The methods are those of AMQP, as kombu documents them."""
 
-    def basic_consume(self, queue, no_ack, callback, consumer_tag, **kwargs):
-        super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
-        os.eventfd_write(self.connection.bell, 1)
-        if queue not in self.transient:
-            stop = self.stops[consumer_tag] = threading.Event()
-            self.workers.append(threading.Thread(target=self._work, args=(queue, no_ack, stop, self.connection), daemon=True))
-            self.workers[-1].start()
+    do_restore = False  # `close` returns the jobs themselves, instead of adding copies.
 
-    def _work(self, queue, no_ack, stop, transport):
-        async def hold(message: dict) -> None:
-            tag = message["properties"]["delivery_tag"] = self._next_delivery_tag()
-            acknowledged = self.held[tag] = concurrent.futures.Future()
-            try:
-                if not stop.is_set():
-                    transport.arrive(queue, message)
-                    if no_ack or await asyncio.wrap_future(acknowledged):
-                        return
-                raise covey.Retry("returned by Celery", after=0, uses_attempt=False)
-            finally:
-                del self.held[tag]
+    def __init__(self, connection: CeleryTransport, **options: Any) -> None:
+        super().__init__(connection, **options)
+        self.unacknowledged: dict[str, Delivery] = {}
+        self._transport = connection
+        self._bus = connect(connection.client.hostname)
+        self._stored_bindings = Bindings(self._bus, connection.timeout)
+        self._inboxes: dict[str, Inbox] = {}
 
-        with self.bus.queue(queue).work(hold, concurrency=self.qos.prefetch_count or 100, drain=FOR_EVER):
-            stop.wait()
+    # --- declaring ---
 
-    def _settle(self, tag, done):
-        with contextlib.suppress(KeyError, concurrent.futures.InvalidStateError):
-            self.held[tag].set_result(done)
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
+        return base.to_rabbitmq_queue_arguments(arguments, **options)
 
-    def basic_ack(self, delivery_tag, multiple=False):
-        self.qos.ack(delivery_tag)
-        self._settle(delivery_tag, True)
+    def exchange_declare(self, exchange: str | None = None, type: str | None = "direct", **options: Any) -> None:
+        if type and type not in self.exchange_types:
+            raise ChannelError(f"covey does not support exchanges of the type {type!r}")
+        super().exchange_declare(exchange, type, **options)
 
-    def basic_reject(self, delivery_tag, requeue=False):
-        self.qos.ack(delivery_tag)
-        self._settle(delivery_tag, not requeue)
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
+        queue = queue or f"amq.gen-{uuid()}"
+        if passive:
+            counts = self._bus.queue(to_covey_name(queue)).count()
+            return queue_declare_ok_t(queue, counts["ready"] + counts["delayed"], 0)
+        if options.get("auto_delete") or options.get("exclusive"):
+            self._transport.temporary_queues.add(queue)
+        elif not queue.endswith(".pidbox"):
+            _warn_of_unsupported(f"the queue argument {name}" for name in options.get("arguments") or ())
+        return queue_declare_ok_t(queue, 0, 0)
 
-    def basic_cancel(self, consumer_tag):
-        if stop := self.stops.pop(consumer_tag, None):
-            stop.set()
-        super().basic_cancel(consumer_tag)
+    def queue_bind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
+        binding = Binding(exchange, self.typeof(exchange).type, routing_key or "", queue)
+        bindings = self._transport.bindings.setdefault(queue, set())
+        if binding not in bindings and self._is_stored(binding):
+            self._stored_bindings.add(binding)
+        bindings.add(binding)
+        if binding.is_broadcast and binding.type != "fanout":  # Replies can arrive before their consumer starts.
+            self._listen(binding)
 
-    def close(self):
+    def queue_unbind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
+        binding = Binding(exchange, self.typeof(exchange).type, routing_key or "", queue)
+        self._stored_bindings.remove(binding)
+        self._transport.bindings.get(queue, set()).discard(binding)
+
+    def queue_purge(self, queue: str, **_: Any) -> int:
+        return self._bus.queue(to_covey_name(queue)).purge() if self._has_jobs(queue) else 0
+
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
+        if if_empty and self.queue_declare(queue, passive=True).message_count:
+            return
+        self.queue_purge(queue)
+        for binding in filter(self._is_stored, self._transport.bindings.pop(queue, ())):
+            self._stored_bindings.remove(binding)
+        self._transport.temporary_queues.discard(queue)
+        if inbox := self._inboxes.pop(queue, None):
+            inbox.stop()
+
+    def _is_stored(self, binding: Binding) -> bool:
+        """Return whether the binding brings jobs. Otherwise it brings only events, while the queue has a consumer."""
+        is_temporary = binding.queue in self._transport.temporary_queues or binding.exchange.endswith(".pidbox")
+        return not (binding.is_broadcast and is_temporary)
+
+    def _has_jobs(self, queue: str) -> bool:
+        bindings = self._transport.bindings.get(queue)
+        return not bindings or any(map(self._is_stored, bindings))
+
+    # --- publishing ---
+
+    def basic_publish(
+        self, message: dict[str, Any], exchange: str, routing_key: str, timeout: float | None = None, **_: Any
+    ) -> None:
+        message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
+        if message["properties"].get("priority"):
+            _warn_of_unsupported(["the priority of a task"])
+        timeout = timeout or self._transport.timeout
+        try:
+            if exchange:
+                self._route(message, exchange, routing_key or "", timeout)
+            else:
+                put_message(self._bus, message, {routing_key}, timeout)
+        except (covey.TooLarge, covey.UsageError) as error:  # After this error, Celery fails a task and does not retry.
+            raise EncodeError(str(error)) from error
+
+    def _route(self, message: dict[str, Any], exchange: str, routing_key: str, timeout: float) -> None:
+        # Celery does not declare the exchange of a broadcast task.
+        exchange_type = self.typeof(exchange, default="fanout").type
+        is_control = exchange.endswith(".pidbox")
+        is_broadcast = is_control or exchange_type == "fanout"
+        is_declared = exchange in self.state.exchanges
+        if is_control and exchange_type == "fanout":  # A command must fail in an outage, which an event does not.
+            self._bus.wait_for_service("bus", timeout=timeout)
+        elif not (is_control or (is_broadcast and is_declared and _is_transient(message))):
+            queues = self._stored_bindings.find_queues(exchange, routing_key)
+            put_message(self._bus, message, queues, timeout)
+            if not (queues or is_broadcast):
+                log.warning("dropped a message: no queue is bound to %r with the key %r", exchange, routing_key)
+        if is_broadcast:
+            self._bus.publish(to_topic(exchange, routing_key), message)
+
+    # --- consuming ---
+
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Callable[[virtual.Message], object], consumer_tag: str, **_: Any
+    ) -> None:
+        for binding in self._transport.bindings.get(queue, ()):
+            if binding.is_broadcast:
+                self._listen(binding)
+        consumer = Consumer(self, self._open_inbox(queue), callback, no_ack, self._has_jobs(queue))
+        self._transport.consumers[consumer_tag] = consumer
+
+    def basic_cancel(self, consumer_tag: str) -> None:
+        if consumer := self._transport.consumers.pop(consumer_tag, None):
+            consumer.inbox.stop()
+
+    def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
+        self.basic_reject(delivery_tag, requeue=False)
+
+    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        if delivery := self.unacknowledged.pop(delivery_tag, None):
+            delivery.settle(requeue=requeue)
+            self.qos.ack(delivery_tag)
+            self._transport.bell.ring()  # There is room for another message.
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        for tag in list(self.unacknowledged):
+            self.basic_reject(tag, requeue=True)
+
+    def close(self) -> None:
+        for tag, consumer in list(self._transport.consumers.items()):
+            if consumer.channel is self:
+                self.basic_cancel(tag)
+        self.basic_recover()
+        while self._inboxes:
+            self._inboxes.popitem()[1].close()
         super().close()
-        for events in self.subscriptions.values():
-            events.close()
-        for tag in list(self.held):
-            self._settle(tag, False)
-        for worker in self.workers:
-            worker.join(10)
+
+    def _open_inbox(self, queue: str) -> Inbox:
+        if queue not in self._inboxes:
+            self._inboxes[queue] = Inbox(self._bus, queue, self._transport.bell.ring)
+        return self._inboxes[queue]
+
+    def _listen(self, binding: Binding) -> None:
+        is_stored = self._is_stored(binding)
+
+        def accepts(message: dict[str, Any]) -> bool:
+            address = message["properties"]["delivery_info"]
+            is_bound = address.get("exchange") == binding.exchange and binding.matches(address.get("routing_key"))
+            has_job = is_stored and not _is_transient(message)
+            return is_bound and not has_job
+
+        self._open_inbox(binding.queue).listen(binding, accepts=accepts)
 
 
-class CeleryTransport(virtual.Transport):
+def _is_transient(message: dict[str, Any]) -> bool:
+    return bool(message["properties"].get("delivery_mode") == TRANSIENT)
+
+
+class Bell:
+    """A file descriptor that any thread can make readable. It stays open while anything could still ring it."""
+
+    def __init__(self) -> None:
+        self.descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        weakref.finalize(self, os.close, self.descriptor).atexit = False
+
+    def ring(self) -> None:
+        os.eventfd_write(self.descriptor, 1)
+
+    def clear(self) -> None:
+        self.ring()  # Reading fails otherwise.
+        os.eventfd_read(self.descriptor)
+
+
+class CeleryTransport(virtual.Transport):  # type: ignore[misc]
+    """Celery's `broker_transport`, for the `broker_url` `covey://` or `covey:///PATH`."""
+
     Channel = Channel
     can_parse_url = True
-    driver_type = driver_name = "covey"
-    connection_errors = (*virtual.Transport.connection_errors, covey.NoDaemon, covey.Timeout, covey.ConnectionLost, covey.NoService)
-    implements = virtual.Transport.implements.extend(asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"]))
+    driver_name = "covey"
+    driver_type = "redis"
+    """Celery lets a starting worker learn the revoked tasks only for the types that it knows. This is the nearest."""
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
+    )
+    connection_errors = recoverable_connection_errors = (
+        *virtual.Transport.connection_errors,
+        covey.ConnectionLost, covey.NoDaemon, covey.NoQuorum, covey.NoService, covey.NotOnline, covey.Overloaded,
+        covey.QueueFull, covey.ReadOnly, covey.ServiceDied, covey.Timeout, covey.Unreachable,
+    )  # fmt: skip
 
-    def __init__(self, client, **kwargs):
-        super().__init__(client, **kwargs)
-        self.inbox = collections.defaultdict(collections.deque)
-        self.bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+    def __init__(self, client: Any, **options: Any) -> None:
+        super().__init__(client, **options)
+        self.timeout: float = client.connect_timeout or DEFAULT_TIMEOUT_SECONDS
+        self.bindings: dict[str, set[Binding]] = {}
+        """The bindings that this connection has declared, by queue."""
+        self.temporary_queues: set[str] = set()
+        self.consumers: dict[str, Consumer] = {}
+        """By tag, in the order of their next turns."""
+        self._hub: Any = None
 
-    def __del__(self):
-        os.close(self.bell)
+    @cached_property
+    def bell(self) -> Bell:
+        """Wakes Celery's thread. A connection that only publishes needs none."""
+        return Bell()
 
-    def arrive(self, queue, message):
-        self.inbox[queue].append(message)
-        os.eventfd_write(self.bell, 1)
+    def driver_version(self) -> str:
+        return covey.__version__
 
-    def deliver(self) -> int:
-        with contextlib.suppress(BlockingIOError):
-            os.eventfd_read(self.bell)
-        for queue, messages in list(self.inbox.items()):
-            if messages and queue in self._callbacks:
-                self.inbox[queue] = self.inbox.pop(queue)  # queues take turns
-                os.eventfd_write(self.bell, 1)
-                self._deliver(messages.popleft(), queue)
+    def establish_connection(self) -> Any:
+        _warn_of_unsupported(f"the option {name}" for name in self.client.transport_options.keys() - RETRY_OPTIONS)
+        connect(self.client.hostname).wait_for_service("bus", timeout=self.timeout)
+        return super().establish_connection()
+
+    def close_connection(self, connection: Any) -> None:
+        if self._hub:
+            self._hub.on_tick.discard(self._ring_if_ready)
+            self._hub.remove(self.bell.descriptor)
+            self._hub = None
+        super().close_connection(connection)
+
+    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        self._hub = loop
+        loop.on_tick.add(self._ring_if_ready)
+        loop.add_reader(self.bell.descriptor, self._deliver_next)
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        deadline = None if timeout is None else time.monotonic() + timeout
+        poller = select.poll()
+        poller.register(self.bell.descriptor, select.POLLIN)
+        while not self._deliver_next():
+            if not poller.poll(None if deadline is None else max(deadline - time.monotonic(), 0) * 1000):
+                raise TimeoutError
+
+    def _ring_if_ready(self) -> None:
+        if any(consumer.poll() for consumer in list(self.consumers.values())):
+            self.bell.ring()
+
+    def _deliver_next(self) -> bool:
+        """Deliver one message, and return whether there was one. The consumers take turns."""
+        self.bell.clear()
+        for tag, consumer in list(self.consumers.items()):
+            if consumer.poll() and (delivery := consumer.inbox.take()):
+                if self.consumers.pop(tag, None):  # A signal handler may have cancelled it.
+                    self.consumers[tag] = consumer
+                consumer.deliver(delivery)
                 return True
         return False
-
-    def register_with_event_loop(self, connection, loop):
-        loop.add_reader(self.bell, self.deliver)
-
-    def drain_events(self, connection, timeout=None):
-        while not self.deliver():
-            if not select.select([self.bell], [], [], timeout)[0]:
-                raise socket.timeout()

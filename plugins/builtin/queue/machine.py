@@ -301,7 +301,7 @@ class QueueMachine:
             self.table.queues[queue].last_start = self.table.uptime
             data = unpack_data(record.data)
             job = Assignment(job_id, claim, data.body, data.headers, attempt, record.attempts, record.timeout)
-            jobs.append(replace(job, topic=record.topic) if record.topic else job)
+            jobs.append(replace(job, topic=record.topic or UNSET, has_lost_worker=bool(record.lost_claims) or UNSET))
             size += len(record.data)
             if size >= MAX_HANDOUT_BYTES:
                 break

@@ -1,0 +1,215 @@
+"""Receives one queue's jobs and events on the connection's event loop, and hands them to Celery's thread.
+
+A job's handler only waits for Celery's acknowledgement, so the job stays under the worker's lease until then.
+
+A worker has a fixed number of slots. To change that number, the inbox *retires* the worker and starts another.
+A retired worker takes no more jobs, but keeps those that it has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import covey
+
+from .routing import Binding, to_covey_name
+
+MAX_WAITING_MESSAGES = 10_000
+"""Beyond this, the oldest event is dropped. Jobs are limited by the slots."""
+
+STALL_SECONDS = 1.0
+"""If Celery takes no message for this long, the waiting jobs return to the queue, so that other workers get them."""
+
+CLOSE_SECONDS = 10.0
+"""How long closing waits in an outage for the last acknowledgements to be stored."""
+
+
+@dataclass(eq=False)
+class Delivery:
+    """A message as kombu represents it. A job's handler waits for `outcome`: None, or the error that it must raise."""
+
+    message: dict[str, Any]
+    outcome: asyncio.Future[covey.Retry | None] | None = None
+
+    def settle(self, *, requeue: bool) -> None:
+        """End the job, or return it to the queue. Any thread may call this."""
+        if self.outcome:
+            error = covey.Retry("Celery has returned the task", after=0) if requeue else None
+            self.outcome.get_loop().call_soon_threadsafe(self.resolve, error)
+
+    def resolve(self, error: covey.Retry | None) -> None:
+        """End the handler's wait, unless the worker has lost the job. Only the event loop may call this."""
+        if self.outcome and not self.outcome.done():
+            self.outcome.set_result(error)
+
+
+async def _identify(bus: covey.Connection) -> tuple[covey.Connection, asyncio.AbstractEventLoop]:
+    return bus, asyncio.get_running_loop()
+
+
+class Inbox:
+    """Celery's thread calls the public methods, and the others run on the event loop. `wake` reports a change.
+
+    Celery also calls from signal handlers, so there is no lock: a delivery belongs to whoever removes it first.
+    """
+
+    def __init__(self, connection: covey.SyncConnection, queue: str, wake: Callable[[], None]) -> None:
+        self._connection = connection
+        self._bus, self._loop = connection.run_async(_identify)
+        self._queue = to_covey_name(queue)
+        self._wake = wake
+        self._pid = os.getpid()
+        self._waiting: deque[Delivery] = deque(maxlen=MAX_WAITING_MESSAGES)
+        self._error: BaseException | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._listeners: dict[Binding, asyncio.Task[None]] = {}
+        self._worker: asyncio.Task[None] | None = None
+        self.slots = 0
+        """The slots of the worker that takes jobs, or 0 if there is none."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether `take` has a message or an error."""
+        return bool(self._waiting or self._error)
+
+    def take(self) -> Delivery | None:
+        """Return the oldest message, if any. Raises the error that has ended a worker or a listener, such as Denied."""
+        if error := self._error:
+            self._error = None
+            raise error
+        with suppress(IndexError):
+            return self._waiting.popleft()
+        return None
+
+    def grow(self, slots: int) -> None:
+        """Hold up to this many jobs, unless the worker has that many slots already."""
+        if slots > self.slots:
+            self._loop.call_soon_threadsafe(self._grow, slots)
+
+    def listen(self, binding: Binding, *, accepts: Callable[[dict[str, Any]], bool]) -> None:
+        """Receive the binding's events from now on, from all nodes."""
+
+        async def subscribe(bus: covey.Connection) -> None:
+            if binding not in self._listeners:
+                events = bus.subscribe(binding.topics, node="all")
+                self._listeners[binding] = self._start(self._listen(events, accepts))
+                await events.ready()
+
+        self._connection.run_async(subscribe)
+
+    def stop(self) -> None:
+        """Receive nothing more, and return the jobs that Celery has not taken."""
+        self._loop.call_soon_threadsafe(self._stop)
+
+    def close(self) -> None:
+        """Stop, and wait until the queue has the outcomes. Every job that Celery has taken must be settled."""
+
+        async def close(_: covey.Connection) -> None:
+            self._stop()
+            if self._tasks:
+                await asyncio.wait(self._tasks, timeout=CLOSE_SECONDS)
+
+        if self._pid == os.getpid():  # A forked child closes the connections of kombu's pools.
+            self._connection.run_async(close)
+
+    def _start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.remove(task)
+        if not task.cancelled() and task.exception():
+            self._error = task.exception()
+            self._wake()
+
+    def _stop(self) -> None:
+        self._return_waiting_jobs()
+        self._waiting.clear()
+        while self._listeners:
+            self._listeners.popitem()[1].cancel()
+
+    def _grow(self, slots: int) -> None:
+        if slots > self.slots:
+            self._retire_worker()
+            self.slots = slots
+            self._worker = self._start(self._work(slots))
+
+    def _retire_worker(self) -> None:
+        if self._worker:
+            self._worker.cancel()
+        self._worker = None
+        self.slots = 0
+
+    def _return_waiting_jobs(self) -> None:
+        self._retire_worker()
+        for delivery in self._waiting.copy():
+            if delivery.outcome and self._withdraw(delivery):
+                delivery.resolve(_make_busy_error())
+        self._wake()  # Celery may have room again by now, and must then ask for another worker.
+
+    def _withdraw(self, delivery: Delivery) -> bool:
+        """Remove a message and return True, unless Celery has taken it."""
+        with suppress(ValueError, IndexError):
+            self._waiting.remove(delivery)
+            return True
+        return False
+
+    def _find_oldest(self) -> Delivery | None:
+        with suppress(IndexError):
+            return self._waiting[0]
+        return None
+
+    async def _work(self, slots: int) -> None:
+        async with self._bus.queue(self._queue).work(self._hold, concurrency=slots, drain=math.inf):
+            while True:
+                oldest = self._find_oldest()
+                await asyncio.sleep(STALL_SECONDS)
+                if oldest and oldest is self._find_oldest():
+                    self._return_waiting_jobs()
+
+    async def _hold(self, message: Any, job: covey.RunningJob) -> None:
+        if not _is_message(message):
+            raise covey.Failed("the job is not a message of Celery")
+        if not self.slots:
+            raise _make_busy_error()
+        message["properties"]["delivery_info"]["redelivered"] = job.redelivered
+        outcome: asyncio.Future[covey.Retry | None] = self._loop.create_future()
+        delivery = Delivery(message, outcome)
+        self._waiting.append(delivery)
+        self._wake()
+        try:
+            error = await outcome
+        except asyncio.CancelledError:  # The job was removed, or has gone to another worker.
+            self._withdraw(delivery)
+            raise
+        if error:
+            raise error
+
+    async def _listen(self, events: covey.Subscription, accepts: Callable[[dict[str, Any]], bool]) -> None:
+        async with events:
+            async for event in events:
+                # A retained event is old. It could be the command that has shut down the last worker.
+                if not event.welcome and _is_message(event.body) and accepts(event.body):
+                    self._waiting.append(Delivery(event.body))
+                    self._wake()
+
+
+def _make_busy_error() -> covey.Retry:
+    """Celery has not seen the task, so this uses no attempt, and the task does not count as redelivered."""
+    return covey.Retry("Celery has no room for the task", after=0, uses_attempt=False)
+
+
+def _is_message(body: object) -> bool:
+    match body:
+        case {"body": str() | bytes(), "headers": dict(), "properties": {"delivery_info": dict()}}:
+            return True
+    return False

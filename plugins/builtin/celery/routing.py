@@ -1,0 +1,84 @@
+"""Maps Celery's names to covey's, and keeps the bindings of queues in the registry, where every producer sees them."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from contextlib import suppress
+from typing import NamedTuple
+
+import covey
+from kombu.transport.virtual.exchange import TopicExchange
+
+BINDINGS_PREFIX = "/app/celery/bindings/"
+
+
+def to_covey_name(name: str) -> str:
+    """Return a name that a queue can have. One that had to change gets a digest, which keeps it apart from others."""
+    if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", name):
+        return name
+    readable = re.sub(r"[^A-Za-z0-9_.-]", "_", name)[:80]
+    return f"{readable}-{hashlib.sha256(name.encode()).hexdigest()[:12]}".lstrip("_.-")
+
+
+def to_topic(exchange: str, routing_key: str) -> str:
+    """Return the topic of a message's event. Brokers retain an event for each topic, so there must be few."""
+    group = re.match(r"(task|worker)\.", routing_key)
+    return f"celery.{to_covey_name(exchange)}.{group[1] if group else 'message'}"
+
+
+class Binding(NamedTuple):
+    """Says that a queue gets an exchange's messages. `type` is the exchange's, which a producer may not know."""
+
+    exchange: str
+    type: str
+    routing_key: str
+    queue: str
+
+    @property
+    def is_broadcast(self) -> bool:
+        """Whether the exchange's messages also travel as events. Those of remote control end with `.pidbox`."""
+        return self.type == "fanout" or self.exchange.endswith(".pidbox")
+
+    @property
+    def topics(self) -> str:
+        """The pattern of those events. Workers follow `worker.#`, which spares them the events of every task."""
+        if self.routing_key in ("task.#", "worker.#"):
+            return to_topic(self.exchange, self.routing_key)
+        return f"celery.{to_covey_name(self.exchange)}.*"
+
+    def matches(self, routing_key: str) -> bool:
+        """Return whether the queue gets a message with this key."""
+        if self.type == "topic":
+            return bool(re.match(TopicExchange(None).key_to_pattern(self.routing_key), routing_key))
+        return self.type == "fanout" or routing_key == self.routing_key
+
+
+class Bindings:
+    """The stored bindings. Each operation may take `timeout` seconds."""
+
+    def __init__(self, bus: covey.SyncConnection, timeout: float) -> None:
+        self._registry = bus.registry
+        self._timeout = timeout
+
+    def add(self, binding: Binding) -> None:
+        """Store a binding. Every producer declares it again, which then costs no write."""
+        key = _to_key(binding)
+        with suppress(covey.KeyNotFound):
+            if self._registry.get(key, timeout=self._timeout).value == list(binding):
+                return
+        self._registry.put(key, list(binding), timeout=self._timeout)
+
+    def remove(self, binding: Binding) -> None:
+        """Delete a binding, if it is stored."""
+        self._registry.delete(_to_key(binding), timeout=self._timeout)
+
+    def find_queues(self, exchange: str, routing_key: str) -> set[str]:
+        """Return the queues that get a message."""
+        entries = self._registry.ls(f"{BINDINGS_PREFIX}{to_covey_name(exchange)}/", timeout=self._timeout)
+        bindings = (Binding(*entry.value) for entry in entries)
+        return {binding.queue for binding in bindings if binding.matches(routing_key)}
+
+
+def _to_key(binding: Binding) -> str:
+    return BINDINGS_PREFIX + "/".join(map(to_covey_name, (binding.exchange, binding.queue, binding.routing_key)))

@@ -1,0 +1,326 @@
+"""Celery's transport on a real node: through kombu in this process, and with one real worker for each pool."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import covey
+import pytest
+from celery.exceptions import CeleryWarning
+from covey.plugins.builtin.celery import inbox
+from covey.plugins.builtin.celery.connection import connect
+from covey.plugins.builtin.celery.routing import to_covey_name
+from covey.testing import running_cluster
+from kombu import Connection, Exchange, Queue, pools
+from kombu.exceptions import ChannelError, EncodeError, OperationalError
+from support.celery_tasks import make_app
+from support.waiting import TIMEOUT_SECONDS, block_until
+
+pytestmark = pytest.mark.xdist_group("celery-transport")
+
+TESTS = Path(__file__).resolve().parents[1]
+
+
+@pytest.fixture(scope="module")
+def node():
+    with running_cluster() as cluster, connect(f"covey://{cluster[1].state}"):
+        yield cluster[1]
+
+
+@pytest.fixture
+def url(node):
+    return f"covey://{node.state}"
+
+
+@pytest.fixture
+def bus(url):
+    return connect(url)
+
+
+@pytest.fixture
+def name(request):
+    """A name for a queue or an exchange that no other test uses."""
+    return to_covey_name(request.node.name)
+
+
+@pytest.fixture
+def open_connection(url):
+    """Each connection knows only what it has declared, like another process."""
+    with ExitStack() as stack:
+        yield lambda **options: stack.enter_context(Connection(url, transport="covey:CeleryTransport", **options))
+
+
+@pytest.fixture
+def app(url):
+    with make_app(url) as app:
+        yield app
+    pools.reset()
+
+
+class Receiver:
+    def __init__(self, connection, *queues, **options):
+        self.connection = connection
+        self._messages = []
+        queues = [Queue(queue) if isinstance(queue, str) else queue for queue in queues]
+        self.consumer = connection.Consumer(queues, on_message=self._messages.append, **options)
+        self.consumer.consume()
+
+    def get(self, timeout=TIMEOUT_SECONDS):
+        self.connection.drain_events(timeout=timeout)
+        return self._messages.pop()
+
+
+def send(connection, queue, *bodies, **options):
+    for body in bodies:
+        connection.Producer().publish(body, routing_key=queue, **options)
+
+
+def wait_for_counts(bus, queue, **expected):
+    block_until(lambda: expected.items() <= bus.queue(queue).count().items(), f"{expected} in {queue}")
+
+
+def test_a_message_is_held_until_it_is_acknowledged_and_then_marked_if_it_comes_again(open_connection, bus, name):
+    send(open_connection(), name, 1)
+    first = Receiver(open_connection(), name)
+    message = first.get()
+    assert not message.delivery_info["redelivered"]
+    message.requeue()
+    assert first.get().delivery_info["redelivered"]
+    first.consumer.cancel()
+    second = Receiver(open_connection(), name)
+    with pytest.raises(TimeoutError):
+        second.get(timeout=0.2)
+    first.connection.close()
+    second.get().ack()
+    second.connection.close()
+    assert bus.queue(name).count() == {"ready": 0, "delayed": 0, "running": 0, "failed": 0, "done": 1}
+
+
+def test_a_message_can_be_returned_more_often_than_a_job_has_attempts_by_default(open_connection, name):
+    send(open_connection(), name, 1)
+    receiver = Receiver(open_connection(), name)
+    for _ in range(7):
+        receiver.get().requeue()
+    assert receiver.get().payload == 1
+
+
+def test_the_prefetch_count_covers_all_queues_and_can_change(open_connection, bus, name, monkeypatch):
+    monkeypatch.setattr(inbox, "STALL_SECONDS", 0.05)
+    other = f"{name}2"
+    send(open_connection(), name, 1, 2, 3, 4)
+    receiver = Receiver(open_connection(), name, other, prefetch_count=1)
+    messages = [receiver.get()]
+    send(open_connection(), other, "surplus")
+    with pytest.raises(TimeoutError):
+        receiver.get(timeout=0.2)
+    surplus = Receiver(open_connection(), other).get()  # The full consumer has not kept it.
+    assert (surplus.payload, surplus.delivery_info["redelivered"]) == ("surplus", False)
+    receiver.consumer.qos(prefetch_count=3)
+    messages += [receiver.get(), receiver.get()]
+    assert [message.payload for message in messages] == [1, 2, 3]
+    receiver.consumer.qos(prefetch_count=2)
+    messages[0].ack()
+    with pytest.raises(TimeoutError):
+        receiver.get(timeout=0.2)
+    wait_for_counts(bus, name, ready=1, running=2, done=1)
+    messages[1].ack()
+    assert receiver.get().payload == 4
+
+
+@pytest.mark.parametrize(
+    ("kind", "keys", "expected"),
+    [("direct", ["a.b", "a.c"], [1, 0]), ("topic", ["a.*", "b.#"], [1, 0]), ("fanout", ["x", ""], [1, 1])],
+)
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_a_producer_uses_the_bindings_of_other_processes(open_connection, bus, name, kind, keys, expected, is_declared):
+    exchange = Exchange(name, kind)
+    queues = [Queue(f"{name}{number}", exchange, key)(open_connection()) for number, key in enumerate(keys)]
+    for queue in queues:
+        queue.declare()
+    options = {"exchange": name, "declare": [exchange] if is_declared else []}
+    send(open_connection(), "a.b", 1, **options)
+    assert [bus.queue(queue.name).count()["ready"] for queue in queues] == expected
+    queues[0].unbind_from(exchange, keys[0])
+    send(open_connection(), "a.b", 2, **options)
+    assert queues[0].queue_declare(passive=True).message_count == 1
+
+
+def test_a_fanout_reaches_a_durable_and_a_temporary_queue_once_each(open_connection, name):
+    exchange = Exchange(name, "fanout")
+    queues = [Queue(f"{name}{is_temporary}", exchange, auto_delete=is_temporary) for is_temporary in (False, True)]
+    receivers = [Receiver(open_connection(), queue, no_ack=True) for queue in queues]
+    producer = open_connection().Producer(exchange=exchange)
+    for body, mode in enumerate(["persistent", "transient", "persistent"]):
+        producer.publish(body, delivery_mode=mode)
+        assert [receiver.get().payload for receiver in receivers] == [body, body]
+
+
+def test_a_new_consumer_gets_no_earlier_broadcast(open_connection, name):
+    producer = open_connection().Producer(exchange=Exchange(name, "fanout"))
+    queue = Queue(name, producer.exchange, auto_delete=True)
+    earlier = Receiver(open_connection(), queue)
+    producer.publish("shutdown")
+    earlier.get()
+    receiver = Receiver(open_connection(), queue)
+    producer.publish("ping")
+    assert receiver.get().payload == "ping"
+
+
+def test_a_message_without_a_queue_is_logged(open_connection, name, caplog):
+    send(open_connection(), "nowhere", 1, exchange=name, declare=[Exchange(name, "topic")])
+    assert "no queue is bound" in caplog.text
+
+
+def test_any_name_gets_a_queue_of_its_own(bus):
+    names = ["a b", "a:b", "a_b", "_a", "", "{ü}", "x" * 200, "x" * 201, "a\n"]
+    assert len({bus.queue(to_covey_name(name)).name for name in names}) == len(names)
+    assert to_covey_name("mail.high-1") == "mail.high-1"
+
+
+@pytest.mark.parametrize("compression", [None, "zlib"])
+@pytest.mark.parametrize(("serializer", "body"), [("json", ["ü"]), ("yaml", ["ü"]), ("pickle", {1j}), ("raw", b"\xff")])
+def test_a_body_survives_each_serializer(open_connection, name, serializer, body, compression):
+    send(open_connection(), name, body, serializer=serializer, compression=compression)
+    assert (
+        Receiver(open_connection(), name, accept=["json", "yaml", "pickle", "application/data"]).get().payload == body
+    )
+
+
+def test_a_job_that_is_no_message_fails_and_spares_the_consumer(open_connection, bus, name):
+    bus.queue(name).put({"body": "x"})
+    send(open_connection(), name, 1)
+    assert Receiver(open_connection(), name).get().payload == 1
+    wait_for_counts(bus, name, failed=1)
+
+
+def test_a_countdown_waits_in_the_queue_under_the_name_of_its_task_until_it_is_purged(app, node, bus, name):
+    now = datetime.now(UTC)
+    app.send_task("shop.bill", queue=name, countdown=3600)
+    app.send_task("shop.bill", queue=name, eta=now + timedelta(days=1000))
+    app.send_task("shop.bill", queue=name, eta=now - timedelta(days=1))
+    jobs = node.call("covey-queue", "jobs", queue=name)["jobs"]
+    assert [(job["id"].partition(":")[0], job["state"], job["timeout"]) for job in jobs] == [
+        ("shop.bill", state, None) for state in ("ready", "delayed", "delayed")
+    ]
+    assert jobs[1]["due"] == pytest.approx(now.timestamp() + 3600, abs=TIMEOUT_SECONDS)
+    with app.connection_for_write() as connection:
+        assert connection.default_channel.queue_purge(name) == 3
+    assert not any(bus.queue(name).count().values())
+
+
+def test_a_retry_after_an_uncertain_put_adds_no_second_job(app, open_connection, bus, name, monkeypatch):
+    put = covey.SyncQueue.put
+    losses = [True, False, True, False, False, True]
+
+    def put_and_lose_response(*arguments, **options):
+        put(*arguments, **options)
+        if losses.pop(0):
+            raise covey.ConnectionLost("injected")
+
+    monkeypatch.setattr(covey.SyncQueue, "put", put_and_lose_response)
+    app.send_task("t", queue=name, task_id="same")
+    send(open_connection(), name, 1, retry=True)
+    app.send_task("t", queue=name, task_id="same")  # A deliberate repetition is another job.
+    assert bus.queue(name).count()["ready"] == 3
+    with pytest.raises(OperationalError, match="injected"):
+        app.send_task("t", queue=name, retry=False)
+
+
+def test_a_task_that_is_too_large_cannot_be_encoded(app, name):
+    with pytest.raises(EncodeError, match="at most 262144"):
+        app.send_task("t", ["x" * 300_000], queue=name)
+
+
+def test_unsupported_settings_are_reported(app, open_connection, name):
+    with pytest.warns(CeleryWarning, match="the priority of a task"):
+        app.send_task("t", queue=name, priority=3)
+    with pytest.warns(CeleryWarning, match="x-max-priority"):
+        Queue(name, max_priority=9)(open_connection()).declare()
+    with pytest.warns(CeleryWarning, match="global_keyprefix"):
+        open_connection(transport_options={"global_keyprefix": "a"}).connect()
+    with pytest.raises(ChannelError, match="headers"):
+        Exchange(name, "headers")(open_connection()).declare()
+
+
+def test_a_node_that_is_down_is_an_operational_error_and_its_restart_repeats_nothing(node, app, open_connection, name):
+    send(open_connection(), name, 1, 2)
+    receiver = Receiver(open_connection(), name, prefetch_count=1)
+    message = receiver.get()
+    app.conf.broker_connection_timeout = 0.1
+    node.stop()
+    try:
+        with pytest.raises(OperationalError):
+            app.send_task("t", queue=name)
+        message.ack()
+    finally:
+        node.start()
+        node.wait_ready()
+    assert receiver.get().payload == 2
+
+
+def test_importing_covey_needs_no_celery():
+    code = "import sys; sys.modules.update(celery=None, kombu=None); from covey import *"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@contextmanager
+def running_worker(node, pool):
+    command = [
+        sys.executable,
+        "-m",
+        "celery",
+        "-A",
+        "support.celery_tasks",
+        "worker",
+        "-P",
+        pool,
+        "-c",
+        "2",
+        "-n",
+        pool,
+    ]
+    environment = {**node.environment, "C_FORCE_ROOT": "1"}
+    with subprocess.Popen(command, cwd=TESTS, env=environment, start_new_session=True) as worker:
+        try:
+            yield worker
+        finally:
+            if worker.poll() is None:
+                os.killpg(worker.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
+def test_a_worker_runs_tasks_obeys_commands_and_finishes_before_it_stops(node, app, bus, pool, tmp_path):
+    report = app.tasks["report"]
+    with bus.subscribe(f"ran.celery@{pool}") as ran, running_worker(node, pool) as worker:
+        report.apply_async(["first"], queue="e-mail: urgent", serializer="pickle")
+        assert ran.get(TIMEOUT_SECONDS).body == ["first", False]
+        report.apply_async(["broadcast"], queue="everyone")
+        assert ran.get(TIMEOUT_SECONDS).body[0] == "broadcast"
+
+        def ask(command, **arguments):
+            replies = app.control.broadcast(command, arguments, reply=True, limit=1, timeout=TIMEOUT_SECONDS)
+            return replies[0][f"celery@{pool}"]
+
+        ask("revoke", task_id="unwanted")
+        assert ask("hello", from_node="newcomer")["revoked"] == ["unwanted"]
+        events = []
+        with app.connection_for_read() as connection:
+            receiver = Receiver(connection, app.events.Receiver(connection, routing_key="task.#").queue, no_ack=True)
+            report.apply_async(["revoked"], task_id="unwanted", countdown=0.1)
+            while "task-revoked" not in events:
+                payload = receiver.get().payload
+                events += [event["type"] for event in (payload if isinstance(payload, list) else [payload])]
+
+        report.delay("last", until=str(tmp_path / "go"))
+        assert ran.get(TIMEOUT_SECONDS).body == ["last", False]
+        worker.terminate()
+        (tmp_path / "go").touch()
+        assert worker.wait(TIMEOUT_SECONDS) == 0
+    counts = bus.queue("celery").count()
+    assert counts["ready"] == counts["running"] == counts["failed"] == 0
