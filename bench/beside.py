@@ -1,4 +1,4 @@
-"""Compare calls, events and puts with those of another installation of covey, such as the last release.
+"""Compare calls, events, puts and jobs with those of another installation of covey, such as the last release.
 
 Each installation runs its own nodes and clients. Both clusters stay up and take turns in short rounds, so that a
 change in the host's speed affects them alike. A ratio is this installation's figure divided by the other's.
@@ -16,8 +16,7 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-import psutil
-from lib.bus_systems import measure_events, start_covey, start_worker
+from lib.bus_systems import list_descendants, measure_events, start_covey, start_covey_app, start_worker
 from lib.costs import CostMeter
 from lib.registry_covey import start_cluster
 from lib.rounds import name_list_parser, ratios_to
@@ -36,6 +35,8 @@ MAIN_FIGURE = {
     "subscribe": "rate",
     "put": "p50",
     "puts": "rate",
+    "added": "rate",
+    "completed": "rate",
 }
 UNITS = {"p50": "µs", "rate": "/s"}
 LINE_FORMAT = "{:<24}{:>13}{:>13}{:>21}{:>11}"
@@ -76,6 +77,15 @@ def start_blocking(stack: ExitStack, python: str) -> Measurements:
     }
 
 
+def start_app(stack: ExitStack, python: str) -> Measurements:
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="covey-bench-")))
+    system = start_covey_app(stack, directory, uvloop=False, python=python)
+    system.start(stack, "service")
+    client = system.start(stack, "client")
+    rows: Measurements = {row: partial(client.request, do=row, in_flight=200) for row in ("round_trip", "pipelined")}
+    return rows | {"events": partial(measure_events, system)}
+
+
 def start_registry(stack: ExitStack, python: str) -> Measurements:
     cluster = start_cluster(stack, 3, python=python)
     primary = cluster[cluster[1].call("registry", "status")["primary"]]
@@ -84,12 +94,24 @@ def start_registry(stack: ExitStack, python: str) -> Measurements:
     return {row: partial(client.request, do=row, clients=32) for row in ("put", "puts")}
 
 
+def start_queue(stack: ExitStack, python: str) -> Measurements:
+    """The rows of queues.py, through a follower."""
+    cluster = start_cluster(stack, 3, python=python)
+    primary = cluster[1].call("registry", "status")["primary"]
+    follower = next(node for node in cluster if node.number != primary)
+    client = start_worker(stack, "workers.queue_client", "client", {"state": str(follower.state), "python": python})
+    client.request(do="added", seconds=0.1)  # The first put starts the queue's component.
+    return {row: partial(client.request, do=row) for row in ("added", "completed")}
+
+
 PARTS: dict[str, Callable[[ExitStack, str], Measurements]] = {
     "bus": start_bus,
     "async": partial(start_bus, async_handler=True),
     "blocking": start_blocking,
+    "app": start_app,
     "links": partial(start_bus, nodes=2),
     "registry": start_registry,
+    "queue": start_queue,
 }
 
 
@@ -107,10 +129,6 @@ class Installation:
         if "cpu" not in result:  # Events have new clients in each round, and come with their own costs.
             result |= meter.read().per_request(result["total"])
         return result
-
-
-def list_descendants() -> set[int]:
-    return {process.pid for process in psutil.Process().children(recursive=True)}
 
 
 def compare(installations: dict[str, Installation], row: str, options: argparse.Namespace) -> list[str]:
