@@ -1,0 +1,56 @@
+"""Follows any number of registry keys for a caller that blocks."""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import covey
+
+KEYS_PER_REQUEST = 16
+"""The registry's limit on the prefixes of a listing or a watch."""
+MAX_WATCHES = 32
+"""For one caller, out of the cluster's 4,000. Further keys are watched as earlier ones become final."""
+
+Changes = queue.Queue[covey.RegistryChange | Exception]
+
+
+def split_keys(keys: Sequence[str]) -> list[Sequence[str]]:
+    """Return the keys in portions that fit into a request."""
+    return [keys[start : start + KEYS_PER_REQUEST] for start in range(0, len(keys), KEYS_PER_REQUEST)]
+
+
+@contextmanager
+def following(bus: covey.SyncConnection, keys: Sequence[str], is_final: Callable[[Any], bool]) -> Iterator[Changes]:
+    """Return a queue that gets each key's values until a final one, or an error. The watches outlast any outage."""
+    changes: Changes = queue.Queue()
+    portions = iter(split_keys(keys))
+
+    async def follow(connection: covey.Connection) -> None:
+        try:
+            for portion in portions:
+                pending = set(portion)
+                async with connection.registry.watch(portion, retry=covey.RetryDelay(0.1, 1.0)) as watch:
+                    while pending:
+                        change = await anext(watch)
+                        if change.type == "put" and change.key in pending:
+                            changes.put(change)
+                            if is_final(change.value):
+                                pending.remove(change.key)
+        except Exception as error:
+            changes.put(error)
+
+    async def start(connection: covey.Connection) -> list[asyncio.Task[None]]:
+        return [asyncio.create_task(follow(connection)) for _ in split_keys(keys)[:MAX_WATCHES]]
+
+    tasks = bus.run_async(start)
+    try:
+        yield changes
+    finally:
+        # This must not block: the garbage collector may close an abandoned iteration on the connection's own thread.
+        for task in tasks:
+            with suppress(RuntimeError):  # The loop has been closed.
+                task.get_loop().call_soon_threadsafe(task.cancel)

@@ -1,0 +1,319 @@
+"""Celery's result backend on a real node. Most tests play the worker by calling the backend as Celery does."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import queue
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+pytest.importorskip("celery")
+
+import covey
+from celery import Celery, chord, group, states
+from celery.app.task import Context
+from celery.contrib.testing.worker import start_worker
+from celery.exceptions import ChordError, TaskRevokedError
+from celery.exceptions import TimeoutError as ResultTimeout
+from celery.signals import after_task_publish
+from covey.plugins.builtin.celery import store, waiting
+from covey.testing import Node, running_cluster
+from kombu.exceptions import EncodeError
+
+PATIENCE = 60
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[Node]:
+    with running_cluster() as cluster:
+        yield cluster[1]
+
+
+@pytest.fixture
+def bus(node: Node) -> Iterator[covey.SyncConnection]:
+    with covey.connect_sync(node.state, wait_for_ready=True) as bus:
+        yield bus
+        bus.registry.delete_prefix(store.PREFIX)
+        store.get_store.cache_clear()
+
+
+@pytest.fixture
+def app(node: Node, bus: covey.SyncConnection) -> Iterator[Celery]:
+    url = f"covey://{node.state}"
+    with Celery(broker=url, backend=url, set_as_current=False) as app:
+        app.conf.update(broker_transport="covey:CeleryTransport", task_default_queue=uuid4().hex)
+        yield app
+
+
+def list_leases(bus: covey.SyncConnection) -> set[str | None]:
+    return {entry.lease for entry in bus.registry.ls(f"{store.PREFIX}results/")}
+
+
+def test_a_worker_runs_chords_and_fails_a_task_whose_result_is_too_large(app: Celery) -> None:
+    @app.task(name="repeat", shared=False)
+    def repeat(value: Any, times: int = 1) -> Any:
+        return value * times
+
+    app.conf.result_extended = True
+    with start_worker(app, pool="threads", concurrency=4, perform_ping_check=False):
+        flat = chord((repeat.s(number) for number in range(20)), repeat.s())()
+        assert flat.get(PATIENCE) == list(range(20))
+        nested = chord([repeat.s(1), repeat.s(2) | group(repeat.s(2), repeat.s(3))], repeat.s())()
+        assert nested.get(PATIENCE) == [1, [4, 6]]
+        large = repeat.delay("x", 1_000_000)
+        with pytest.raises(EncodeError, match="the limit is 1,000,000"):
+            large.get(PATIENCE)
+        assert (large.name, large.args) == ("repeat", ["x", 1_000_000])
+
+
+# --- storing ---
+
+
+@pytest.mark.parametrize("settings", [{}, {"result_serializer": "pickle"}, {"result_compression": "gzip"}], ids=str)
+def test_results_and_groups_can_be_pickled_restored_and_forgotten(app: Celery, settings: dict[str, str]) -> None:
+    app.conf.update(settings, result_accept_content=["json", "pickle"])
+    app.backend.mark_as_done("a/ü", "ü")
+    app.backend.mark_as_failure("a/ü", ValueError("a second delivery"))
+    app.GroupResult("group", [app.AsyncResult("a/ü")]).save()
+    assert app.GroupResult.restore("group", app=app).get(0) == ["ü"]
+    assert pickle.loads(pickle.dumps(app.backend)).url == app.backend.url
+    app.AsyncResult("a/ü").forget()
+    assert app.AsyncResult("a/ü").state == states.PENDING
+
+
+def test_an_error_that_is_too_large_is_shortened(app: Celery) -> None:
+    app.backend.mark_as_failure("a", ValueError("x" * 2_000_000))
+    with pytest.raises(EncodeError, match=r"task's error was .*ValueError"):
+        app.AsyncResult("a").get(0)
+
+
+def test_a_result_expires_without_beat(app: Celery, bus: covey.SyncConnection) -> None:
+    app.conf.update(result_expires=None, result_failure_expires=1)
+    with bus.registry.watch(f"{store.PREFIX}results/") as watch:
+        app.backend.mark_as_done("kept", 1)
+        watch.get(PATIENCE)
+        app.backend.mark_as_failure("expiring", ValueError())
+        assert [watch.get(PATIENCE).type, watch.get(PATIENCE).type] == ["put", "delete"]
+    assert list_leases(bus) == {None}
+
+
+def test_processes_share_a_lease_until_it_is_full(app: Celery, bus: covey.SyncConnection) -> None:
+    def write(name: object) -> None:
+        store.Store(app.backend.url).write({f"{store.PREFIX}results/{name}": 0}, 1000)
+
+    before = len(bus.call("registry", "leases"))
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(write, range(8)))
+    [lease] = list_leases(bus)
+    assert len(bus.call("registry", "leases")) == before + 1
+    room = 4096 - len(bus.call("registry", "lease_ttl", lease=lease)["keys"])
+    bus.registry.txn(then=[{"op": "put", "key": f"{store.PREFIX}{key}", "lease": lease} for key in range(room)])
+    write("a")
+    write("b")
+    assert len(list_leases(bus)) == 2
+    bus.call("registry", "lease_revoke", lease=lease)
+
+
+def test_a_new_lease_ends_overdue_ones_and_renews_those_beyond_a_year(app: Celery, bus: covey.SyncConnection) -> None:
+    """Each election restarts the leases' timers, which could otherwise keep results forever."""
+
+    def write(name: str, lifetime: float) -> str | None:
+        store.Store(app.backend.url).write({f"{store.PREFIX}results/{name}": 0}, lifetime)
+        return bus.registry.get(f"{store.PREFIX}results/{name}").lease
+
+    lasting, overdue = write("lasting", 10 * store.MAX_TTL_SECONDS), write("overdue", 1000)
+    record = bus.registry.get(f"{store.PREFIX}leases/{os.geteuid()}/all/{overdue}")
+    bus.registry.put(record.key, {**record.value, "ends_at": 0}, lease=overdue)
+    marker = bus.call("registry", "lease_grant", ttl=store.MAX_TTL_SECONDS)["lease"]
+    newest = write("newest", 2000)
+    assert list_leases(bus) == {lasting, newest}
+    remaining = {lease["lease"]: lease["remaining"] for lease in bus.call("registry", "leases")}
+    assert remaining[lasting] > remaining[marker]
+
+
+def test_results_leave_room_in_the_registry_and_callers_learn_that_it_is_full(
+    app: Celery, node: Node, bus: covey.SyncConnection, request: pytest.FixtureRequest
+) -> None:
+    request.addfinalizer(lambda: node.covey("registry", "quota", "1GiB"))
+    assert node.covey("registry", "quota", "1MiB").code == 0
+    with pytest.raises(EncodeError, match="no room for Celery's results") as refusal:
+        for number in range(100):
+            app.backend.mark_as_done(f"done-{number}", "x" * 20_000)
+    for number in range(200):
+        app.backend.mark_as_failure(f"failed-{number}", refusal.value)
+    with pytest.raises(EncodeError, match="no room"):
+        app.AsyncResult("failed-0").get(PATIENCE)
+    with pytest.raises(covey.QuotaExceeded, match="no room"):
+        app.AsyncResult("failed-199").get(PATIENCE)
+    bus.registry.put(f"{store.PREFIX}another-program", "x" * 90_000)
+
+
+# --- waiting ---
+
+
+def test_a_caller_gets_each_state_of_its_own_task(app: Celery) -> None:
+    messages: queue.Queue[Any] = queue.Queue()
+    app.backend.store_result("1", 0, "PROGRESS")
+    with ThreadPoolExecutor(1) as threads:
+        result = threads.submit(app.AsyncResult("1").get, PATIENCE, on_message=messages.put)
+        assert messages.get(timeout=PATIENCE)["result"] == 0
+        app.backend.mark_as_done("10", "of another task")
+        app.backend.store_result("1", 50, "PROGRESS")
+        assert messages.get(timeout=PATIENCE)["result"] == 50
+        app.backend.mark_as_done("1", 100)
+        assert result.result() == messages.get_nowait()["result"] == 100
+    assert messages.empty()
+
+
+def test_a_large_group_yields_results_as_they_arrive(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiting, "MAX_WATCHES", 2)
+    ids = [str(number) for number in range(40)]
+    results = app.GroupResult("group", [app.AsyncResult(id) for id in ids]).iter_native(PATIENCE)
+    for id in [*reversed(ids[:32]), *reversed(ids[32:])]:
+        app.backend.mark_as_done(id, None)
+        assert next(results)[0] == id
+    assert not list(results)
+
+
+def test_a_caller_that_times_out_ends_its_watch(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+    closed = threading.Event()
+    close = covey.RegistryWatch.__aexit__
+    monkeypatch.setattr(covey.RegistryWatch, "__aexit__", lambda *arguments: closed.set() or close(*arguments))
+    with pytest.raises(ResultTimeout):
+        app.AsyncResult("never").get(0.05)
+    assert closed.wait(PATIENCE)
+
+
+def test_a_caller_and_a_worker_outlast_a_restart_of_the_node(app: Celery, node: Node) -> None:
+    backend, is_waiting = app.backend, threading.Event()
+    backend.mark_as_started("a")
+    with ThreadPoolExecutor(2) as threads:
+        result = threads.submit(app.AsyncResult("a").get, PATIENCE, on_interval=is_waiting.set)
+        assert is_waiting.wait(PATIENCE)
+        node.kill()
+        stored = threads.submit(backend.mark_as_done, "a", 1)
+        node.start()
+        stored.result()
+        assert result.result() == 1
+    node.wait_ready()
+
+
+GEVENT_PROGRAM = """
+from gevent import monkey; monkey.patch_all()
+import sys, celery, gevent, gevent.event
+app, is_waiting = celery.Celery(broker="memory://", backend=sys.argv[1]), gevent.event.Event()
+app.backend.mark_as_started("a")
+callers = [gevent.spawn(app.AsyncResult("a").get, 60, on_interval=is_waiting.set) for _ in range(5)]
+is_waiting.wait()
+app.backend.mark_as_done("a", 1)
+print([caller.get() for caller in callers])
+"""
+
+
+def test_greenlets_wait_without_blocking_each_other(app: Celery) -> None:
+    pytest.importorskip("gevent")
+    command = [sys.executable, "-P", "-c", GEVENT_PROGRAM, app.backend.url]
+    assert subprocess.check_output(command, text=True, timeout=2 * PATIENCE) == "[1, 1, 1, 1, 1]\n"
+
+
+# --- chords ---
+
+
+class Chord:
+    """A chord whose parts the test finishes. `sent` has the argument of each body that was published."""
+
+    def __init__(self, app: Celery) -> None:
+        self.backend = app.backend
+        self.body = app.signature("body", task_id="body")
+        self.sent: list[Any] = []
+        self.kills = 0
+        after_task_publish.connect(self._record, sender="body")
+
+    def _record(self, body: Any, **_: object) -> None:
+        self.sent.append(body[0][0])
+        if self.kills:
+            self.kills -= 1
+            raise SystemExit
+
+    def request(self, index: int | None) -> Context:
+        return Context(id=f"part-{index}", group="chord", group_index=index, chord=self.body, ignore_result=True)
+
+    def finish(self, index: int | None, result: object = None) -> None:
+        self.backend.mark_as_done(f"part-{index}", index if result is None else result, self.request(index))
+
+
+@pytest.fixture
+def parts(app: Celery) -> Iterator[Chord]:
+    parts = Chord(app)
+    yield parts
+    after_task_publish.disconnect(parts._record, sender="body")
+
+
+def test_a_part_that_finishes_twice_counts_once(parts: Chord, app: Celery, bus: covey.SyncConnection) -> None:
+    parts.finish(10)
+    app.backend.set_chord_size("chord", 2)
+    app.backend.add_to_chord("chord", app.AsyncResult("part-None"))
+    parts.finish(10, "again")
+    parts.finish(None, "added")
+    assert not parts.sent
+    parts.finish(2)
+    assert not bus.registry.ls(f"{store.PREFIX}chords/")
+    for index in (2, 10, None):
+        parts.finish(index)
+    assert parts.sent == [[2, 10, "added"]]
+
+
+def test_concurrent_parts_are_all_counted(parts: Chord, app: Celery) -> None:
+    app.backend.set_chord_size("chord", 24)
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(parts.finish, range(24)))
+    assert parts.sent == [list(range(24))]
+
+
+def test_a_chord_whose_last_worker_is_killed_runs_its_body_once(parts: Chord, app: Celery, node: Node) -> None:
+    app.backend.set_chord_size("chord", 1)
+    parts.kills = 1
+    with pytest.raises(SystemExit):
+        parts.finish(0)
+    parts.finish(0)
+    assert parts.sent == [[0], [0]]
+    with app.connection_for_write() as connection:
+        assert connection.default_channel.queue_purge(app.conf.task_default_queue) == 1
+
+
+@pytest.mark.parametrize(
+    ("end", "cause"),
+    [
+        (lambda backend, request: backend.mark_as_failure(request.id, KeyError(), request=request), KeyError),
+        (lambda backend, request: backend.mark_as_revoked(request.id, request=request), TaskRevokedError),
+        (lambda backend, request: backend.mark_as_done(request.id, "x" * 2_000_000, request), EncodeError),
+    ],
+    ids=["failed", "revoked", "too large"],
+)
+def test_a_bad_part_fails_the_body_after_the_last_part(
+    parts: Chord, app: Celery, end: Callable[[Any, Context], None], cause: type[Exception]
+) -> None:
+    app.backend.set_chord_size("chord", 2)
+    end(app.backend, parts.request(0))
+    assert app.AsyncResult("body").state == states.PENDING
+    parts.finish(1)
+    with pytest.raises(ChordError, match=f"Dependency part-0 raised {cause.__name__}"):
+        app.AsyncResult("body").get(0)
+    assert not parts.sent
+
+
+def test_a_chord_whose_first_part_has_expired_fails(parts: Chord, app: Celery, bus: covey.SyncConnection) -> None:
+    app.backend.set_chord_size("chord", 2)
+    parts.finish(0)
+    bus.registry.delete_prefix(f"{store.PREFIX}chords/chord/parts/")
+    parts.finish(1)
+    with pytest.raises(ChordError, match="have expired"):
+        app.AsyncResult("body").get(0)
