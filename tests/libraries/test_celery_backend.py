@@ -130,7 +130,7 @@ def test_a_new_lease_ends_overdue_ones_and_renews_those_beyond_a_year(app: Celer
         return bus.registry.get(f"{store.PREFIX}results/{name}").lease
 
     lasting, overdue = write("lasting", 10 * store.MAX_TTL_SECONDS), write("overdue", 1000)
-    record = bus.registry.get(f"{store.PREFIX}leases/{os.geteuid()}/all/{overdue}")
+    record = bus.registry.get(f"{store.PREFIX}leases/{os.getuid()}/all/{overdue}")
     bus.registry.put(record.key, {**record.value, "ends_at": 0}, lease=overdue)
     marker = bus.call("registry", "lease_grant", ttl=store.MAX_TTL_SECONDS)["lease"]
     newest = write("newest", 2000)

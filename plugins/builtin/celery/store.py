@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, cached_property
 from typing import Any
 
 import covey
@@ -95,13 +94,24 @@ class Store:
             )
         self._written_bytes += size + KEY_OVERHEAD_BYTES
 
+    @cached_property
+    def _lease_prefix(self) -> str:
+        """The prefix of the keys that describe this user's leases, which other users may not use.
+
+        In a container or through SSH, the uid that the node sees differs from the process's own.
+        """
+        for client in self.bus.call("bus", "status")["parties"]:
+            if client["name"] == self.bus.name:
+                return f"{PREFIX}leases/{client['uid']}/"
+        raise covey.ConnectionLost("the node has restarted")
+
     def _current_lease(self, lifetime: float, unusable: str = "") -> str:
         """Return the shared lease for keys of this lifetime, and replace it if necessary."""
         lease, closes_at = self._leases.get(lifetime, ("", -math.inf))
         if lease != unusable and covey.lease_clock() < closes_at:
             return lease
         window = min(max(lifetime / WINDOWS_PER_LIFETIME, 1), MAX_WINDOW_SECONDS)
-        key = f"{_lease_prefix()}current/{lifetime:.0f}"
+        key = f"{self._lease_prefix}current/{lifetime:.0f}"
         while True:
             now = self.bus.run_async(_read_time)
             entry = self.read(key)
@@ -117,7 +127,7 @@ class Store:
         lease = self.bus.call("registry", "lease_grant", ttl=min(window + lifetime, MAX_TTL_SECONDS))["lease"]
         values = {
             unchanged["key"]: {"lease": lease, "closes_at": now + window},
-            f"{_lease_prefix()}all/{lease}": {"ends_at": now + window + lifetime, "lifetime": window + lifetime},
+            f"{self._lease_prefix}all/{lease}": {"ends_at": now + window + lifetime, "lifetime": window + lifetime},
         }
         puts = [{"op": "put", "key": key, "value": value, "lease": lease} for key, value in values.items()]
         try:
@@ -131,7 +141,7 @@ class Store:
 
     def _end_overdue_leases(self, now: float) -> None:
         """Correct the leases' timers, which start again with each new primary and run for at most a year."""
-        for entry in self.bus.registry.ls(f"{_lease_prefix()}all/"):
+        for entry in self.bus.registry.ls(f"{self._lease_prefix}all/"):
             with suppress(covey.LeaseNotFound):
                 if entry.value["ends_at"] + CLOCK_ERROR_SECONDS < now:
                     self.bus.call("registry", "lease_revoke", lease=entry.lease)
@@ -148,11 +158,6 @@ def get_store(url: str) -> Store:
 def guard(key: str, entry: covey.RegistryEntry | None) -> dict[str, object]:
     """Return a comparison that holds while a key is as it was read."""
     return {"key": key, "mod_revision": entry.mod_revision if entry else 0}
-
-
-def _lease_prefix() -> str:
-    """Return the prefix of the keys that describe this user's leases. Other users may not use these leases."""
-    return f"{PREFIX}leases/{os.geteuid()}/"
 
 
 async def _read_time(bus: covey.Connection) -> float:
