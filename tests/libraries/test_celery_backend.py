@@ -173,6 +173,17 @@ def test_a_caller_gets_each_state_of_its_own_task(app: Celery) -> None:
     assert messages.empty()
 
 
+def test_a_caller_gets_the_error_of_the_task_that_has_failed_its_own(app: Celery) -> None:
+    def fail_both(meta: dict[str, Any]) -> None:
+        if meta["status"] == states.STARTED:
+            app.backend.mark_as_failure("part", KeyError())
+            app.backend.mark_as_failure("body", ChordError())
+
+    app.backend.mark_as_started("body")
+    with pytest.raises(KeyError):
+        app.AsyncResult("body", parent=app.AsyncResult("part")).get(PATIENCE, on_message=fail_both)
+
+
 def test_a_large_group_yields_results_as_they_arrive(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting, "MAX_WATCHES", 2)
     ids = [str(number) for number in range(40)]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import logging
 import math
-import queue
 import time
 from collections import UserList
 from collections.abc import Callable, Iterable, Iterator
@@ -128,6 +127,8 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def wait_for(self, task_id: str, timeout: float | None = None, **options: Any) -> Meta:
         [(_, meta)] = self.get_many([task_id], timeout, **options)
+        if meta["status"] in states.PROPAGATE_STATES and (on_interval := options.get("on_interval")):
+            on_interval()  # If an earlier task has caused the failure, this raises that task's own error.
         return meta
 
     def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
@@ -165,19 +166,16 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
                     yield from receive(entry.key, entry.value, entry.mod_revision)
         if not pending or max_iterations:
             return
-        with following(bus, list(pending), _is_ready) as changes:
+        with following(bus, list(pending), _is_ready) as next_change:
             while pending:
-                try:
-                    change = changes.get(timeout=min(max(deadline - time.monotonic(), 0), IDLE_SECONDS))
-                except queue.Empty:
-                    if time.monotonic() >= deadline:
-                        raise ResultTimeout("The operation timed out.") from None
-                    with _ignoring_outage():
-                        self._store.require_room(0)  # In a full registry, not even the task's failure may arrive.
-                else:
-                    if isinstance(change, Exception):
-                        raise change
+                seconds_left = deadline - time.monotonic()
+                if seconds_left <= 0:
+                    raise ResultTimeout("The operation timed out.")
+                if change := next_change(min(seconds_left, IDLE_SECONDS)):
                     yield from receive(change.key, change.value, change.revision)
+                elif seconds_left > IDLE_SECONDS:
+                    with _ignoring_outage():  # In a full registry, not even the task's failure may arrive.
+                        self._store.require_room(0, timeout=IDLE_SECONDS)
                 if on_interval and pending:
                     with _ignoring_outage():  # For a chain, this reads the states of the earlier tasks.
                         on_interval()

@@ -76,10 +76,10 @@ class Store:
         except (covey.TooLarge, covey.LeaseNotFound):  # The lease is full, or somebody has revoked it.
             return attempt(self._current_lease(lifetime, unusable=lease))
 
-    def require_room(self, size: int, share: float = RESULT_SHARE) -> None:
+    def require_room(self, size: int, share: float = RESULT_SHARE, timeout: float = 10.0) -> None:
         """Raise QuotaExceeded if a value of `size` bytes would fill the registry beyond this share of its quota."""
         if covey.lease_clock() >= self._usage_due_at or self._written_bytes > self._quota / 1000:
-            status = self.bus.call("registry", "status")
+            status = self.bus.call("registry", "status", timeout=timeout)
             self._size = status.get("size_bytes") or 0
             self._quota = status.get("quota_bytes") or ETCD_QUOTA_BYTES
             self._written_bytes = 0

@@ -15,7 +15,8 @@ KEYS_PER_REQUEST = 16
 MAX_WATCHES = 32
 """For one caller, out of the cluster's 4,000. Further keys are watched as earlier ones become final."""
 
-Changes = queue.Queue[covey.RegistryChange | Exception]
+NextChange = Callable[[float], covey.RegistryChange | None]
+"""Waits for a change for some seconds, and returns None if there is none."""
 
 
 def split_keys(keys: Sequence[str]) -> list[Sequence[str]]:
@@ -24,9 +25,9 @@ def split_keys(keys: Sequence[str]) -> list[Sequence[str]]:
 
 
 @contextmanager
-def following(bus: covey.SyncConnection, keys: Sequence[str], is_final: Callable[[Any], bool]) -> Iterator[Changes]:
-    """Return a queue that gets each key's values until a final one, or an error. The watches outlast any outage."""
-    changes: Changes = queue.Queue()
+def following(bus: covey.SyncConnection, keys: Sequence[str], is_final: Callable[[Any], bool]) -> Iterator[NextChange]:
+    """Follow each key's values until a final one. The watches outlast any outage."""
+    changes: queue.Queue[covey.RegistryChange | Exception] = queue.Queue()
     portions = iter(split_keys(keys))
 
     async def follow(connection: covey.Connection) -> None:
@@ -46,9 +47,18 @@ def following(bus: covey.SyncConnection, keys: Sequence[str], is_final: Callable
     async def start(connection: covey.Connection) -> list[asyncio.Task[None]]:
         return [asyncio.create_task(follow(connection)) for _ in split_keys(keys)[:MAX_WATCHES]]
 
+    def next_change(seconds: float) -> covey.RegistryChange | None:
+        try:
+            change = changes.get(timeout=seconds)
+        except queue.Empty:
+            return None
+        if isinstance(change, Exception):
+            raise change
+        return change
+
     tasks = bus.run_async(start)
     try:
-        yield changes
+        yield next_change
     finally:
         # This must not block: the garbage collector may close an abandoned iteration on the connection's own thread.
         for task in tasks:
