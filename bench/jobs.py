@@ -1,5 +1,7 @@
 """Measure jobs as a web application adds them, beside Celery and Dramatiq on a Redis that syncs every write.
 
+The system `celery-covey` is the same Celery program with covey as its broker.
+
 A caller is a blocking program that waits for each put. One worker runs four jobs at once, and the handler only notes
 the time of its start. All systems stay up and alternate in short rounds. The rows are:
 
@@ -92,6 +94,7 @@ class System(NamedTuple):
 JOB_SYSTEMS = {
     "covey": System(start_node, "workers.jobs_covey", "workers.bus_covey_blocking"),
     "celery": System(start_redis, "workers.jobs_celery", package="celery"),
+    "celery-covey": System(start_node, "workers.jobs_celery", package="celery"),
     "dramatiq": System(start_redis, "workers.jobs_dramatiq", package="dramatiq"),
     "redis-py": System(start_redis, calls_module="workers.bus_redis_blocking", package="redis"),
 }
@@ -185,7 +188,7 @@ def summarize_row(row: Row, results: dict[str, list[Result]], others: list[str])
 
 
 def print_report(report: dict[str, Any]) -> None:
-    print(f"{'median':<19}{'':>13}{'CPU µs':>9}  ratios (range)")
+    print(f"{'median':<20}{'':>13}{'CPU µs':>9}  ratios (range)")
     for row, summaries in report["rows"].items():
         for name, summary in summaries.items():
             figure = f"{summary['figure']['median']:,.0f} {ROWS[row].unit}"
@@ -193,7 +196,7 @@ def print_report(report: dict[str, Any]) -> None:
                 "  {median:.2f} ({min:.2f}-{max:.2f}) / {baseline}".format(baseline=baseline, **ratio)
                 for baseline, ratio in summary["ratios"].items()
             )
-            print(f"{row:<7}{name:<12}{figure:>13}{summary['cpu']['median']:>9,.0f}{ratios}")
+            print(f"{row:<7}{name:<13}{figure:>13}{summary['cpu']['median']:>9,.0f}{ratios}")
     for name, reason in report["not_measured"].items():
         print(f"{name} was not measured: {reason}")
 

@@ -1,4 +1,4 @@
-"""The caller and the worker of jobs.py, on Celery with the broker that the option `url` names.
+"""The caller and the worker of jobs.py, on Celery. Its broker is the node at the option `state`, or else the `url`.
 
 Celery keeps its defaults: a pool of processes, an acknowledgement before the task runs, and no stored result.
 """
@@ -20,7 +20,11 @@ from lib.job_common import CONCURRENCY, StartLog, run_caller, wait_for_exit_sync
 def make_task(options: dict[str, Any]) -> Any:
     for name in [name for name in os.environ if name.startswith("CELERY_")]:
         del os.environ[name]  # These would take precedence over the URL.
-    app = Celery("bench", broker=options["url"])
+    if "state" in options:
+        app = Celery("bench", broker=f"covey://{options['state']}")
+        app.conf.broker_transport = "covey:CeleryTransport"
+    else:
+        app = Celery("bench", broker=options["url"])
     app.conf.worker_redirect_stdouts = False  # Standard output carries the control protocol.
     starts = StartLog(options["starts"])
 

@@ -82,7 +82,7 @@ def test_jobs_benchmark_measures_each_system_that_is_installed(run: Bench) -> No
     report = run("jobs.py", *SMALL, "--rows", "put,start,rate,call")
     assert all("is not installed" in reason for reason in report["not_measured"].values()), report["not_measured"]
     for row, systems in report["rows"].items():
-        peers = {"redis-py"} if row == "call" else {"celery", "dramatiq"}
+        peers = {"redis-py"} if row == "call" else {"celery", "celery-covey", "dramatiq"}
         assert set(systems) == {"covey"} | peers - set(report["not_measured"])
         assert all(summary["figure"]["median"] > 0 for summary in systems.values())
 
