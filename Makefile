@@ -26,7 +26,7 @@ FAST_SUITE := --suite=fast -p no:hypothesispytest
 REVISION ?= 1
 PYTHONS ?= 3.11 3.12 3.13 3.14
 TARGETS ?= $(sort $(basename $(notdir $(wildcard tests/fuzz/targets/*.py))))
-PARTS ?= extended demo minimum etcd queue libraries fuzz upgrade deb ha pythons scale network year explore
+PARTS ?= extended demo minimum etcd queue libraries celery fuzz upgrade deb ha pythons scale network year explore
 
 help:
 	@echo "To try and build covey:"

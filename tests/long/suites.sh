@@ -70,6 +70,14 @@ suite_libraries() {
     pytest -v --tb=short tests/libraries/test_*.py
 }
 
+# Celery's tests mostly sleep, so all their shards run at once.
+## Celery's own integration tests on covey and on Redis, and 10,000 tasks through seeded faults (redis-server, user namespaces; SEED=; minutes)
+suite_celery() {
+    python -m pip install --quiet --disable-pip-version-check pytest-timeout
+    pytest -v --tb=short -n 8 tests/cluster/test_celery_integration.py
+    COVEY_QUEUE_SEED=$SEED pytest -v --tb=short tests/cluster/test_celery_faults.py
+}
+
 ## Upgrades under load from each release, and the examples of their manuals (the git history; WORKERS=, OPTIONS=)
 suite_upgrade() {
     install_releases $RELEASES

@@ -1,0 +1,41 @@
+"""Long suite `celery`: each of Celery's own integration tests that passes on Redis also passes on covey."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from covey.testing import running_cluster
+from support.celery_suite import upstream
+
+pytestmark = [pytest.mark.long, pytest.mark.cluster]
+
+SHARDS = 8
+
+NOT_APPLICABLE: dict[str, str] = {}
+"""The tests that fail on covey, with the reason why they do not apply to it."""
+
+
+@pytest.fixture(scope="module")
+def archive(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return upstream.download(tmp_path_factory.mktemp("celery"))
+
+
+@pytest.mark.parametrize("shard", range(SHARDS))
+def test_what_passes_on_redis_passes_on_covey(
+    shard: int, archive: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    on_redis = upstream.run_shard(archive, tmp_path / "redis", upstream.ON_REDIS, f"{shard}/{SHARDS}")
+    with running_cluster() as cluster:
+        settings = upstream.on_covey(cluster[1].state)
+        on_covey = upstream.run_shard(archive, tmp_path / "covey", settings, f"{shard}/{SHARDS}")
+    with capsys.disabled():
+        print(f"Redis: {Counter(on_redis.values())}, covey: {Counter(on_covey.values())}", file=sys.stderr)
+    print((tmp_path / "covey/log").read_text())
+
+    expected = {test for test, outcome in on_redis.items() if outcome == "passed"}
+    assert len(expected) > len(on_redis) / 2, f"Redis gives nothing to compare with: see {tmp_path / 'redis/log'}"
+    failed = {test for test in expected if on_covey[test] not in ("passed", "skipped")}
+    assert failed == expected & NOT_APPLICABLE.keys()

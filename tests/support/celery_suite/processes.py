@@ -1,0 +1,62 @@
+"""Starts the workers and callers of `application.py`, without importing Celery."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+
+from covey.testing import Node
+
+TESTS = Path(__file__).resolve().parents[2]
+APPLICATION = "support.celery_suite.application"
+
+NUMBERS_PER_CALLER = 1_000_000
+
+
+def environment_for(node: Node) -> dict[str, str]:
+    """Celery's variables would take precedence over the application's URLs."""
+    inherited = {name: value for name, value in node.environment.items() if not name.startswith("CELERY_")}
+    return inherited | {"PYTHONPATH": str(TESTS)}
+
+
+def start_worker(node: Node, records: Path, concurrency: int) -> subprocess.Popen[bytes]:
+    """Start a worker with the default pool. Its output goes to `celery-NODE.log`, beside the records."""
+    command = [sys.executable, "-m", "celery", "-A", APPLICATION, "worker"]
+    command += [f"--hostname=worker@{node.name}", f"--concurrency={concurrency}"]
+    environment = environment_for(node) | {"RECORDS": str(records)}
+    with records.with_name(f"celery-{node.name}.log").open("ab") as log:
+        return subprocess.Popen(command, env=environment, stdout=log, stderr=log, process_group=0)
+
+
+def kill_worker(worker: subprocess.Popen[bytes]) -> None:
+    """Kill it with its pool."""
+    with suppress(ProcessLookupError):
+        os.killpg(worker.pid, signal.SIGKILL)
+    worker.wait()
+
+
+async def send_tasks(node: Node, caller: int, count: int) -> AsyncIterator[tuple[int, float]]:
+    """Yield the number and the earliest permitted start of each acknowledged task. `caller` must be a new number."""
+    command = [sys.executable, "-m", APPLICATION, "send", str(caller * NUMBERS_PER_CALLER), str(count)]
+    process = await asyncio.create_subprocess_exec(*command, env=environment_for(node), stdout=subprocess.PIPE)
+    try:
+        async for line in process.stdout:
+            number, earliest_start = line.split()
+            yield int(number), float(earliest_start)
+        assert await process.wait() == 0, f"the caller on {node.name} failed"
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
+
+
+def find_wrong_results(node: Node, numbers: set[int]) -> list[str]:
+    command = [sys.executable, "-m", APPLICATION, "results"]
+    lines = "".join(f"{number}\n" for number in sorted(numbers))
+    return subprocess.check_output(command, input=lines, env=environment_for(node), text=True).splitlines()
