@@ -179,6 +179,11 @@ class World:
         """Whether the faults since then have left a majority of the registry servers alone."""
         return len(self.disturbed.since(time).intersection(SERVERS)) <= 1
 
+    def may_have_lost(self, time: float) -> bool:
+        """Whether a restore may have undone what was stored then, or it may have gone to another cluster."""
+        since = time - GRACE_SECONDS
+        return bool(self.recovered.since(since) or self.moved.since(since))
+
     def best_node(self) -> str:
         """Return the node that is most likely to respond."""
         now, recently = self.disturbed.within(0), self.disturbed.within()

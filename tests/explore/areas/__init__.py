@@ -5,6 +5,7 @@ from .alerts import Alerts
 from .applications import Applications
 from .apps import Apps
 from .calls import Calls
+from .celery_tasks import CeleryTasks
 from .clocks import Clocks
 from .commands import Commands
 from .databases import Databases
@@ -81,6 +82,7 @@ AREAS = (
     Queues,
     FailingJobs,
     Apps,
+    CeleryTasks,
     Clocks,
     SlowStops,
     Applications,

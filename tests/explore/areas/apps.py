@@ -84,17 +84,12 @@ class Apps(Area):
 
     def _is_undisturbed_since(self, time: float) -> bool:
         since = time - GRACE_SECONDS
-        return self.world.is_calm_since(since) and not self._may_be_discarded(time)
+        return self.world.is_calm_since(since) and not self.world.may_have_lost(time)
 
     def _has_served_for(self, seconds: float) -> bool:
         """Whether a copy has been ready for that long, without a fault."""
         since = self.world.now() - seconds
         return min(self._ready_since.values(), default=math.inf) <= since and self._is_undisturbed_since(since)
-
-    def _may_be_discarded(self, time: float) -> bool:
-        """Whether a restore may have undone what was stored then, or it may have gone to another cluster."""
-        since = time - GRACE_SECONDS
-        return bool(self.world.recovered.since(since) or self.world.moved.since(since))
 
     async def _run_copy(self, node: str) -> None:
         copy = object()
@@ -106,7 +101,7 @@ class Apps(Area):
                 finally:
                     del self._ready_since[copy]
         except covey.CoveyError as error:
-            if not self._may_be_discarded(self.world.now()):
+            if not self.world.may_have_lost(self.world.now()):
                 self.world.report("app-failed", f"the copy on {node} ended with {error.code}: {error}")
 
     # --- steps ---
@@ -187,7 +182,7 @@ class Apps(Area):
     async def unsettled(self) -> AsyncIterator[Unsettled]:
         if not self._is_used or self._wound_down:
             return
-        expected = {number for number, placed_at in self._accepted.items() if not self._may_be_discarded(placed_at)}
+        expected = {number for number, placed_at in self._accepted.items() if not self.world.may_have_lost(placed_at)}
         for queue in EVENT_QUEUES:
             if missing := expected - self._handled[queue]:
                 yield Unsettled("app-event-lost", f"{queue} has not handled the orders {sorted(missing)}")

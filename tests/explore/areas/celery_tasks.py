@@ -1,0 +1,69 @@
+"""A Celery application, and the promise that each acknowledged task runs."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import subprocess
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+
+from support.celery_suite import processes
+from support.queues.records import Records
+
+from ..sites import NODES
+from ..steps import step
+from ..world import Area, Unsettled, World, cancel_all
+
+
+class CeleryTasks(Area):
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._records = Records(world.site.folder / "celery-records")
+        self._worker: subprocess.Popen[bytes] | None = None
+        self._callers: list[asyncio.Task[None]] = []
+        self._caller_numbers = itertools.count()
+        self._sent: dict[int, float] = {}
+        """When each task was acknowledged."""
+
+    @step("locks", weight=2, site="daemons", node=NODES, worker=NODES, count=(10, 200))
+    async def send_celery_tasks(self, node: str, worker: str, count: int) -> None:
+        """Send tasks, delayed tasks and chords in the background. Kill the previous worker, and start another."""
+        self._replace_worker(worker)
+        self._callers.append(self.world.spawn(self._send(node, count)))
+
+    async def _send(self, node: str, count: int) -> None:
+        caller = next(self._caller_numbers)
+        async with aclosing(processes.send_tasks(self.world.site.nodes[node], caller, count)) as tasks:
+            async for number, _ in tasks:
+                self._sent[number] = self.world.now()
+
+    def _replace_worker(self, node: str) -> None:
+        self._kill_worker()
+        self._worker = processes.start_worker(self.world.site.nodes[node], self._records.path, concurrency=1)
+
+    def _kill_worker(self) -> None:
+        if self._worker:
+            processes.kill_worker(self._worker)
+            self._worker = None
+
+    async def set_up(self) -> None:
+        self.world.stack.callback(self._kill_worker)
+
+    async def repair(self) -> None:
+        """After the last worker, remove the queue as an operator would."""
+        if self._callers and not self._worker:
+            await self.world.query("covey-queue", "remove", queue="celery")
+
+    async def wind_down(self) -> None:
+        await cancel_all(self._callers)
+        self._kill_worker()
+
+    async def unsettled(self) -> AsyncIterator[Unsettled]:
+        if not self._worker:
+            return
+        if not all(caller.done() for caller in self._callers):
+            yield Unsettled("celery-task-refused", "a caller cannot send its tasks")
+        missing = self._sent.keys() - self._records.read("returned").keys()
+        if lost := sorted(number for number in missing if not self.world.may_have_lost(self._sent[number])):
+            yield Unsettled("celery-task-lost", f"the tasks {lost} have not run; worker's exit: {self._worker.poll()}")
