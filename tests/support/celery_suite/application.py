@@ -26,11 +26,7 @@ CHORD_PARTS = 3
 RETRY_DELAY_SECONDS = 0.2
 
 app = Celery("numbers", broker="covey://", backend="covey://")
-app.conf.update(
-    broker_transport="covey:CeleryTransport",
-    task_acks_late=True,
-    result_backend_always_retry=True,  # Otherwise Celery drops a result that it cannot store at once.
-)
+app.conf.update(broker_transport="covey:CeleryTransport", task_acks_late=True)
 
 
 def record(event: Event, number: int) -> None:
