@@ -264,6 +264,10 @@ def test_a_node_that_is_down_is_an_operational_error_and_its_restart_repeats_not
     assert receiver.get().payload == 2
 
 
+def test_celery_can_report_its_settings(app, url):
+    assert url in app.bugreport()
+
+
 def test_importing_covey_needs_no_celery():
     code = "import sys; sys.modules.update(celery=None, kombu=None); from covey import *"
     subprocess.run([sys.executable, "-c", code], check=True)

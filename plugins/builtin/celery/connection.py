@@ -6,6 +6,10 @@ import os
 from urllib.parse import unquote
 
 import covey
+from kombu.transport import TRANSPORT_ALIASES
+
+# `celery report` and `celery inspect conf` parse the URL without `broker_transport`, and kombu has no entry points.
+TRANSPORT_ALIASES["covey"] = "covey:CeleryTransport"
 
 _connections: dict[str | None, covey.SyncConnection] = {}
 

@@ -248,6 +248,35 @@ async def test_an_outage_keeps_a_job_that_nobody_else_takes(node, queue, caplog)
 
 
 @on_node
+async def test_a_job_that_has_lost_its_worker_is_redelivered_although_that_used_no_attempt(node, queue):
+    await queue.put(10**6)
+    first, second = Sleeper(), Sleeper()
+    async with queue.work(first, drain=0):
+        assert not (await first.started.get()).redelivered
+    await queue.put(10**6)
+    await call_queue(node.bus).exchange(queue="q", worker="silent", sequence=1, take=2)
+    async with queue.work(second, drain=0):
+        job = await second.started.get()
+    assert (job.attempt, job.redelivered) == (1, True)
+
+
+@on_node
+async def test_purge_removes_the_waiting_jobs_which_count_shows(node, queue):
+    nothing = {"ready": 0, "delayed": 0, "running": 0, "failed": 0, "done": 0}
+    assert (await queue.count(), await queue.purge()) == (nothing, 0)
+    await node.bus.queue("other").put()
+    await queue.put(10**6)
+    sleeper = Sleeper()
+    async with queue.work(sleeper, drain=0):
+        await sleeper.started.get()
+        await asyncio.gather(queue.put(delay=60), *map(queue.put, range(1001)))
+        assert await queue.count() == nothing | {"ready": 1001, "delayed": 1, "running": 1}
+        assert await queue.purge() == 1002
+        assert await queue.count() == nothing | {"running": 1}
+    assert (await node.bus.queue("other").count())["ready"] == 1
+
+
+@on_node
 async def test_a_job_takes_one_slot_and_runs_again_once_its_cancelled_handler_ends(node, queue):
     attempts = []
 
