@@ -48,6 +48,13 @@ def _warn_of_unsupported(settings: Iterable[str]) -> None:
         warnings.warn(f"covey does not support {setting}, and ignores it", CeleryWarning, stacklevel=1)
 
 
+def _require_node(bus: covey.SyncConnection, timeout: float) -> None:
+    try:
+        bus.wait_for_service("bus", timeout=timeout)
+    except covey.Timeout:
+        raise covey.NoDaemon(f"the node in {bus.state_directory} did not respond within {timeout:g} s") from None
+
+
 @dataclass(eq=False)
 class Consumer:
     """Gives the messages of an inbox to a callback, as far as the channel's prefetch count allows."""
@@ -173,7 +180,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         is_broadcast = is_control or exchange_type == "fanout"
         is_declared = exchange in self.state.exchanges
         if is_control and exchange_type == "fanout":  # A command must fail in an outage, which an event does not.
-            self._bus.wait_for_service("bus", timeout=timeout)
+            _require_node(self._bus, timeout)
         elif not (is_control or (is_broadcast and is_declared and _is_transient(message))):
             queues = self._stored_bindings.find_queues(exchange, routing_key)
             put_message(self._bus, message, queues, timeout)
@@ -292,7 +299,7 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
 
     def establish_connection(self) -> Any:
         _warn_of_unsupported(f"the option {name}" for name in self.client.transport_options.keys() - RETRY_OPTIONS)
-        connect(self.client.hostname).wait_for_service("bus", timeout=self.timeout)
+        _require_node(connect(self.client.hostname), self.timeout)
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
