@@ -22,8 +22,8 @@ from .recent import Recent
 JOB_TOPICS = tuple(f"{SERVICE}.{method}" for method in ("put", "put_all", "publish", "publish_all", "exchange"))
 PUT, PUT_ALL, PUBLISH, PUBLISH_ALL, EXCHANGE = JOB_TOPICS
 
-_RANDOM_ID = re.compile(r"[0-9a-f]{24}(@[0-9a-f]{16})?")
-"""The job of an event has a digest after the event's id."""
+_RANDOM_ID = re.compile(r"(?P<start>(.+:)?[0-9a-f]{4})[0-9a-f]{20}(@[0-9a-f]{16})?")
+"""The job of an event has a digest after the event's id, and that of a Celery task has the task's name before it."""
 
 _LOST = {"code": NotFound.code, "message": "the worker no longer has the job", "hint": ""}
 
@@ -60,7 +60,8 @@ class JobStep:
     @property
     def title(self) -> str:
         """The job as a line shows it. A random id is shortened."""
-        return f"job {self.id[:4] if _RANDOM_ID.fullmatch(self.id) else self.id}"
+        random_id = _RANDOM_ID.fullmatch(self.id)
+        return f"job {random_id['start'] if random_id else self.id}"
 
 
 class _NewJob(msgspec.Struct):

@@ -1,0 +1,338 @@
+"""kombu's transport. Tasks are jobs. Remote control, monitoring events and broadcast tasks are events."""
+
+from __future__ import annotations
+
+import logging
+import os
+import select
+import time
+import warnings
+import weakref
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import covey
+from amqp.protocol import queue_declare_ok_t
+from celery.exceptions import CeleryWarning
+from kombu.exceptions import ChannelError, EncodeError
+from kombu.transport import base, virtual
+from kombu.utils.uuid import uuid
+
+from .connection import connect
+from .inbox import Delivery, Inbox
+from .routing import Binding, Bindings, to_covey_name, to_topic
+from .sending import put_message
+
+log = logging.getLogger(__name__)
+
+MAX_SLOTS = 1000
+"""The most jobs that one worker of a queue can hold."""
+
+DEFAULT_TIMEOUT_SECONDS = 4.0
+"""The default of `broker_connection_timeout`, which Celery unsets under gevent."""
+
+TRANSIENT = 1
+"""The `delivery_mode` of a message that need not be stored."""
+
+RETRY_OPTIONS = {
+    "max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout", "retry_errors",
+    "errback", "callback", "on_revive",
+}  # fmt: skip
+"""The transport options that kombu itself applies."""
+
+
+def _warn_of_unsupported(settings: Iterable[str]) -> None:
+    for setting in settings:
+        warnings.warn(f"covey does not support {setting}, and ignores it", CeleryWarning, stacklevel=1)
+
+
+def _require_node(bus: covey.SyncConnection, timeout: float) -> None:
+    try:
+        bus.wait_for_service("bus", timeout=timeout)
+    except covey.Timeout:
+        raise covey.NoDaemon(f"the node in {bus.state_directory} did not respond within {timeout:g} s") from None
+
+
+@dataclass(eq=False)
+class Consumer:
+    """Gives the messages of an inbox to a callback, as far as the channel's prefetch count allows."""
+
+    channel: Channel
+    inbox: Inbox
+    callback: Callable[[virtual.Message], object]
+    no_ack: bool
+    takes_jobs: bool
+
+    def poll(self) -> bool:
+        """Ask for as many jobs as Celery wants, and return whether a message can be delivered."""
+        qos = self.channel.qos
+        if not (self.no_ack or qos.can_consume()):
+            return False
+        if self.takes_jobs:
+            self.inbox.grow(min(qos.prefetch_count or MAX_SLOTS, MAX_SLOTS))
+        return self.inbox.is_ready
+
+    def deliver(self, delivery: Delivery) -> None:
+        """Run the callback. Each delivery has its own tag, so a late acknowledgement cannot end a later one."""
+        tag = delivery.message["properties"]["delivery_tag"] = uuid()
+        message = virtual.Message(delivery.message, channel=self.channel)
+        if self.no_ack:
+            delivery.settle(requeue=False)
+        else:
+            self.channel.unacknowledged[tag] = delivery
+            self.channel.qos.append(message, tag)
+        self.callback(message)
+
+
+class Channel(virtual.Channel):  # type: ignore[misc]
+    """The methods are those of AMQP, as kombu documents them."""
+
+    do_restore = False  # `close` returns the jobs themselves, instead of adding copies.
+
+    def __init__(self, connection: CeleryTransport, **options: Any) -> None:
+        super().__init__(connection, **options)
+        self.unacknowledged: dict[str, Delivery] = {}
+        self._transport = connection
+        self._bus = connect(connection.client.hostname)
+        self._stored_bindings = Bindings(self._bus, connection.timeout)
+        self._inboxes: dict[str, Inbox] = {}
+
+    # --- declaring ---
+
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
+        return base.to_rabbitmq_queue_arguments(arguments, **options)
+
+    def exchange_declare(self, exchange: str | None = None, type: str | None = "direct", **options: Any) -> None:
+        if type and type not in self.exchange_types:
+            raise ChannelError(f"covey does not support exchanges of the type {type!r}")
+        super().exchange_declare(exchange, type, **options)
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
+        queue = queue or f"amq.gen-{uuid()}"
+        if passive:
+            counts = self._bus.queue(to_covey_name(queue)).count()
+            return queue_declare_ok_t(queue, counts["ready"] + counts["delayed"], 0)
+        if options.get("auto_delete") or options.get("exclusive"):
+            self._transport.temporary_queues.add(queue)
+        elif not queue.endswith(".pidbox"):
+            _warn_of_unsupported(f"the queue argument {name}" for name in options.get("arguments") or ())
+        return queue_declare_ok_t(queue, 0, 0)
+
+    def queue_bind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
+        binding = Binding(exchange, self.typeof(exchange).type, routing_key or "", queue)
+        bindings = self._transport.bindings.setdefault(queue, set())
+        if binding not in bindings and self._is_stored(binding):
+            self._stored_bindings.add(binding)
+        bindings.add(binding)
+        if binding.is_broadcast and binding.type != "fanout":  # Replies can arrive before their consumer starts.
+            self._listen(binding)
+
+    def queue_unbind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
+        binding = Binding(exchange, self.typeof(exchange).type, routing_key or "", queue)
+        self._stored_bindings.remove(binding)
+        self._transport.bindings.get(queue, set()).discard(binding)
+
+    def queue_purge(self, queue: str, **_: Any) -> int:
+        return self._bus.queue(to_covey_name(queue)).purge() if self._has_jobs(queue) else 0
+
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
+        if if_empty and self.queue_declare(queue, passive=True).message_count:
+            return
+        self.queue_purge(queue)
+        for binding in filter(self._is_stored, self._transport.bindings.pop(queue, ())):
+            self._stored_bindings.remove(binding)
+        self._transport.temporary_queues.discard(queue)
+        if inbox := self._inboxes.pop(queue, None):
+            inbox.stop()
+
+    def _is_stored(self, binding: Binding) -> bool:
+        """Return whether the binding brings jobs. Otherwise it brings only events, while the queue has a consumer."""
+        is_temporary = binding.queue in self._transport.temporary_queues or binding.exchange.endswith(".pidbox")
+        return not (binding.is_broadcast and is_temporary)
+
+    def _has_jobs(self, queue: str) -> bool:
+        bindings = self._transport.bindings.get(queue)
+        return not bindings or any(map(self._is_stored, bindings))
+
+    # --- publishing ---
+
+    def basic_publish(
+        self, message: dict[str, Any], exchange: str, routing_key: str, timeout: float | None = None, **_: Any
+    ) -> None:
+        message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
+        if message["properties"].get("priority"):
+            _warn_of_unsupported(["the priority of a task"])
+        timeout = timeout or self._transport.timeout
+        try:
+            if exchange:
+                self._route(message, exchange, routing_key or "", timeout)
+            else:
+                put_message(self._bus, message, {routing_key}, timeout)
+        except (covey.TooLarge, covey.UsageError) as error:  # After this error, Celery fails a task and does not retry.
+            raise EncodeError(str(error)) from error
+
+    def _route(self, message: dict[str, Any], exchange: str, routing_key: str, timeout: float) -> None:
+        # Celery does not declare the exchange of a broadcast task.
+        exchange_type = self.typeof(exchange, default="fanout").type
+        is_control = exchange.endswith(".pidbox")
+        is_broadcast = is_control or exchange_type == "fanout"
+        is_declared = exchange in self.state.exchanges
+        if is_control and exchange_type == "fanout":  # A command must fail in an outage, which an event does not.
+            _require_node(self._bus, timeout)
+        elif not (is_control or (is_broadcast and is_declared and _is_transient(message))):
+            queues = self._stored_bindings.find_queues(exchange, routing_key)
+            put_message(self._bus, message, queues, timeout)
+            if not (queues or is_broadcast):
+                log.warning("dropped a message: no queue is bound to %r with the key %r", exchange, routing_key)
+        if is_broadcast:
+            self._bus.publish(to_topic(exchange, routing_key), message)
+
+    # --- consuming ---
+
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Callable[[virtual.Message], object], consumer_tag: str, **_: Any
+    ) -> None:
+        for binding in self._transport.bindings.get(queue, ()):
+            if binding.is_broadcast:
+                self._listen(binding)
+        consumer = Consumer(self, self._open_inbox(queue), callback, no_ack, self._has_jobs(queue))
+        self._transport.consumers[consumer_tag] = consumer
+
+    def basic_cancel(self, consumer_tag: str) -> None:
+        if consumer := self._transport.consumers.pop(consumer_tag, None):
+            consumer.inbox.stop()
+
+    def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
+        self.basic_reject(delivery_tag, requeue=False)
+
+    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        if delivery := self.unacknowledged.pop(delivery_tag, None):
+            delivery.settle(requeue=requeue)
+            self.qos.ack(delivery_tag)
+            self._transport.bell.ring()  # There is room for another message.
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        for tag in list(self.unacknowledged):
+            self.basic_reject(tag, requeue=True)
+
+    def close(self) -> None:
+        for tag, consumer in list(self._transport.consumers.items()):
+            if consumer.channel is self:
+                self.basic_cancel(tag)
+        self.basic_recover()
+        while self._inboxes:
+            self._inboxes.popitem()[1].close()
+        super().close()
+
+    def _open_inbox(self, queue: str) -> Inbox:
+        if queue not in self._inboxes:
+            self._inboxes[queue] = Inbox(self._bus, queue, self._transport.bell.ring)
+        return self._inboxes[queue]
+
+    def _listen(self, binding: Binding) -> None:
+        is_stored = self._is_stored(binding)
+
+        def accepts(message: dict[str, Any]) -> bool:
+            address = message["properties"]["delivery_info"]
+            is_bound = address.get("exchange") == binding.exchange and binding.matches(address.get("routing_key"))
+            has_job = is_stored and not _is_transient(message)
+            return is_bound and not has_job
+
+        self._open_inbox(binding.queue).listen(binding, accepts=accepts)
+
+
+def _is_transient(message: dict[str, Any]) -> bool:
+    return bool(message["properties"].get("delivery_mode") == TRANSIENT)
+
+
+class Bell:
+    """A file descriptor that any thread can make readable. It stays open while anything could still ring it."""
+
+    def __init__(self) -> None:
+        self.descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        weakref.finalize(self, os.close, self.descriptor).atexit = False
+
+    def ring(self) -> None:
+        os.eventfd_write(self.descriptor, 1)
+
+    def clear(self) -> None:
+        self.ring()  # Reading fails otherwise.
+        os.eventfd_read(self.descriptor)
+
+
+class CeleryTransport(virtual.Transport):  # type: ignore[misc]
+    """Celery's `broker_transport`, for the `broker_url` `covey://` or `covey:///PATH`."""
+
+    Channel = Channel
+    can_parse_url = True
+    driver_name = "covey"
+    driver_type = "redis"
+    """Celery lets a starting worker learn the revoked tasks only for the types that it knows. This is the nearest."""
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
+    )
+    connection_errors = recoverable_connection_errors = (
+        *virtual.Transport.connection_errors,
+        covey.ConnectionLost, covey.NoDaemon, covey.NoQuorum, covey.NoService, covey.NotOnline, covey.Overloaded,
+        covey.QueueFull, covey.ReadOnly, covey.ServiceDied, covey.Timeout, covey.Unreachable,
+    )  # fmt: skip
+
+    def __init__(self, client: Any, **options: Any) -> None:
+        super().__init__(client, **options)
+        self.timeout: float = client.connect_timeout or DEFAULT_TIMEOUT_SECONDS
+        self.bindings: dict[str, set[Binding]] = {}
+        """The bindings that this connection has declared, by queue."""
+        self.temporary_queues: set[str] = set()
+        self.consumers: dict[str, Consumer] = {}
+        """By tag, in the order of their next turns."""
+        self._hub: Any = None
+
+    @cached_property
+    def bell(self) -> Bell:
+        """Wakes Celery's thread. A connection that only publishes needs none."""
+        return Bell()
+
+    def driver_version(self) -> str:
+        return covey.__version__
+
+    def establish_connection(self) -> Any:
+        _warn_of_unsupported(f"the option {name}" for name in self.client.transport_options.keys() - RETRY_OPTIONS)
+        _require_node(connect(self.client.hostname), self.timeout)
+        return super().establish_connection()
+
+    def close_connection(self, connection: Any) -> None:
+        if self._hub:
+            self._hub.on_tick.discard(self._ring_if_ready)
+            self._hub.remove(self.bell.descriptor)
+            self._hub = None
+        super().close_connection(connection)
+
+    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        self._hub = loop
+        loop.on_tick.add(self._ring_if_ready)
+        loop.add_reader(self.bell.descriptor, self._deliver_next)
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        deadline = None if timeout is None else time.monotonic() + timeout
+        poller = select.poll()
+        poller.register(self.bell.descriptor, select.POLLIN)
+        while not self._deliver_next():
+            if not poller.poll(None if deadline is None else max(deadline - time.monotonic(), 0) * 1000):
+                raise TimeoutError
+
+    def _ring_if_ready(self) -> None:
+        if any(consumer.poll() for consumer in list(self.consumers.values())):
+            self.bell.ring()
+
+    def _deliver_next(self) -> bool:
+        """Deliver one message, and return whether there was one. The consumers take turns."""
+        self.bell.clear()
+        for tag, consumer in list(self.consumers.items()):
+            if consumer.poll() and (delivery := consumer.inbox.take()):
+                if self.consumers.pop(tag, None):  # A signal handler may have cancelled it.
+                    self.consumers[tag] = consumer
+                consumer.deliver(delivery)
+                return True
+        return False
