@@ -84,7 +84,8 @@ class Replay:
             return message
         # Among the users' messages are routine requests that shared a batch, or came before their method's first reply.
         # Their replies were evicted, so they would look as if they had got none.
-        return message.with_records([record for record in message.records if self._outlasts_routine(record)])
+        kept = [record for record in message.records if self._outlasts_routine(record)]
+        return message if len(kept) == len(message.records) else message.with_records(kept)
 
     def _outlasts_routine(self, record: Record) -> bool:
         """Whether an item is kept longer than routine traffic: a user's message, a fault or a fault's request."""

@@ -115,3 +115,15 @@ def test_an_invalid_batch_is_recorded(traffic: Traffic, which: bytes) -> None:
     variants = ((Kind.ERROR, "dcm.ping", "", 0.0),)
     traffic.add(Envelope(Kind.ERROR, (1,), count=2, abouts=variants, which=which), USER, b"\xc1")
     assert traffic.kinds() == ["error"]
+
+
+def test_a_request_before_its_method_was_declared_is_evicted_with_its_reply(traffic: Traffic) -> None:
+    declared: set[str] = set()
+    traffic.recorder = Recorder(declared)
+    traffic.request(USER, "shop.health", 1)
+    assert traffic.kinds() == ["request"]
+    declared.add("shop.health")
+    traffic.respond(USER, "shop.health", 1)
+    traffic.fail(USER, "shop.order", NotFound("no tea"))
+    traffic.flood("shop.health")
+    assert [record.topic for record in traffic.records() if record.id == 1] == ["shop.order"] * 2
