@@ -61,7 +61,7 @@ async def read_stats(node):
 @on_node
 async def test_a_jobs_puts_share_a_call_only_with_each_other(node, queue):
     """The call has the job's trace id, by which a tap finds the jobs that it has added."""
-    both_run = asyncio.Barrier(2)
+    go = asyncio.Event()
     calls = {}
     real_call = node.bus.call
 
@@ -71,13 +71,15 @@ async def test_a_jobs_puts_share_a_call_only_with_each_other(node, queue):
         return await real_call(service, method, *arguments, **keywords)
 
     async def fan_out(_):
-        await both_run.wait()
+        await go.wait()  # Both jobs continue in the same loop iteration.
         await asyncio.gather(*map(node.bus.queue("next").put, range(3)))
 
     jobs = [await queue.put(id=id) for id in "ab"]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(node.bus, "call", call)
         async with queue.work(fan_out, concurrency=2):
+            await asyncio.sleep(1)
+            go.set()
             await asyncio.gather(*(job.result() for job in jobs))
     assert calls == {job_trace_id("q", id): ["put_all"] for id in "ab"}
 
@@ -270,6 +272,35 @@ async def test_an_outage_keeps_a_job_that_nobody_else_takes(node, queue, caplog)
     assert sleeper.started.empty()
     assert not sleeper.cancelled.is_set()
     assert caplog.text.count("cannot renew the lease") == 2
+
+
+@on_node
+async def test_a_job_that_has_lost_its_worker_is_redelivered_although_that_used_no_attempt(node, queue):
+    await queue.put(10**6)
+    first, second = Sleeper(), Sleeper()
+    async with queue.work(first, drain=0):
+        assert not (await first.started.get()).redelivered
+    await queue.put(10**6)
+    await call_queue(node.bus).exchange(queue="q", worker="silent", sequence=1, take=2)
+    async with queue.work(second, drain=0):
+        job = await second.started.get()
+    assert (job.attempt, job.redelivered) == (1, True)
+
+
+@on_node
+async def test_purge_removes_the_waiting_jobs_which_count_shows(node, queue):
+    nothing = {"ready": 0, "delayed": 0, "running": 0, "failed": 0, "done": 0}
+    assert (await queue.count(), await queue.purge()) == (nothing, 0)
+    await node.bus.queue("other").put()
+    await queue.put(10**6)
+    sleeper = Sleeper()
+    async with queue.work(sleeper, drain=0):
+        await sleeper.started.get()
+        await asyncio.gather(queue.put(delay=60), *map(queue.put, range(1001)))
+        assert await queue.count() == nothing | {"ready": 1001, "delayed": 1, "running": 1}
+        assert await queue.purge() == 1002
+        assert await queue.count() == nothing | {"running": 1}
+    assert (await node.bus.queue("other").count())["ready"] == 1
 
 
 @on_node
