@@ -344,7 +344,7 @@ lines:
     trace: text, cause: text, topic: text, source: text, id: int, node: int, (node_name): text, (latency_ms): number,
     (error): *error, (undelivered): text, (late): bool, (job): text, (attempt): int, (attempts): int, (depth): int,
     (headers): {<name>: text}, (body): any, (answer_body): any, (binary): *binary, (classes): {<class>: int},
-    (undecodable): text}
+    (undecodable): text, (retried): bool}
   tap (summary): &summary {summary: {passed: int, matched: int, shown: int, dropped: int, undecodable: int,
     sampled_out: int, (unread): int, (hidden): int}, (gaps): [*gap]}
   tap.read: *message

@@ -471,10 +471,11 @@ def test_a_failed_job_is_shown_and_leads_to_its_call(lab: Cluster, page: Page, c
         failed.get_by_role("link", name="trace").click()
         steps = panel(page, "Steps").locator(".entry")
         expect(steps.first).to_contain_text(re.compile(r"client-[\d.]+@n2 → orders@n2orderok"))
-        expect(steps.first.locator("pre").first).to_contain_text(MARKUP)
         outcomes = steps.filter(has_text="→ parcels").locator(".outcome .badge")
         expect(outcomes).to_have_text(["added", "started", "failed"])
         expect(page.locator(".arrow.error")).to_contain_text(re.compile(r"job \w+ failed"))
+        steps.first.get_by_role("link", name="trace").click()
+        expect(steps.first.locator("pre").first).to_contain_text(MARKUP)
     assert lab[2].covey("queue", "rm", "parcels", "--failed", "--yes").code == 0  # Its alert would disturb others.
 
 
@@ -484,8 +485,10 @@ def test_a_calls_outcome_replaces_the_row_that_was_waiting(page: Page, console: 
     request = record(at=1.0, source="shop@2", destination="stock", topic="stock.count")
     view.take(Record(**request))
     view.until(3.0)
+    waiting = view.batch()["entries"]
     view.take(Record(**request | {"at": 4.0, "kind": "reply", "source": "stock@2", "destination": "shop@2"}))
     batch = view.batch()
+    batch["entries"][:0] = waiting
     assert [entry["outcome"] for entry in batch["entries"]] == ["waiting", "ok"]
     page.route("**/api/recent?*", lambda route: route.fulfill(json={"data": batch, "warnings": []}))
     page.goto(f"{console.url}#/bus?period=recent")

@@ -105,4 +105,5 @@ class Entry:
         optional: dict[str, Any] = {"error": self.error, "undelivered": request.undelivered, "late": self.call.is_late}
         if self.job:
             optional |= {"job": self.job.id, "attempt": self.job.attempt, "attempts": self.job.attempts}
+            optional["retried"] = self.job.is_retried
         return line | {name: value for name, value in optional.items() if value}

@@ -19,10 +19,10 @@ const delivery = (row) => [
   row.headers && ["Headers", h("pre", json(row.headers, 2))],
 ];
 
-const outcomeOf = ({ outcome, failed, undelivered, late, attempt, attempts }) => [
+const outcomeOf = ({ outcome, failed, undelivered, late, attempt, attempts, retried }) => [
   badge(outcome, failed ? "bad" : undelivered ? "warn" : tone(outcome)),
   late && badge("late", "warn"),
-  (attempt > 1 || (failed && attempts > 1)) && muted(` ${attempt}/${attempts}`),
+  (retried || attempt > 1) && muted(` attempt ${attempt}`, retried ? ` of ${attempts}` : ""),
 ];
 
 /** A call, an event or a step of a job, as `covey tap --brief` has it. A trace gives its own `time`, `depth` and `bodies`. */
@@ -38,7 +38,7 @@ export function entryRow(entry, onclick) {
       h("span.topic", oneLine(entry.what)),
       h("span.outcome", outcomeOf(entry)),
       h("span.latency.number", entry.latency_ms != null && ms(entry.latency_ms)),
-      h("span.number", depth == null && traceLink(entry.cause, `trace ${entry.trace}`)),
+      h("span.number", traceLink(entry.cause, `trace ${entry.trace}`)),
       entry.failed && entry.error?.message && h("span.cause", { style }, clip(entry.job ? reason(entry) : entry.error.message, 500))),
     facts([entry.job && ["Job", entry.job], ...delivery(entry), ...(entry.bodies ?? []), ["Messages", h("a", { href: messages }, topic)]]));
 }

@@ -19,7 +19,7 @@ export function trace({ cause = "", routine }) {
     const nodes = new Set(lines.flatMap((line) => line.nodes));
     return h(".stack",
       panel("Sequence", scrolling(diagram(steps)), h("span.muted", `${plural(steps.length, "step")} on ${plural(nodes.size, "node")}`)),
-      panel("Steps", [stepList(steps), h(".inset", command("tap", recording ? ["read", recording] : [], "--trace", cause))], fold));
+      panel("Steps", [stepList(steps, cause), h(".inset", command("tap", recording ? ["read", recording] : [], "--trace", cause))], fold));
   };
   return [heading(`Trace ${cause}`, { parents: [["Bus", href("bus")]] }), loaded(query("trace", { cause }, 0), draw)];
 }
@@ -88,14 +88,17 @@ function diagram(steps) {
 }
 
 /** Each step opens to show its bodies. An error's code and message are always visible. */
-function stepList(steps) {
+function stepList(steps, cause) {
   const body = (step, name, size) =>
-    name in step ? h("pre", json(step[name], 2)) : muted(`${bytes(size)}, ${app.about.trusted ? "not available here" : "shown only with the token"}`);
+    name in step ? h("pre", json(step[name], 2)) : muted(`${bytes(size)}, ${whyMissing(step)}`);
+  const whyMissing = (step) => (!app.about.trusted ? "shown only with the token" : step.cause === cause ? "not available here" : "see this step's own trace");
   const bodies = (step) => [
     [step.kind === "request" ? "Request" : "Body", body(step, "body", step.size)],
     step.answer_size != null && ["Response", body(step, "answer_body", step.answer_size)],
   ];
-  const item = (step) => entryRow({ ...step, ...step.entry, to: step.job?.queue ?? step.to, latency_ms: step.entry.latency_ms, time: `+${ms(step.start)}`, bodies: bodies(step) });
+  const item = ({ entry, ...step }) =>
+    entryRow({ ...entry, from: step.from, to: entry.job ? entry.to : step.to, destination: step.destination, headers: step.headers,
+      cause: entry.cause !== cause && entry.cause, time: `+${ms(step.start)}`, depth: step.depth, bodies: bodies(step) });
   const unexplained = steps.some((step) => step.answer === "error" && !step.error?.message);
   return [
     h("div", unexplained && h("p.notice.plain", "Error messages and bodies need the URL with the token, and the admin role.")),

@@ -9,7 +9,7 @@ from covey.bus import codec
 from covey.bus.capture.record import Record
 from covey.bus.messages import FIRST_RECEIPT_ID
 from covey.cli.web import call_map
-from covey.cli.web.tap_views import MAX_BODY_BYTES, BatchView, StepsView
+from covey.cli.web.tap_views import MAX_BODY_BYTES, MessagesView, StepsView
 from covey.errors import Denied, NoService, NotFound
 from support.bus.fake_tap import FakeTap, lines, record
 from support.bus.samples import broker_status, node_row, party
@@ -121,7 +121,7 @@ def test_the_console_shows_a_traces_errors_and_small_bodies_only_with_the_token(
 
 
 def edges(records: list[dict[str, Any]]) -> dict[tuple[str, str], int]:
-    view = BatchView("", trusted=False)
+    view = MessagesView(payload=False)
     for message in records:
         view.take(Record(**message))
     view.end()
@@ -169,7 +169,7 @@ def test_pairs_beyond_the_count_are_unread_and_not_dropped(covey: Any, bus: Any)
 
 @pytest.mark.parametrize(("hides_routine", "calls"), [(False, 2), (True, 1)])
 def test_the_map_hides_routine_calls_unless_they_fail(hides_routine: bool, calls: int) -> None:
-    view = BatchView("", trusted=False)
+    view = MessagesView(payload=False)
     view.hides_routine = hides_routine
     for service, outcome in (("controller.host", "reply"), ("controller.file", "error")):
         request = call(1.0, "resources@1", service, cause="resources@1#1") | {"topic": f"{service}.read"}
