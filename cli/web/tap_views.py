@@ -72,6 +72,7 @@ class BatchView(BriefView):
 
     def take(self, record: Record) -> None:
         self._map.until(record.at)
+        self.output.first_at = self.output.first_at or record.at  # Only a later start of a recorder is reported.
         if self.is_hidden_trace(record.cause):
             self.report_missed(record.lost)
         else:
