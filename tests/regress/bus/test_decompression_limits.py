@@ -52,7 +52,9 @@ async def test_the_read_only_role_cannot_send_a_large_request() -> None:
     outcomes: list[Any] = []
 
     class FakeOutbox:
-        def add(self, kind: Kind, destination: str, topic: str, item: bytes, number: int, cause: str) -> None:
+        def add(
+            self, kind: Kind, destination: str, topic: str, item: bytes, number: int, cause: str, mark: str = ""
+        ) -> None:
             outcomes.append(type(codec.decode_error(item)) if kind is Kind.ERROR else "done")
 
     dispatcher = RequestDispatcher(FakeOutbox())  # type: ignore[arg-type]

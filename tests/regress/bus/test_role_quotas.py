@@ -42,7 +42,9 @@ async def test_handler_slots_keep_capacity_for_higher_roles() -> None:
         counts: list[int] = []
 
         class FakeOutbox:
-            def add(self, kind: Kind, destination: str, topic: str, item: bytes, number: int, cause: str) -> None:
+            def add(
+                self, kind: Kind, destination: str, topic: str, item: bytes, number: int, cause: str, mark: str = ""
+            ) -> None:
                 assert isinstance(codec.decode_error(item), errors.Overloaded)
                 refused.append(number)
 

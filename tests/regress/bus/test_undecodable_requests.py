@@ -19,7 +19,9 @@ class FakeOutbox:
     def __init__(self) -> None:
         self.sent: list[tuple[Kind, str, int]] = []
 
-    def add(self, kind: Kind, destination: str, topic: str, item: bytes, number: int, cause: str) -> None:
+    def add(
+        self, kind: Kind, destination: str, topic: str, item: bytes, number: int, cause: str, mark: str = ""
+    ) -> None:
         self.sent.append((kind, codec.decode_error(item).code, number))
 
 

@@ -28,7 +28,9 @@ async def test_only_os_errors_without_errno_are_internal_errors(
     replies: list[errors.CoveyError] = []
 
     class FakeOutbox:
-        def add(self, kind: Kind, destination: str, topic: str, item: bytes, number: int, cause: str) -> None:
+        def add(
+            self, kind: Kind, destination: str, topic: str, item: bytes, number: int, cause: str, mark: str = ""
+        ) -> None:
             replies.append(codec.decode_error(item))
 
     dispatcher = RequestDispatcher(FakeOutbox())  # type: ignore[arg-type]

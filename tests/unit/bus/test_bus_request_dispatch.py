@@ -125,7 +125,9 @@ class Server:
         self.dispatcher = RequestDispatcher(self)  # type: ignore[arg-type]
         self.dispatcher.services["store"] = Service("store", self.store)
 
-    def add(self, kind: Kind, destination: str, topic: str, item: bytes, number: int = 0, cause: str = "") -> None:
+    def add(
+        self, kind: Kind, destination: str, topic: str, item: bytes, number: int = 0, cause: str = "", mark: str = ""
+    ) -> None:
         if not destination:
             self.counted.append(codec.decode_error(item).code)  # The error of a one-way request goes to the broker.
             return
