@@ -71,7 +71,7 @@ def test_a_program_that_starts_after_the_tap_is_found_by_its_name(lab: Cluster) 
 
 
 async def test_an_app_without_methods_is_shown_under_its_name(lab: Cluster) -> None:
-    """No program can take the name of a component in that way."""
+    """So is another connection of its process, whose label is ignored because it is the name of a component."""
     async with (
         covey.App("auditor").running(lab[1].state) as app_bus,
         covey.connect(lab[1].state, label="registry") as other,
@@ -80,7 +80,7 @@ async def test_an_app_without_methods_is_shown_under_its_name(lab: Cluster) -> N
             await bus.publish("audit.began", None)
             await bus.call("bus", "ping")
         answer = await asyncio.to_thread(lab[1].covey, "tap", "--brief", "--last", "1m", "--topic", "audit.began")
-    assert re.findall(r"(\S+) +audit.began", answer.out) == ["auditor", other.name]
+    assert re.findall(r"(\S+) +audit.began", answer.out) == ["auditor", "auditor"]
 
 
 def test_a_flood_into_grep_is_reported_on_standard_error(lab: Cluster) -> None:
