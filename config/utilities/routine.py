@@ -1,7 +1,7 @@
 """Routine traffic: what is sent all the time, whatever users do. It is uninteresting unless it has a *fault*.
 
 A message is routine if its trace is a poll, if the lists below name its method, or if its provider has declared the
-method with `verb(routine=True)`. The lists also cover older nodes and recordings, and methods that are routine only in
+method with `verb(routine=True)`. The lists also cover releases up to 0.8.0, and methods that are routine only in
 some traces. The flight recorder stores routine traffic apart, and `tap`, `top` and the console hide it.
 
 This layer cannot import the services, so `tests/test_method_lists.py` compares the lists with the handlers.
