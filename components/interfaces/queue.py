@@ -15,6 +15,7 @@ from ...bus.messages import MAX_NAME_LENGTH
 from ...bus.rpc.typed.interface import Interface
 from ...bus.rpc.typed.results import Maybe, Result, one_of
 from ...config.capabilities import DcmCapability
+from ...config.utilities.routine import JOB_TRACE_PREFIX
 from .health import Finding
 
 SERVICE = "covey-queue"
@@ -40,7 +41,6 @@ MAX_TRACEBACK_CHARACTERS = 8000
 DEFAULT_ATTEMPTS = 5
 DURABLE_HEADER = "covey-durable"
 """Marks the plain copy of a durable event, so that the dispatcher does not report it as a mistake."""
-JOB_TRACE_PREFIX = "job:"
 
 QueueName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$(?!\n)", max_length=100)]
 Identifier = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=128)]

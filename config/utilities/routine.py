@@ -17,6 +17,9 @@ from ...errors import Cancelled, Denied, KeyNotFound, NoService
 POLL_PREFIX = "poll:"
 """Begins the trace id of a request that is repeated whether or not anything happens, such as an idle worker's."""
 
+JOB_TRACE_PREFIX = "job:"
+"""Begins the trace id of what the attempts at a job send."""
+
 COMPONENTS = ("bus", "controllers", "dcm", "failover", "groups", "liveness", "registry", "resources")
 """The addresses of covey's own processes that work in the background."""
 

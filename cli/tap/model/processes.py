@@ -10,8 +10,7 @@ import re
 from fnmatch import filter as filter_names
 from typing import TYPE_CHECKING
 
-from ....components.interfaces.queue import JOB_TRACE_PREFIX
-from ....config.utilities.routine import BUILT_IN, COMPONENTS, POLL_PREFIX
+from ....config.utilities.routine import BUILT_IN, COMPONENTS, JOB_TRACE_PREFIX, POLL_PREFIX
 from .recent import Recent
 
 if TYPE_CHECKING:

@@ -13,9 +13,9 @@ from typing import Any
 
 from ....bus.capture.record import Record
 from ....bus.capture.trace_selector import w3c_trace_id
-from ....components.interfaces.queue import JOB_TRACE_PREFIX, SERVICE
+from ....components.interfaces.queue import SERVICE
 from ....config.expressions.expression import quote
-from ....config.utilities.routine import POLL_PREFIX
+from ....config.utilities.routine import JOB_TRACE_PREFIX, POLL_PREFIX
 from .calls import Call, Calls
 from .jobs import JOB_TOPICS, Jobs, JobStep
 from .routine import is_routine

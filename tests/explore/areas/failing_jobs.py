@@ -56,7 +56,7 @@ class FailingJobs(Area):
             for kind, detail in problems.items():
                 world.report(kind, detail)
 
-    @step("locks", commands=["tap"], node=NODES, worker=NODES, on=NODES)
+    @step("locks", node=NODES, worker=NODES, on=NODES)
     async def trace_job(self, node: str, worker: str, on: str) -> None:
         """Add a job on `node` that fails on `worker`. The trace of its put must have the attempt's call and error."""
         world = self.world

@@ -62,6 +62,7 @@ async def read_stats(node):
 async def test_a_jobs_puts_share_a_call_only_with_each_other(node, queue):
     """The call has the job's trace id, by which a tap finds the jobs that it has added."""
     go = asyncio.Event()
+    following = node.bus.queue("next")
     calls = {}
     real_call = node.bus.call
 
@@ -72,7 +73,7 @@ async def test_a_jobs_puts_share_a_call_only_with_each_other(node, queue):
 
     async def fan_out(_):
         await go.wait()  # Both jobs continue in the same loop iteration.
-        await asyncio.gather(*map(node.bus.queue("next").put, range(3)))
+        await asyncio.gather(*map(following.put, range(3)))
 
     jobs = [await queue.put(id=id) for id in "ab"]
     with pytest.MonkeyPatch.context() as patch:
