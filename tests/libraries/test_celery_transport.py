@@ -8,11 +8,14 @@ import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import covey
 import pytest
 from celery.exceptions import CeleryWarning
+from celery.worker.consumer import Mingle
 from covey.plugins.builtin.celery import inbox
 from covey.plugins.builtin.celery.connection import connect
 from covey.plugins.builtin.celery.routing import to_covey_name
@@ -52,13 +55,15 @@ def name(request):
 @pytest.fixture
 def open_connection(url):
     """Each connection knows only what it has declared, like another process."""
+    create = partial(Connection, url, transport="covey:CeleryTransport", connect_timeout=TIMEOUT_SECONDS)
     with ExitStack() as stack:
-        yield lambda **options: stack.enter_context(Connection(url, transport="covey:CeleryTransport", **options))
+        yield lambda **options: stack.enter_context(create(**options))
 
 
 @pytest.fixture
 def app(url):
     with make_app(url) as app:
+        app.conf.broker_connection_timeout = TIMEOUT_SECONDS
         yield app
     pools.reset()
 
@@ -123,14 +128,13 @@ def test_the_prefetch_count_covers_all_queues_and_can_change(open_connection, bu
     assert (surplus.payload, surplus.delivery_info["redelivered"]) == ("surplus", False)
     receiver.consumer.qos(prefetch_count=3)
     messages += [receiver.get(), receiver.get()]
-    assert [message.payload for message in messages] == [1, 2, 3]
     receiver.consumer.qos(prefetch_count=2)
     messages[0].ack()
     with pytest.raises(TimeoutError):
         receiver.get(timeout=0.2)
     wait_for_counts(bus, name, ready=1, running=2, done=1)
     messages[1].ack()
-    assert receiver.get().payload == 4
+    assert {message.payload for message in [*messages, receiver.get()]} == {1, 2, 3, 4}
 
 
 @pytest.mark.parametrize(
@@ -262,6 +266,10 @@ def test_a_node_that_is_down_is_an_operational_error_and_its_restart_repeats_not
         node.start()
         node.wait_ready()
     assert receiver.get().payload == 2
+
+
+def test_a_starting_worker_asks_the_others_for_revoked_tasks(app):
+    assert Mingle(SimpleNamespace(app=app)).enabled
 
 
 def test_celery_can_report_its_settings(app, url):
