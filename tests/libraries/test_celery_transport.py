@@ -282,7 +282,7 @@ def test_importing_covey_needs_no_celery():
 
 
 @contextmanager
-def running_worker(node, pool):
+def running_worker(node, pool, **variables):
     command = [
         sys.executable,
         "-m",
@@ -297,7 +297,7 @@ def running_worker(node, pool):
         "-n",
         pool,
     ]
-    environment = {**node.environment, "C_FORCE_ROOT": "1"}
+    environment = {**node.environment, "C_FORCE_ROOT": "1", **variables}
     with subprocess.Popen(command, cwd=TESTS, env=environment, start_new_session=True) as worker:
         try:
             yield worker
@@ -336,3 +336,14 @@ def test_a_worker_runs_tasks_obeys_commands_and_finishes_before_it_stops(node, a
         assert worker.wait(TIMEOUT_SECONDS) == 0
     counts = bus.queue("celery").count()
     assert counts["ready"] == counts["running"] == counts["failed"] == 0
+
+
+def test_a_task_with_a_countdown_stays_revoked_for_a_worker_that_starts_later(node, app, bus, url):
+    app.conf.result_backend = url
+    report = app.tasks["report"]
+    app.backend.mark_as_revoked(report.apply_async(["revoked"], countdown=0.1).id)
+    report.apply_async(["wanted"], countdown=0.5)
+    with bus.subscribe("ran.celery@solo") as ran, running_worker(node, "solo", CELERY_RESULT_BACKEND=url) as worker:
+        assert ran.get(TIMEOUT_SECONDS).body[0] == "wanted"
+        worker.terminate()
+        assert worker.wait(TIMEOUT_SECONDS) == 0

@@ -10,7 +10,7 @@ from kombu.common import Broadcast
 
 
 def make_app(url):
-    app = Celery(broker=url, backend="disabled", set_as_current=False)
+    app = Celery(broker=url, set_as_current=False)
     app.conf.update(
         broker_transport="covey:CeleryTransport",
         task_queues=[Queue("celery"), Queue("e-mail: urgent", routing_key="urgent"), Broadcast("everyone")],

@@ -22,6 +22,7 @@ from kombu.utils.uuid import uuid
 
 from .connection import connect
 from .inbox import Delivery, Inbox
+from .revocations import recall_revocation
 from .routing import Binding, Bindings, to_covey_name, to_topic
 from .sending import put_message
 
@@ -78,6 +79,7 @@ class Consumer:
         """Run the callback. Each delivery has its own tag, so a late acknowledgement cannot end a later one."""
         tag = delivery.message["properties"]["delivery_tag"] = uuid()
         message = virtual.Message(delivery.message, channel=self.channel)
+        recall_revocation(message.headers)
         if self.no_ack:
             delivery.settle(requeue=False)
         else:
