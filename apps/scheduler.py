@@ -67,7 +67,7 @@ class Scheduler:
 
     async def prepare(self) -> None:
         """Make the first check, before a worker takes the job that shows an outage. `run` repeats one that fails."""
-        with suppress(covey.CoveyError):
+        with suppress(covey.CoveyError), covey.polling(self._bus):
             with suppress(covey.JobNotFound):  # Unlike a listing, this waits for the queue's component to start.
                 await self._queue.job(self._id_prefix).state()
             await self.check()

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Container
 from functools import lru_cache
 
-from ...errors import Cancelled, Denied, KeyNotFound, NoService
+from ...errors import Cancelled, Denied, JobNotFound, KeyNotFound, NoService
 
 POLL_PREFIX = "poll:"
 """Begins the trace id of a request that is repeated whether or not anything happens, such as an idle worker's."""
@@ -111,6 +111,8 @@ def is_fault(topic: str, cause: str, code: str | None) -> bool:
     is_own_status = topic.partition(".")[0] in COMPONENTS or routine_causes(topic) == _POLL_OR_COMPONENT_CAUSES
     if code == NoService.code and is_own_status and cause.startswith(POLL_PREFIX):
         return False  # A waiting command asks the components before they have started.
+    if code == JobNotFound.code and cause.startswith(POLL_PREFIX):  # An app's scheduler looks for its jobs.
+        return False
     if code == Denied.code and topic == "dcm.whereabouts":  # Nodes turn each other away until they form a cluster.
         return False
     return not is_expected_error(topic, code)

@@ -157,3 +157,14 @@ async def test_a_missing_service_is_a_fault_even_within_a_poll(node):
     with covey.polling(node.bus), pytest.raises(covey.NoService):
         await node.bus.call("shop", "stock")
     assert ("stock", covey.NoService.code) in list_lines(await read_recorder(node.bus))
+
+
+def test_an_apps_start_has_no_line_for_each_queue(node):
+    node.run(node.bus.queue("other").put(1))  # This starts the queue component.
+    stack = AsyncExitStack()
+    try:
+        bus = node.run(stack.enter_async_context(make_app(queues=1).running(node.state)))
+        subjects = {subject for subject, _ in list_lines(node.run(read_recorder(bus)))}
+    finally:
+        node.run(stack.aclose())
+    assert not subjects & {"job", "jobs"}
