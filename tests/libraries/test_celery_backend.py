@@ -130,7 +130,7 @@ def test_a_new_lease_ends_overdue_ones_and_renews_those_beyond_a_year(app: Celer
         return bus.registry.get(f"{store.PREFIX}results/{name}").lease
 
     lasting, overdue = write("lasting", 10 * store.MAX_TTL_SECONDS), write("overdue", 1000)
-    record = bus.registry.get(f"{store.PREFIX}leases/{os.geteuid()}/all/{overdue}")
+    record = bus.registry.get(f"{store.PREFIX}leases/{os.getuid()}/all/{overdue}")
     bus.registry.put(record.key, {**record.value, "ends_at": 0}, lease=overdue)
     marker = bus.call("registry", "lease_grant", ttl=store.MAX_TTL_SECONDS)["lease"]
     newest = write("newest", 2000)
@@ -171,6 +171,17 @@ def test_a_caller_gets_each_state_of_its_own_task(app: Celery) -> None:
         app.backend.mark_as_done("1", 100)
         assert result.result() == messages.get_nowait()["result"] == 100
     assert messages.empty()
+
+
+def test_a_caller_gets_the_error_of_the_task_that_has_failed_its_own(app: Celery) -> None:
+    def fail_both(meta: dict[str, Any]) -> None:
+        if meta["status"] == states.STARTED:
+            app.backend.mark_as_failure("part", KeyError())
+            app.backend.mark_as_failure("body", ChordError())
+
+    app.backend.mark_as_started("body")
+    with pytest.raises(KeyError):
+        app.AsyncResult("body", parent=app.AsyncResult("part")).get(PATIENCE, on_message=fail_both)
 
 
 def test_a_large_group_yields_results_as_they_arrive(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
