@@ -14,7 +14,12 @@ pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
 SHARDS = 8
 
-NOT_APPLICABLE: dict[str, str] = {}
+_REDIS_CHANNEL = "It expects Redis to list a pub/sub channel for the pending result."
+
+NOT_APPLICABLE = {
+    "test_task_redis_result_backend::test_asyncresult_forget_cancels_subscription": _REDIS_CHANNEL,
+    "test_task_redis_result_backend::test_asyncresult_get_cancels_subscription": _REDIS_CHANNEL,
+}
 """The tests that fail on covey, with the reason why they do not apply to it."""
 
 

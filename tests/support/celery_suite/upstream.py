@@ -63,7 +63,7 @@ def unpack_tests(archive: Path, directory: Path) -> Path:
 def run_shard(
     archive: Path, directory: Path, settings: Mapping[str, str], shard: str, selection: Sequence[str] = FILES
 ) -> dict[str, str]:
-    """Run a shard such as `0/4` with these Celery settings, and return the outcomes. The output is in `log`."""
+    """Run a shard such as `0/4` with these Celery settings, and return each test's outcome. The output is in `log`."""
     directory.mkdir()
     root = unpack_tests(archive, directory)
     (root / f"{BACKEND_ALIAS}.py").write_text("from covey.plugins.builtin.celery.backend import CeleryBackend\n")
@@ -91,4 +91,5 @@ def run_shard(
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
-    return json.loads((directory / "outcomes.json").read_text())
+    outcomes = json.loads((directory / "outcomes.json").read_text())
+    return {test.partition("::")[2]: outcome for test, outcome in outcomes.items()}
