@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 import queue
+import signal
 import subprocess
 import sys
 import threading
@@ -13,27 +14,27 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from uuid import uuid4
 
-import pytest
-
-pytest.importorskip("celery")
-
 import covey
+import pytest
 from celery import Celery, chord, group, states
 from celery.app.task import Context
-from celery.contrib.testing.worker import start_worker
 from celery.exceptions import ChordError, TaskRevokedError
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.signals import after_task_publish
 from covey.plugins.builtin.celery import store, waiting
+from covey.plugins.builtin.celery.connection import connect
 from covey.testing import Node, running_cluster
+from kombu import pools
 from kombu.exceptions import EncodeError
+
+pytestmark = pytest.mark.xdist_group("celery-backend")
 
 PATIENCE = 60
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with running_cluster() as cluster:
+    with running_cluster() as cluster, connect(f"covey://{cluster[1].state}"):
         yield cluster[1]
 
 
@@ -51,27 +52,43 @@ def app(node: Node, bus: covey.SyncConnection) -> Iterator[Celery]:
     with Celery(broker=url, backend=url, set_as_current=False) as app:
         app.conf.update(broker_transport="covey:CeleryTransport", task_default_queue=uuid4().hex)
         yield app
+    pools.reset()
 
 
 def list_leases(bus: covey.SyncConnection) -> set[str | None]:
     return {entry.lease for entry in bus.registry.ls(f"{store.PREFIX}results/")}
 
 
-def test_a_worker_runs_chords_and_fails_a_task_whose_result_is_too_large(app: Celery) -> None:
-    @app.task(name="repeat", shared=False)
-    def repeat(value: Any, times: int = 1) -> Any:
-        return value * times
+WORKER_PROGRAM = """
+import sys, celery
+app = celery.Celery(broker=sys.argv[1], backend=sys.argv[1])
+app.conf.update(broker_transport="covey:CeleryTransport", result_extended=True)
+app.task(name="repeat")(lambda value, times=1: value * times)
+app.worker_main(["worker", "--concurrency=2", "--without-mingle", "--queues", sys.argv[2]])
+"""
 
-    app.conf.result_extended = True
-    with start_worker(app, pool="threads", concurrency=4, perform_ping_check=False):
-        flat = chord((repeat.s(number) for number in range(20)), repeat.s())()
-        assert flat.get(PATIENCE) == list(range(20))
-        nested = chord([repeat.s(1), repeat.s(2) | group(repeat.s(2), repeat.s(3))], repeat.s())()
-        assert nested.get(PATIENCE) == [1, [4, 6]]
-        large = repeat.delay("x", 1_000_000)
-        with pytest.raises(EncodeError, match="the limit is 1,000,000"):
-            large.get(PATIENCE)
-        assert (large.name, large.args) == ("repeat", ["x", 1_000_000])
+
+@pytest.fixture
+def worker(app: Celery) -> Iterator[None]:
+    command = [sys.executable, "-P", "-c", WORKER_PROGRAM, app.backend.url, app.conf.task_default_queue]
+    with subprocess.Popen(command, start_new_session=True) as process:
+        yield
+        os.killpg(process.pid, signal.SIGKILL)
+
+
+@pytest.mark.usefixtures("worker")
+def test_a_worker_runs_chords_and_fails_a_task_whose_result_is_too_large(app: Celery) -> None:
+    def repeat(*arguments: object) -> Any:
+        return app.signature("repeat", arguments, queue=app.conf.task_default_queue)
+
+    flat = chord((repeat(number) for number in range(20)), repeat(), app=app)()
+    assert flat.get(PATIENCE) == list(range(20))
+    nested = chord([repeat(1), repeat(2) | group(repeat(2), repeat(3), app=app)], repeat(), app=app)()
+    assert nested.get(PATIENCE) == [1, [4, 6]]
+    large = repeat("x", 1_000_000).delay()
+    with pytest.raises(EncodeError, match="the limit is 1,000,000"):
+        large.get(PATIENCE)
+    assert (large.name, large.args) == ("repeat", ["x", 1_000_000])
 
 
 # --- storing ---
@@ -107,13 +124,12 @@ def test_a_result_expires_without_beat(app: Celery, bus: covey.SyncConnection) -
 
 def test_processes_share_a_lease_until_it_is_full(app: Celery, bus: covey.SyncConnection) -> None:
     def write(name: object) -> None:
-        store.Store(app.backend.url).write({f"{store.PREFIX}results/{name}": 0}, 1000)
+        store.Store(app.backend.url).write({f"{store.PREFIX}results/{name}": 0}, 3000)
 
-    before = len(bus.call("registry", "leases"))
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(write, range(8)))
     [lease] = list_leases(bus)
-    assert len(bus.call("registry", "leases")) == before + 1
+    assert [each["lease"] for each in bus.call("registry", "leases") if each["ttl"] == 3150] == [lease]
     room = 4096 - len(bus.call("registry", "lease_ttl", lease=lease)["keys"])
     bus.registry.txn(then=[{"op": "put", "key": f"{store.PREFIX}{key}", "lease": lease} for key in range(room)])
     write("a")
@@ -230,7 +246,6 @@ print([caller.get() for caller in callers])
 
 
 def test_greenlets_wait_without_blocking_each_other(app: Celery) -> None:
-    pytest.importorskip("gevent")
     command = [sys.executable, "-P", "-c", GEVENT_PROGRAM, app.backend.url]
     assert subprocess.check_output(command, text=True, timeout=2 * PATIENCE) == "[1, 1, 1, 1, 1]\n"
 

@@ -62,7 +62,7 @@ class ChordCounter:
         while True:
             entries = {entry.key: entry for entry in self._store.bus.registry.ls([self._key, f"{key}/"])}
             entry = entries.pop(self._key, None)
-            counter = entry.value if entry else {"size": None, "added": 0, "finished": 0}
+            counter: dict[str, Any] = entry.value if entry else {"size": None, "added": 0, "finished": 0}
             if entries or _is_complete(counter):
                 return counter
             counter |= {increment: counter[increment] + 1} if increment else fields

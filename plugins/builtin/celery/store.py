@@ -112,12 +112,13 @@ class Store:
             return lease
         window = min(max(lifetime / WINDOWS_PER_LIFETIME, 1), MAX_WINDOW_SECONDS)
         key = f"{self._lease_prefix}current/{lifetime:.0f}"
+        started_at = covey.lease_clock()
+        now = self.bus.run_async(_read_time)
         while True:
-            now = self.bus.run_async(_read_time)
             entry = self.read(key)
             if entry and entry.value["lease"] != unusable and entry.value["closes_at"] > now:
                 seconds_left = min(entry.value["closes_at"] - now, window)
-                self._leases[lifetime] = entry.value["lease"], covey.lease_clock() + seconds_left
+                self._leases[lifetime] = entry.value["lease"], started_at + seconds_left
                 return str(entry.value["lease"])
             self._replace_lease(guard(key, entry), now, window, lifetime)
             self._end_overdue_leases(now)
