@@ -63,7 +63,9 @@ WORKER_PROGRAM = """
 import sys, celery
 app = celery.Celery(broker=sys.argv[1], backend=sys.argv[1])
 app.conf.update(broker_transport="covey:CeleryTransport", result_extended=True)
-app.task(name="repeat")(lambda value, times=1: value * times)
+@app.task(name="repeat")
+def repeat(value, times=1):
+    return value * times
 app.worker_main(["worker", "--concurrency=2", "--without-mingle", "--queues", sys.argv[2]])
 """
 
