@@ -6,8 +6,9 @@ import asyncio
 import itertools
 import subprocess
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
+import covey
 from support.celery_suite import processes
 from support.queues.records import Records
 
@@ -51,9 +52,11 @@ class CeleryTasks(Area):
         self.world.stack.callback(self._kill_worker)
 
     async def repair(self) -> None:
-        """After the last worker, remove the queue as an operator would."""
+        """After the last worker, remove the queue and the results as an operator would."""
         if self._callers and not self._worker:
             await self.world.query("covey-queue", "remove", queue="celery")
+            with suppress(covey.CoveyError):
+                await self.world.buses[self.world.best_node()].registry.delete_prefix("/app/celery/")
 
     async def wind_down(self) -> None:
         await cancel_all(self._callers)
