@@ -19,6 +19,8 @@ _REDIS_CHANNEL = "It expects Redis to list a pub/sub channel for the pending res
 NOT_APPLICABLE = {
     "test_task_redis_result_backend::test_asyncresult_forget_cancels_subscription": _REDIS_CHANNEL,
     "test_task_redis_result_backend::test_asyncresult_get_cancels_subscription": _REDIS_CHANNEL,
+    "test_chord::test_chord_on_error": "At its end, it reads the chord's parts from a sorted set in Redis.",
+    "test_Inspect::test_scheduled": "It expects a delayed task in a worker's memory. covey keeps it in the queue.",
 }
 """The tests that fail on covey, with the reason why they do not apply to it."""
 

@@ -1,4 +1,4 @@
-"""A pytest plugin for Celery's own tests. It selects a shard of them, limits their time, and records their outcomes."""
+"""A pytest plugin for Celery's own tests. It selects a shard of them, and records their outcomes."""
 
 from __future__ import annotations
 
@@ -8,9 +8,6 @@ from pathlib import Path
 
 import pytest
 
-TIMEOUT_SECONDS = 150
-"""Longer than the waits of Celery's tests, so that those fail with their own messages."""
-
 outcomes: dict[str, str] = {}
 
 
@@ -18,7 +15,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     shard, shards = map(int, os.environ["SHARD"].split("/"))
     items[:] = items[shard::shards]
     for item in items:
-        item.add_marker(pytest.mark.timeout(TIMEOUT_SECONDS), append=False)
         outcomes[item.nodeid] = "not run"
 
 

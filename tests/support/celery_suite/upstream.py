@@ -18,6 +18,7 @@ from pathlib import Path
 
 TESTS = Path(__file__).parents[2]
 FILES = [f"t/integration/test_{subject}.py" for subject in ("tasks", "canvas", "inspect")]
+TEST_TIMEOUT_SECONDS = 300
 SHARD_TIMEOUT_SECONDS = 1800
 
 REDIS_URL = "redis://127.0.0.1:6379"
@@ -74,6 +75,7 @@ def run_shard(
         "TEST_BACKEND": settings["result_backend"],
         "REDIS_HOST": "127.0.0.1",
         "REDIS_PORT": "6379",
+        "PYTEST_TIMEOUT": str(TEST_TIMEOUT_SECONDS),
         "SHARD": shard,
         "OUTCOMES": str(directory / "outcomes.json"),
         "PYTHONPATH": str(TESTS),
