@@ -70,11 +70,11 @@ suite_libraries() {
     pytest -v --tb=short tests/libraries/test_*.py
 }
 
-# Celery's tests mostly sleep, so all their shards run at once.
-## Celery's own integration tests on covey and on Redis, and 10,000 tasks through seeded faults (redis-server, user namespaces; SEED=; minutes)
+# Celery's tests mostly sleep, so several shards run at once. A few of them allow 50 tasks only two seconds.
+## Celery's own integration tests on covey and on Redis, and 10,000 tasks through seeded faults (redis-server, user namespaces, an idle host; SEED=, WORKERS=; 20 minutes)
 suite_celery() {
     python -m pip install --quiet --disable-pip-version-check pytest-timeout
-    pytest -v --tb=short -n 8 tests/cluster/test_celery_integration.py
+    pytest -v --tb=short -n "${WORKERS:-4}" tests/cluster/test_celery_integration.py
     COVEY_QUEUE_SEED=$SEED pytest -v --tb=short tests/cluster/test_celery_faults.py
 }
 

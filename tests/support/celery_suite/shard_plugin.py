@@ -11,6 +11,7 @@ import pytest
 outcomes: dict[str, str] = {}
 
 
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     shard, shards = map(int, os.environ["SHARD"].split("/"))
     items[:] = items[shard::shards]
