@@ -18,6 +18,7 @@ from pathlib import Path
 
 TESTS = Path(__file__).parents[2]
 FILES = [f"t/integration/test_{subject}.py" for subject in ("tasks", "canvas", "inspect")]
+TEST_TIMEOUT_SECONDS = 300
 SHARD_TIMEOUT_SECONDS = 1800
 
 REDIS_URL = "redis://127.0.0.1:6379"
@@ -63,7 +64,7 @@ def unpack_tests(archive: Path, directory: Path) -> Path:
 def run_shard(
     archive: Path, directory: Path, settings: Mapping[str, str], shard: str, selection: Sequence[str] = FILES
 ) -> dict[str, str]:
-    """Run a shard such as `0/4` with these Celery settings, and return the outcomes. The output is in `log`."""
+    """Run a shard such as `0/4` with these Celery settings, and return each test's outcome. The output is in `log`."""
     directory.mkdir()
     root = unpack_tests(archive, directory)
     (root / f"{BACKEND_ALIAS}.py").write_text("from covey.plugins.builtin.celery.backend import CeleryBackend\n")
@@ -74,6 +75,7 @@ def run_shard(
         "TEST_BACKEND": settings["result_backend"],
         "REDIS_HOST": "127.0.0.1",
         "REDIS_PORT": "6379",
+        "PYTEST_TIMEOUT": str(TEST_TIMEOUT_SECONDS),
         "SHARD": shard,
         "OUTCOMES": str(directory / "outcomes.json"),
         "PYTHONPATH": str(TESTS),
@@ -91,4 +93,5 @@ def run_shard(
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
-    return json.loads((directory / "outcomes.json").read_text())
+    outcomes = json.loads((directory / "outcomes.json").read_text())
+    return {test.partition("::")[2]: outcome for test, outcome in outcomes.items()}
