@@ -46,7 +46,7 @@ class CelerySite(Site):
 
     def close(self) -> None:
         super().close()
-        for log in sorted(self.cluster.folder.glob("celery-*.log")):
+        for log in sorted(self.cluster.folder.glob("celery-*.out")):
             print(f"the end of {log}:", *log.read_text().splitlines()[-200:], sep="\n    ")
 
     async def add_jobs(self, count: int) -> None:

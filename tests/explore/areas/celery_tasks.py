@@ -52,7 +52,12 @@ class CeleryTasks(Area):
         self.world.stack.callback(self._kill_worker)
 
     async def repair(self) -> None:
-        """After the last worker, remove the queue and the results as an operator would."""
+        """Restart a worker as systemd would: Celery exits if its broker fails while it greets the other workers.
+
+        After the last worker, remove the queue and the results as an operator would.
+        """
+        if self._worker and self._worker.poll() is not None:
+            self._replace_worker(NODES[0])
         if self._callers and not self._worker:
             await self.world.query("covey-queue", "remove", queue="celery")
             with suppress(covey.CoveyError):
@@ -69,4 +74,4 @@ class CeleryTasks(Area):
             yield Unsettled("celery-task-refused", "a caller cannot send its tasks")
         missing = self._sent.keys() - self._records.read("returned").keys()
         if lost := sorted(number for number in missing if not self.world.may_have_lost(self._sent[number])):
-            yield Unsettled("celery-task-lost", f"the tasks {lost} have not run; worker's exit: {self._worker.poll()}")
+            yield Unsettled("celery-task-lost", f"{len(lost)} tasks have not run, among them {lost[:10]}")

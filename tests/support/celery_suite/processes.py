@@ -26,11 +26,14 @@ def environment_for(node: Node) -> dict[str, str]:
 
 
 def start_worker(node: Node, records: Path, concurrency: int) -> subprocess.Popen[bytes]:
-    """Start a worker with the default pool. Its output goes to `celery-NODE.log`, beside the records."""
+    """Start a worker with the default pool. Its output goes to `celery-NODE.out`, beside the records.
+
+    Celery logs tracebacks in an outage. In a `.log` file, the explorer would take them for crashes.
+    """
     command = [sys.executable, "-m", "celery", "-A", APPLICATION, "worker"]
     command += [f"--hostname=worker@{node.name}", f"--concurrency={concurrency}"]
     environment = environment_for(node) | {"RECORDS": str(records)}
-    with records.with_name(f"celery-{node.name}.log").open("ab") as log:
+    with records.with_name(f"celery-{node.name}.out").open("ab") as log:
         return subprocess.Popen(command, env=environment, stdout=log, stderr=log, process_group=0)
 
 
