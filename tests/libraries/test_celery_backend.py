@@ -9,8 +9,10 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -25,7 +27,7 @@ from covey.plugins.builtin.celery import store, waiting
 from covey.plugins.builtin.celery.connection import connect
 from covey.testing import Node, running_cluster
 from kombu import pools
-from kombu.exceptions import EncodeError
+from kombu.exceptions import EncodeError, OperationalError
 
 pytestmark = pytest.mark.xdist_group("celery-backend")
 
@@ -93,7 +95,41 @@ def test_a_worker_runs_chords_and_fails_a_task_whose_result_is_too_large(app: Ce
     assert (large.name, large.args) == ("repeat", ["x", 1_000_000])
 
 
+# --- sending ---
+
+
+def test_each_job_of_a_task_has_the_id_of_the_task_in_its_own(app: Celery, node: Node) -> None:
+    task_id = str(uuid4())
+    for name, suffix in [("shop.add", ""), ("shop.add", ""), ("ü" * 200, "x" * 200)]:
+        app.send_task(name, task_id=task_id + suffix)
+    assert node.covey("queue", "ls", app.conf.task_default_queue).out.count(f":{task_id}:") == 3
+
+
+def test_a_caller_waits_for_a_node_that_is_not_online(app: Celery, node: Node) -> None:
+    app.conf.update(broker_connection_timeout=0.5, task_publish_retry=False)
+    assert node.covey("node", "offline").code == 0
+    try:
+        node.wait("the node to be offline", lambda status: status["node_state"] == "offline")
+        for declare in ([], None):  # Without a declaration, the first call goes to the queues instead of the registry.
+            started_at = time.monotonic()
+            with pytest.raises(OperationalError, match="is not online"):
+                app.send_task("t", declare=declare)
+            assert time.monotonic() - started_at >= 0.5
+    finally:
+        node.covey("node", "online")
+        node.wait_ready()
+
+
 # --- storing ---
+
+
+def test_a_write_that_is_retried_warns_once_and_names_the_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("covey.plugins.builtin.celery.backend.OUTAGE_SECONDS", 0.6)
+    with Celery(backend=f"covey://{tmp_path}", set_as_current=False) as app, pytest.raises(covey.NoDaemon):
+        app.backend.mark_as_done("a", 1)
+    assert caplog.text.count(f"cannot write to covey://{tmp_path}, retrying") == 1
 
 
 @pytest.mark.parametrize("settings", [{}, {"result_serializer": "pickle"}, {"result_compression": "gzip"}], ids=str)

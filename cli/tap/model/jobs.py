@@ -22,8 +22,8 @@ from .recent import Recent
 JOB_TOPICS = tuple(f"{SERVICE}.{method}" for method in ("put", "put_all", "publish", "publish_all", "exchange"))
 PUT, PUT_ALL, PUBLISH, PUBLISH_ALL, EXCHANGE = JOB_TOPICS
 
-_RANDOM_ID = re.compile(r"(?P<start>(.+:)?[0-9a-f]{4})[0-9a-f]{20}(@[0-9a-f]{16})?")
-"""The job of an event has a digest after the event's id, and that of a Celery task has the task's name before it."""
+_RANDOM_ID = re.compile(r"(?P<start>(.+?:)?[0-9a-f]{4})([0-9a-f]{20}(@[0-9a-f]{16})?|[0-9a-f-]{32}:[0-9a-f]{24})")
+"""The job of an event has a digest after the event's id. That of a Celery task is `NAME:TASK_ID:DIGITS`."""
 
 _LOST = {"code": NotFound.code, "message": "the worker no longer has the job", "hint": ""}
 

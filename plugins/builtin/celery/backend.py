@@ -64,6 +64,23 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def exception_safe_to_retry(self, exc: Exception) -> bool:
         return _is_outage(exc)
 
+    def _retry(self, operation: Callable[[], T]) -> T:
+        """Repeat an idempotent operation while the node restarts or the registry elects a primary."""
+        deadline = time.monotonic() + OUTAGE_SECONDS
+        has_warned = False
+        while True:
+            try:
+                return operation()
+            except Exception as error:
+                if not _is_outage(error) or time.monotonic() >= deadline:
+                    raise
+                if not has_warned:
+                    # NoDaemon names the directory itself, and leaves no connection to ask.
+                    node = self.url if isinstance(error, covey.NoDaemon) else self._store.bus.state_directory
+                    log.warning("cannot write to %s, retrying for %g s: %s", node, OUTAGE_SECONDS, error)
+                    has_warned = True
+            time.sleep(0.25)
+
     # --- storing ---
 
     def get(self, key: bytes) -> bytes | None:
@@ -74,23 +91,23 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return [self.get(key) for key in keys]
 
     def set(self, key: bytes, value: str | bytes) -> None:
-        _retry_in_outage(lambda: self._store.write({_registry_key(key): self._pack(value)}, self.expires))
+        self._retry(lambda: self._store.write({_registry_key(key): self._pack(value)}, self.expires))
 
     def delete(self, key: bytes) -> None:
-        _retry_in_outage(lambda: self._store.bus.registry.delete(_registry_key(key)))
+        self._retry(lambda: self._store.bus.registry.delete(_registry_key(key)))
 
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
     ) -> Any:
         try:
             meta = self._get_result_meta(result, state, traceback, request)
-            _retry_in_outage(lambda: self._write_meta(task_id, meta, RESULT_SHARE))
+            self._retry(lambda: self._write_meta(task_id, meta, RESULT_SHARE))
         except REFUSALS as refusal:
             if state not in states.EXCEPTION_STATES:
                 raise _explain(refusal) from None  # Celery fails a task whose result raises an EncodeError.
             meta = self._get_result_meta(self.prepare_exception(_explain(refusal, result)), state, None, None)
             try:
-                _retry_in_outage(lambda: self._write_meta(task_id, meta, ERROR_SHARE))
+                self._retry(lambda: self._write_meta(task_id, meta, ERROR_SHARE))
             except covey.QuotaExceeded as error:  # Raising it would keep Celery from calling the error callbacks.
                 log.error("cannot store the failure of the task %s: %s", task_id, error)
         return result
@@ -190,10 +207,10 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
             self.save_group(chord_id, self.app.GroupResult(chord_id, results))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        _retry_in_outage(lambda: self._counter(group_id).set_size(chord_size))
+        self._retry(lambda: self._counter(group_id).set_size(chord_size))
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        _retry_in_outage(lambda: self._counter(chord_id).add_part(result.id))
+        self._retry(lambda: self._counter(chord_id).add_part(result.id))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         """Count a part. After the last one, start the body or fail it.
@@ -205,30 +222,30 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
         counter = self._counter(request.group)
         result = self.encode_result(result, state)
         try:
-            value = _retry_in_outage(lambda: self._pack(self.encode([request.id, state, result])))
+            value = self._retry(lambda: self._pack(self.encode([request.id, state, result])))
         except REFUSALS as refusal:
             error = self.prepare_exception(_explain(refusal, result if state in states.EXCEPTION_STATES else None))
             value = self._pack(self.encode([request.id, states.FAILURE, error]), ERROR_SHARE)
-        is_complete = _retry_in_outage(lambda: counter.finish_part(request.id, request.group_index, value))
-        if is_complete and (outcome := _retry_in_outage(counter.read_parts)):
+        is_complete = self._retry(lambda: counter.finish_part(request.id, request.group_index, value))
+        if is_complete and (outcome := self._retry(counter.read_parts)):
             revision, parts = outcome
             with sending_once(f"{request.group} {revision}"):
                 self._start_body(maybe_signature(request.chord, app=self.app), request.group, parts)
-            _retry_in_outage(counter.delete)
+            self._retry(counter.delete)
 
     def _counter(self, chord_id: str) -> ChordCounter:
         return ChordCounter(self._store, str(chord_id), self.chord_expires)
 
     def _start_body(self, body: Any, chord_id: str, parts: list[Any] | None) -> None:
         try:
-            results = _retry_in_outage(lambda: self._join_header(chord_id, parts))
+            results = self._retry(lambda: self._join_header(chord_id, parts))
         except Exception as error:
             log.exception("Chord %r raised: %r", chord_id, error)
             is_explained = isinstance(error, ChordError)
             self.chord_error_from_stack(body, error if is_explained else ChordError(f"Join error: {error!r}"))
             return
         try:
-            _retry_in_outage(lambda: body.delay(results))
+            self._retry(lambda: body.delay(results))
         except Exception as error:
             log.exception("Chord callback for %r raised: %r", chord_id, error)
             self.chord_error_from_stack(body, ChordError(f"Callback error: {error!r}"))
@@ -284,13 +301,3 @@ def _ignoring_outage() -> Iterator[None]:
     except Exception as error:
         if not _is_outage(error):
             raise
-
-
-def _retry_in_outage(operation: Callable[[], T]) -> T:
-    """Repeat an idempotent operation while the node restarts or the registry elects a primary."""
-    deadline = time.monotonic() + OUTAGE_SECONDS
-    while time.monotonic() < deadline:
-        with _ignoring_outage():
-            return operation()
-        time.sleep(0.25)
-    return operation()

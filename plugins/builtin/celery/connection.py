@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import time
+from collections.abc import Callable
+from typing import TypeVar
 from urllib.parse import unquote
 
 import covey
@@ -10,6 +13,8 @@ from kombu.transport import TRANSPORT_ALIASES
 
 # `celery report` and `celery inspect conf` parse the URL without `broker_transport`, and kombu has no entry points.
 TRANSPORT_ALIASES["covey"] = "covey:CeleryTransport"
+
+T = TypeVar("T")
 
 _connections: dict[str | None, covey.SyncConnection] = {}
 
@@ -27,3 +32,15 @@ def connect(url: str | None) -> covey.SyncConnection:
         # A fork could inherit a lock while it is held. Without one, a thread that loses the race drops its connection.
         _connections.setdefault(state, covey.connect_sync(state))
     return _connections[state]
+
+
+def call_when_online(bus: covey.SyncConnection, timeout: float, operation: Callable[[], T]) -> T:
+    """Repeat an idempotent operation while the node lacks the service for it; raises NotOnline after `timeout`."""
+    deadline = time.monotonic() + timeout
+    while True:
+        try:
+            return operation()
+        except covey.NoService as error:
+            if time.monotonic() >= deadline:
+                raise covey.NotOnline(f"the node in {bus.state_directory} is not online, or still starting") from error
+        time.sleep(0.1)

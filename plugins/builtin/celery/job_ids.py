@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -22,8 +23,11 @@ def sending_once(occasion: str) -> Iterator[None]:
 
 
 def make_job_id(headers: Mapping[str, object]) -> str:
-    """Return 24 hexadecimal digits for a message with these headers. They are random except in `sending_once`."""
+    """Return `NAME:TASK_ID:DIGITS` in at most 128 characters. The digits are random except in `sending_once`."""
     occasion = _occasion.get()
     if occasion is None or "id" not in headers:
-        return os.urandom(12).hex()
-    return hashlib.sha256(f"{occasion} {headers['id']} {headers.get('group_index')}".encode()).hexdigest()[:24]
+        digits = os.urandom(12).hex()
+    else:
+        digits = hashlib.sha256(f"{occasion} {headers['id']} {headers.get('group_index')}".encode()).hexdigest()[:24]
+    parts = str(headers.get("task", "message"))[-66:], str(headers.get("id", ""))[:36], digits
+    return re.sub(r"[^!-~]", "_", ":".join(filter(None, parts)))

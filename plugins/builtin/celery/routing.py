@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Callable
 from contextlib import suppress
-from typing import NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
 import covey
 from kombu.transport.virtual.exchange import TopicExchange
+
+from .connection import T, call_when_online
 
 BINDINGS_PREFIX = "/app/celery/bindings/"
 
@@ -58,6 +62,7 @@ class Bindings:
     """The stored bindings. Each operation may take `timeout` seconds."""
 
     def __init__(self, bus: covey.SyncConnection, timeout: float) -> None:
+        self._bus = bus
         self._registry = bus.registry
         self._timeout = timeout
 
@@ -65,19 +70,22 @@ class Bindings:
         """Store a binding. Every producer declares it again, which then costs no write."""
         key = _to_key(binding)
         with suppress(covey.KeyNotFound):
-            if self._registry.get(key, timeout=self._timeout).value == list(binding):
+            if self._call(self._registry.get, key).value == list(binding):
                 return
-        self._registry.put(key, list(binding), timeout=self._timeout)
+        self._call(self._registry.put, key, list(binding))
 
     def remove(self, binding: Binding) -> None:
         """Delete a binding, if it is stored."""
-        self._registry.delete(_to_key(binding), timeout=self._timeout)
+        self._call(self._registry.delete, _to_key(binding))
 
     def find_queues(self, exchange: str, routing_key: str) -> set[str]:
         """Return the queues that get a message."""
-        entries = self._registry.ls(f"{BINDINGS_PREFIX}{to_covey_name(exchange)}/", timeout=self._timeout)
+        entries = self._call(self._registry.ls, f"{BINDINGS_PREFIX}{to_covey_name(exchange)}/")
         bindings = (Binding(*entry.value) for entry in entries)
         return {binding.queue for binding in bindings if binding.matches(routing_key)}
+
+    def _call(self, method: Callable[..., T], *arguments: Any) -> T:
+        return call_when_online(self._bus, self._timeout, partial(method, *arguments, timeout=self._timeout))
 
 
 def _to_key(binding: Binding) -> str:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from datetime import UTC, datetime, timedelta, timezone
+from functools import partial
 from typing import Any
 
 import covey
 
+from .connection import call_when_online
 from .job_ids import make_job_id
 from .routing import to_covey_name
 
@@ -28,14 +29,12 @@ def put_message(bus: covey.SyncConnection, message: dict[str, Any], queues: set[
     headers = message["headers"]
     # Each retry builds a new message, with the same headers for a task, and otherwise with the same properties.
     carried = headers if "task" in headers else message["properties"]
-    name = re.sub(r"[^!-~]", "_", str(headers.get("task", "message")))[-100:]
-    job_id = carried.pop(RETRY_ID, None) or f"{name}:{make_job_id(headers)}"
+    job_id = carried.pop(RETRY_ID, None) or make_job_id(headers)
     try:
         for queue in queues:
             delay = _compute_delay(headers.get("eta"))
-            bus.queue(to_covey_name(queue)).put(
-                message, id=job_id, delay=delay, attempts=MAX_ATTEMPTS, give_up_after=timeout
-            )
+            put = partial(bus.queue(to_covey_name(queue)).put, id=job_id, attempts=MAX_ATTEMPTS, give_up_after=timeout)
+            call_when_online(bus, timeout, partial(put, message, delay=delay))
     except covey.CoveyError:
         carried[RETRY_ID] = job_id
         raise

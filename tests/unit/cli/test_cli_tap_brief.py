@@ -186,12 +186,12 @@ def test_a_durable_event_is_a_job_in_each_of_its_queues(covey: Any, bus: Any) ->
 
 
 def test_a_job_of_celery_shows_the_name_of_its_task(covey: Any, bus: Any) -> None:
-    job_id = f"shop.bill:{'ab' * 12}"
+    job_id = f"shop.bill:d9771f0c-52be-4c1e-9a37-0e6f1b2c8d44:{'ab' * 12}"
     asked, answered = map(msgspec.msgpack.encode, [{"queue": "celery", "id": job_id}, {"id": job_id, "created": True}])
     request = record(topic="covey-queue.put", destination="covey-queue", body=asked)
     reply = request | {"kind": "reply", "source": "covey-queue@1", "destination": "client-1@1", "body": answered}
     FakeTap([request, reply]).put_on(bus)
-    assert re.search(r"> celery +job shop.bill:abab +added", covey("tap", "--brief").stdout)
+    assert re.search(r"> celery +job shop.bill:d977 +added", covey("tap", "--brief").stdout)
 
 
 def test_losses_reach_standard_error_with_json(covey: Any, bus: Any) -> None:
