@@ -282,7 +282,7 @@ def test_importing_covey_needs_no_celery():
 
 
 @contextmanager
-def running_worker(node, pool, **variables):
+def running_worker(node, pool, name=None, **variables):
     command = [
         sys.executable,
         "-m",
@@ -295,7 +295,7 @@ def running_worker(node, pool, **variables):
         "-c",
         "2",
         "-n",
-        pool,
+        name or pool,
     ]
     environment = {**node.environment, "C_FORCE_ROOT": "1", **variables}
     with subprocess.Popen(command, cwd=TESTS, env=environment, start_new_session=True) as worker:
@@ -343,7 +343,8 @@ def test_a_task_with_a_countdown_stays_revoked_for_a_worker_that_starts_later(no
     report = app.tasks["report"]
     app.backend.mark_as_revoked(report.apply_async(["revoked"], countdown=0.1).id)
     report.apply_async(["wanted"], countdown=0.5)
-    with bus.subscribe("ran.celery@solo") as ran, running_worker(node, "solo", CELERY_RESULT_BACKEND=url) as worker:
+    later = running_worker(node, "solo", "later", CELERY_RESULT_BACKEND=url)  # Another test's topic retains an event.
+    with bus.subscribe("ran.celery@later") as ran, later as worker:
         assert ran.get(TIMEOUT_SECONDS).body[0] == "wanted"
         worker.terminate()
         assert worker.wait(TIMEOUT_SECONDS) == 0
