@@ -240,6 +240,7 @@ def make_connection(
     cluster: str | None,
     middleware: Iterable[Middleware | str],
     wait_for_ready: bool = False,
+    label: str = "",
     connect_timeout: float = math.inf,
 ) -> Connection:
     """Return a connection with the options of `connect`, which is not open yet.
@@ -252,6 +253,7 @@ def make_connection(
         connection = Connection(find_endpoint(state), name, read_only=read_only)
     connection.binding = ClusterBinding(cluster, warns_of_moves=True)
     connection.middleware = load_middleware(middleware)
+    connection.label = label
     return connection
 
 
@@ -281,8 +283,7 @@ async def connect(
 
     The tap shows a program that provides no service under its `label`. Unlike `name`, that need not be unique.
     """
-    connection = make_connection(state, name, read_only, cluster, middleware, wait_for_ready)
-    connection.label = label
+    connection = make_connection(state, name, read_only, cluster, middleware, wait_for_ready, label)
     check_hosted_node(connection, asyncio.get_running_loop())
     async with opened(connection):
         yield connection

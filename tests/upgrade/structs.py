@@ -128,6 +128,8 @@ def structs_in(package: str) -> Iterator[type[msgspec.Struct]]:
     """Yield every struct that a package of the installed covey defines."""
     path = import_module(f"covey.{package}").__path__
     for module in pkgutil.walk_packages(path, f"covey.{package}."):
+        if module.name.startswith("covey.plugins.builtin.celery"):
+            continue  # It has no structs, and needs an extra that `make test` does not install.
         for value in list(vars(import_module(module.name)).values()):
             if isinstance(value, type) and issubclass(value, msgspec.Struct) and value.__module__ == module.name:
                 yield value

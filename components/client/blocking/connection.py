@@ -227,6 +227,7 @@ class _Session:
                         cluster,
                         old.middleware,
                         old.waits_for_ready,
+                        old.label,
                         connect_timeout=DEFAULT_TIMEOUT_SECONDS,
                     )
                     opened = _open(new)
@@ -280,6 +281,7 @@ class SyncConnection(SyncForm, BlockingCaller):
             cluster=bus.binding.cluster_id or None,
             middleware=bus.middleware,
             wait_for_ready=bus.waits_for_ready,
+            label=bus.label,
         )
 
     def _resolve(self) -> tuple[LoopThread, Connection]:
@@ -422,6 +424,7 @@ def connect_sync(
     cluster: str | None = None,
     middleware: Iterable[Middleware | str] = (),
     wait_for_ready: bool = False,
+    label: str = "",
     loop: asyncio.AbstractEventLoop | None = None,
 ) -> SyncConnection:
     """Connect like `covey.connect`, but with blocking methods; raises NoDaemon.
@@ -431,5 +434,5 @@ def connect_sync(
     It runs on a thread of its own. To share `middleware` with an asyncio connection, pass that connection's `loop`
     instead. Only other threads can then use the connection, and they must close it before the loop ends.
     """
-    bus = make_connection(state, name, read_only, cluster, middleware, wait_for_ready)
+    bus = make_connection(state, name, read_only, cluster, middleware, wait_for_ready, label)
     return SyncConnection(*_open(bus, loop))
