@@ -45,12 +45,11 @@ def failure_outcome(claim: Claim, job: RunningJob, error: BaseException) -> Outc
     description = msgspec.structs.replace(description, traceback=_format_traceback(error))
     # These errors rule out a retry only if the handler has raised them itself, and not passed them on from a call.
     is_final = isinstance(error, Failed | BadArguments) and not error.failed_call
-    if is_final or job.attempt >= job.attempts:
-        level = logging.ERROR
-    elif isinstance(error, Retry):
-        level = logging.INFO
-    else:
-        level = logging.WARNING
+    is_last = is_final or job.attempt >= job.attempts
+    if isinstance(error, Retry) and not is_last:
+        log.info("the job %s of '%s' returns to the queue: %s", job.id, job.queue, description.message)
+        return Outcome(claim.id, claim.claim, error=description, retry_after=delay)
+    level = logging.ERROR if is_last else logging.WARNING
     subject = f"attempt {job.attempt} of {job.attempts} at the job {job.id} of '{job.queue}'"
     shows_where_it_hung = error.__traceback__ is None and error.__cause__ is not None  # As an isolated job's timeout.
     unexpected = error if shows_where_it_hung or not isinstance(error, CoveyError) else None
