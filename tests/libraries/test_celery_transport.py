@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import subprocess
 import sys
+import time
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import covey
 import pytest
+from celery.concurrency import thread
 from celery.exceptions import CeleryWarning
+from celery.signals import worker_ready
+from celery.worker import state
 from celery.worker.consumer import Mingle
-from covey.plugins.builtin.celery import inbox
+from covey.components.client.queues import worker as queue_worker
+from covey.plugins.builtin.celery import inbox, transport
 from covey.plugins.builtin.celery.connection import connect
 from covey.plugins.builtin.celery.routing import to_covey_name
 from covey.testing import running_cluster
@@ -210,7 +217,7 @@ def test_a_countdown_waits_in_the_queue_under_the_name_of_its_task_until_it_is_p
     app.send_task("shop.bill", queue=name, eta=now - timedelta(days=1))
     jobs = node.call("covey-queue", "jobs", queue=name)["jobs"]
     assert [(job["id"].partition(":")[0], job["state"], job["timeout"]) for job in jobs] == [
-        ("shop.bill", state, None) for state in ("ready", "delayed", "delayed")
+        ("shop.bill", expected, None) for expected in ("ready", "delayed", "delayed")
     ]
     assert jobs[1]["due"] == pytest.approx(now.timestamp() + 3600, abs=TIMEOUT_SECONDS)
     with app.connection_for_write() as connection:
@@ -252,7 +259,9 @@ def test_unsupported_settings_are_reported(app, open_connection, name):
         Exchange(name, "headers")(open_connection()).declare()
 
 
-def test_a_node_that_is_down_is_an_operational_error_and_its_restart_repeats_nothing(node, app, open_connection, name):
+def test_a_node_that_is_down_is_an_operational_error_and_its_restart_repeats_nothing(
+    node, app, open_connection, name, monkeypatch
+):
     send(open_connection(), name, 1, 2)
     receiver = Receiver(open_connection(), name, prefetch_count=1)
     message = receiver.get()
@@ -262,10 +271,83 @@ def test_a_node_that_is_down_is_an_operational_error_and_its_restart_repeats_not
         with pytest.raises(OperationalError):
             app.send_task("t", queue=name)
         message.ack()
+        for flag in ("should_stop", "should_terminate"):  # A heartbeat's retries must not hold up a shutdown.
+            with monkeypatch.context() as patch, pytest.raises(OperationalError, match="shutting down"):
+                patch.setattr(state, flag, 0)
+                open_connection(connect_timeout=0.1).ensure_connection(max_retries=1)
     finally:
         node.start()
         node.wait_ready()
     assert receiver.get().payload == 2
+
+
+@pytest.fixture
+def age_leases(monkeypatch):
+    """Calling it makes a lease's time pass for the workers of this process."""
+    monkeypatch.setattr(queue_worker, "LEASE_CHECK_SECONDS", 0.02)
+
+    def age():
+        monkeypatch.setattr(queue_worker, "lease_clock", lambda: covey.lease_clock() + queue_worker.LEASE_SECONDS)
+
+    return age
+
+
+def test_a_long_outage_drops_the_prefetched_tasks_and_keeps_the_acknowledgements(
+    node, open_connection, bus, name, age_leases, monkeypatch
+):
+    monkeypatch.setattr(transport, "CLOSE_SECONDS", 0.5)
+    queues = [f"{name}{number}" for number in range(6)]
+    for queue in queues:
+        send(open_connection(), queue, 1)
+    receiver = Receiver(open_connection(), *queues, prefetch_count=len(queues))
+    finished, *prefetched = [receiver.get() for _ in queues]
+    node.stop()
+    try:
+        age_leases()
+        with pytest.raises(covey.ConnectionLost, match="prefetched tasks are dropped"):
+            receiver.get()
+        finished.ack()
+        started_at = time.monotonic()
+        receiver.connection.collect()  # As Celery does before it reconnects.
+        assert time.monotonic() - started_at < transport.CLOSE_SECONDS * len(queues)
+    finally:
+        node.start()
+        node.wait_ready()
+    wait_for_counts(bus, finished.delivery_info["routing_key"], done=1)
+    for message in prefetched:
+        wait_for_counts(bus, message.delivery_info["routing_key"], ready=1, done=0)
+
+
+@pytest.mark.parametrize("reason", ["it runs", "its pool will start it"])
+def test_an_overdue_lease_does_not_return_a_task_that_celery_cannot_drop(
+    open_connection, bus, name, age_leases, monkeypatch, reason
+):
+    monkeypatch.setattr(transport.CeleryTransport, "can_drop_prefetched", True)
+    send(open_connection(), name, 1, headers={"id": "held"})
+    receiver = Receiver(open_connection(), name)
+    message = receiver.get()
+    if reason == "it runs":
+        monkeypatch.setattr(state, "active_requests", [SimpleNamespace(id="held")])
+    else:
+        worker_ready.send(sender=Mock(pool=thread.TaskPool(1)))
+    age_leases()
+    with pytest.raises(TimeoutError):
+        receiver.get(timeout=0.3)
+    message.ack()
+    wait_for_counts(bus, name, done=1)
+
+
+def test_returning_a_prefetched_task_logs_no_failure_and_no_endless_wait(open_connection, name, caplog):
+    caplog.set_level(logging.INFO, "covey.components.client.queues")
+    send(open_connection(), name, 1)
+    receiver = Receiver(open_connection(), name)
+    receiver.get()
+    receiver.consumer.cancel()
+    with pytest.raises(TimeoutError):
+        receiver.get(timeout=0.1)  # The worker drains meanwhile.
+    receiver.connection.close()
+    [line] = [line for line in caplog.messages if name in line]
+    assert line.endswith("returns to the queue: Celery has returned the task")
 
 
 def test_a_starting_worker_asks_the_others_for_revoked_tasks(app):

@@ -94,6 +94,7 @@ class SyncQueue(SyncPart):
         attempts: int | None = None,
         timeout: DurationLike | None = None,
         on_stuck: Callable[[], object] | None = None,
+        on_overdue: Callable[[], object] | None = None,
     ) -> AbstractContextManager[None]:
         """Run jobs in the background for the duration of the context."""
         loop, queue = self._resolve()
@@ -107,5 +108,6 @@ class SyncQueue(SyncPart):
                 attempts=attempts,
                 timeout=timeout,
                 on_stuck=on_stuck,
+                on_overdue=on_overdue,
             ),
         )

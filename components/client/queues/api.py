@@ -236,6 +236,7 @@ class Queue:
         attempts: int | None = None,
         timeout: DurationLike | None = None,
         on_stuck: Callable[[], object] | None = None,
+        on_overdue: Callable[[], object] | None = None,
     ) -> AbstractAsyncContextManager[None]:
         """Run up to `concurrency` jobs at once for the duration of the context; raises Denied, Refused.
 
@@ -244,7 +245,8 @@ class Queue:
         finish. The others are cancelled, and return to the queue without using an attempt.
 
         `attempts` and `timeout` apply to the jobs whose `put` has not set them. `on_stuck` is called on the event loop
-        once cancelled handlers that do not end have held all slots for 10 s.
+        once cancelled handlers that do not end have held all slots for 10 s. `on_overdue` is called there each second
+        while the worker's lease is about to end or may have ended, so that other workers may get its jobs.
 
         With `isolate`, each attempt runs in a new process, which a timeout or a cancellation kills. The handler must
         then be a plain function that another process can import; otherwise this raises UsageError.
@@ -259,7 +261,7 @@ class Queue:
 
         def work() -> AbstractAsyncContextManager[None]:
             job_handler = JobHandler(self._bus, self.name, handler, concurrency or 1, isolate)
-            return Worker(self._bus, job_handler, defaults, on_stuck).working(drain_seconds)
+            return Worker(self._bus, job_handler, defaults, on_stuck, on_overdue).working(drain_seconds)
 
         return Subscriptions(self._bus, self.name).repeating_during(work)
 

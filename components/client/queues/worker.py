@@ -60,6 +60,9 @@ LEAVE_SECONDS = 3.0
 STUCK_SECONDS = 10.0
 """How long cancelled handlers may hold all slots before the worker no longer counts as one."""
 
+LEASE_CHECK_SECONDS = 1.0
+"""The time between the calls of `on_overdue`. The first comes at least this long before the lease can end."""
+
 MAX_OUTCOME_BYTES = 128 * 1024
 """An exchange ends with the outcome that reaches this size."""
 
@@ -84,13 +87,19 @@ class Worker:
     """Makes the exchanges for one queue, and drains."""
 
     def __init__(
-        self, bus: Client, handler: JobHandler, defaults: JobDefaults | None, on_stuck: Callable[[], object] | None
+        self,
+        bus: Client,
+        handler: JobHandler,
+        defaults: JobDefaults | None,
+        on_stuck: Callable[[], object] | None,
+        on_overdue: Callable[[], object] | None,
     ) -> None:
         self._bus = bus
         self._queue = handler.queue
         self._handler = handler
         self._defaults = defaults
         self._on_stuck = on_stuck
+        self._on_overdue = on_overdue
         self._loop = asyncio.get_running_loop()
         self._id = f"{bus.node.name[:64]}:{os.getpid()}:{os.urandom(6).hex()}"
         self._sequence = 0
@@ -134,7 +143,10 @@ class Worker:
                 if self._bus.closed:
                     raise
                 log.warning("cannot work on the queue '%s' yet, retrying: %s", self._queue, error)
-            for step in (self._exchange_then_wait, self._wait_for_jobs):
+            steps = [self._exchange_then_wait, self._wait_for_jobs]
+            if self._on_overdue:
+                steps.append(partial(self._check_lease, self._on_overdue))
+            for step in steps:
                 self._background_tasks.append(asyncio.create_task(self._repeat(step), name=f"worker of {self._queue}"))
 
     async def _drain(self, seconds: float) -> None:
@@ -144,7 +156,8 @@ class Worker:
         async with self._drain_lock:
             if not self._background_tasks:
                 return
-            if running := self._claims.list_running():
+            running = self._claims.list_running()
+            if running and math.isfinite(seconds):
                 log.info("waiting up to %g s for %d jobs of the queue '%s'", seconds, len(running), self._queue)
             try:
                 await self._changed.until(self._is_drained, self._drain_deadline - self._loop.time())
@@ -251,6 +264,13 @@ class Worker:
             log.warning("cancelled handlers hold all slots for the queue '%s'; restart this worker", self._queue)
             if self._on_stuck:
                 self._loop.call_soon(self._on_stuck)  # Its exception must not end the exchanges.
+
+    async def _check_lease(self, on_overdue: Callable[[], object]) -> None:
+        """Wait, and then tell the program if the lease is at risk. An exchange can take too long to notice that."""
+        renewed_at = self._renewed_at  # After a suspension of this process, a new renewal must not hide the gap.
+        await asyncio.sleep(LEASE_CHECK_SECONDS)
+        if lease_clock() - renewed_at >= LEASE_SECONDS - 2 * LEASE_CHECK_SECONDS:
+            self._loop.call_soon(on_overdue)  # Its exception must not end the checks.
 
     def _on_lease_overdue(self, error: CoveyError) -> None:
         """Warn once that the lease could not be renewed in time. If access is denied, also cancel the running jobs."""

@@ -27,9 +27,6 @@ MAX_WAITING_MESSAGES = 10_000
 STALL_SECONDS = 1.0
 """If Celery takes no message for this long, the waiting jobs return to the queue, so that other workers get them."""
 
-CLOSE_SECONDS = 10.0
-"""How long closing waits in an outage for the last acknowledgements to be stored."""
-
 
 @dataclass(eq=False)
 class Delivery:
@@ -57,14 +54,19 @@ async def _identify(bus: covey.Connection) -> tuple[covey.Connection, asyncio.Ab
 class Inbox:
     """Celery's thread calls the public methods, and the others run on the event loop. `wake` reports a change.
 
+    `on_overdue` reports that other workers may get the jobs.
+
     Celery also calls from signal handlers, so there is no lock: a delivery belongs to whoever removes it first.
     """
 
-    def __init__(self, connection: covey.SyncConnection, queue: str, wake: Callable[[], None]) -> None:
+    def __init__(
+        self, connection: covey.SyncConnection, queue: str, wake: Callable[[], None], on_overdue: Callable[[], None]
+    ) -> None:
         self._connection = connection
         self._bus, self._loop = connection.run_async(_identify)
         self._queue = to_covey_name(queue)
         self._wake = wake
+        self._on_overdue = on_overdue
         self._pid = os.getpid()
         self._waiting: deque[Delivery] = deque(maxlen=MAX_WAITING_MESSAGES)
         self._error: BaseException | None = None
@@ -108,13 +110,16 @@ class Inbox:
         """Receive nothing more, and return the jobs that Celery has not taken."""
         self._loop.call_soon_threadsafe(self._stop)
 
-    def close(self) -> None:
-        """Stop, and wait until the queue has the outcomes. Every job that Celery has taken must be settled."""
+    def close(self, timeout: float) -> None:
+        """Stop, and wait until the queue has the outcomes. Every job that Celery has taken must be settled.
+
+        After the timeout, the workers go on reporting for as long as the process lives.
+        """
 
         async def close(_: covey.Connection) -> None:
             self._stop()
             if self._tasks:
-                await asyncio.wait(self._tasks, timeout=CLOSE_SECONDS)
+                await asyncio.wait(self._tasks, timeout=timeout)
 
         if self._pid == os.getpid():  # A forked child closes the connections of kombu's pools.
             self._connection.run_async(close)
@@ -169,7 +174,8 @@ class Inbox:
         return None
 
     async def _work(self, slots: int) -> None:
-        async with self._bus.queue(self._queue).work(self._hold, concurrency=slots, drain=math.inf):
+        queue = self._bus.queue(self._queue)
+        async with queue.work(self._hold, concurrency=slots, drain=math.inf, on_overdue=self._on_overdue):
             while True:
                 oldest = self._find_oldest()
                 await asyncio.sleep(STALL_SECONDS)

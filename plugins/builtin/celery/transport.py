@@ -15,8 +15,11 @@ from typing import Any
 
 import covey
 from amqp.protocol import queue_declare_ok_t
+from celery import current_task
 from celery.exceptions import CeleryWarning
-from kombu.exceptions import ChannelError, EncodeError
+from celery.signals import worker_ready
+from celery.worker import state
+from kombu.exceptions import ChannelError, EncodeError, OperationalError
 from kombu.transport import base, virtual
 from kombu.utils.uuid import uuid
 
@@ -33,6 +36,9 @@ MAX_SLOTS = 1000
 
 DEFAULT_TIMEOUT_SECONDS = 4.0
 """The default of `broker_connection_timeout`, which Celery unsets under gevent."""
+
+CLOSE_SECONDS = 10.0
+"""How long closing a channel waits in an outage for the last acknowledgements to be stored."""
 
 TRANSIENT = 1
 """The `delivery_mode` of a message that need not be stored."""
@@ -100,6 +106,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self._bus = connect(connection.client.hostname)
         self._stored_bindings = Bindings(self._bus, connection.timeout)
         self._inboxes: dict[str, Inbox] = {}
+        self._is_overdue = False
 
     # --- declaring ---
 
@@ -224,13 +231,29 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             if consumer.channel is self:
                 self.basic_cancel(tag)
         self.basic_recover()
+        deadline = time.monotonic() + CLOSE_SECONDS
         while self._inboxes:
-            self._inboxes.popitem()[1].close()
+            self._inboxes.popitem()[1].close(max(deadline - time.monotonic(), 0))
         super().close()
+
+    def check_leases(self) -> None:
+        """Raise ConnectionLost if another worker may get a prefetched task. Celery then drops them, and reconnects.
+
+        That also returns the running tasks that are not yet acknowledged, so it must not happen without need.
+        """
+        if self._is_overdue and self._transport.can_drop_prefetched:
+            self._is_overdue = False
+            held = {delivery.message["headers"].get("id") for delivery in self.unacknowledged.values()}
+            if held - {request.id for request in state.active_requests}:
+                raise covey.ConnectionLost("the lease was not renewed in time, so the prefetched tasks are dropped")
+
+    def _on_overdue(self) -> None:
+        self._is_overdue = True
+        self._transport.bell.ring()
 
     def _open_inbox(self, queue: str) -> Inbox:
         if queue not in self._inboxes:
-            self._inboxes[queue] = Inbox(self._bus, queue, self._transport.bell.ring)
+            self._inboxes[queue] = Inbox(self._bus, queue, self._transport.bell.ring, self._on_overdue)
         return self._inboxes[queue]
 
     def _listen(self, binding: Binding) -> None:
@@ -280,6 +303,8 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
         covey.ConnectionLost, covey.NoDaemon, covey.NoQuorum, covey.NoService, covey.NotOnline, covey.Overloaded,
         covey.QueueFull, covey.ReadOnly, covey.ServiceDied, covey.Timeout, covey.Unreachable,
     )  # fmt: skip
+    can_drop_prefetched = True
+    """Whether this process's worker, if any, forgets its prefetched tasks after a connection error."""
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
@@ -301,7 +326,13 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
 
     def establish_connection(self) -> Any:
         _warn_of_unsupported(f"the option {name}" for name in self.client.transport_options.keys() - RETRY_OPTIONS)
-        _require_node(connect(self.client.hostname), self.timeout)
+        is_stopping = state.should_stop is not None or state.should_terminate is not None
+        try:
+            _require_node(connect(self.client.hostname), self.timeout)
+        except covey.NoDaemon as error:
+            if is_stopping and not current_task:  # The worker's heartbeat retries a connection error for ever.
+                raise OperationalError(f"{error}, and the worker is shutting down") from None
+            raise
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
@@ -331,6 +362,8 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
     def _deliver_next(self) -> bool:
         """Deliver one message, and return whether there was one. The consumers take turns."""
         self.bell.clear()
+        for channel in self.channels:
+            channel.check_leases()
         for tag, consumer in list(self.consumers.items()):
             if consumer.poll() and (delivery := consumer.inbox.take()):
                 if self.consumers.pop(tag, None):  # A signal handler may have cancelled it.
@@ -338,3 +371,9 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
                 consumer.deliver(delivery)
                 return True
         return False
+
+
+@worker_ready.connect  # type: ignore[untyped-decorator]
+def _note_pool(sender: Any, **_: Any) -> None:
+    """The other pools start every task that they were given, so returning it to the queue could only repeat it."""
+    CeleryTransport.can_drop_prefetched = "prefork" in sender.pool.info["implementation"]
