@@ -381,3 +381,16 @@ def test_a_chord_whose_first_part_has_expired_fails(parts: Chord, app: Celery, b
     parts.finish(1)
     with pytest.raises(ChordError, match="have expired"):
         app.AsyncResult("body").get(0)
+
+
+def test_a_cold_shutdown_does_not_wait_to_store_that_it_has_cancelled_a_task(
+    app: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors = [covey.ConnectionLost("injected")]
+
+    def write(*_: object) -> bool:
+        raise errors.pop()  # A retry gets an IndexError.
+
+    monkeypatch.setattr(store.Store, "write", write)
+    app.backend.mark_as_retry("cancelled", RuntimeError("cancelled by Celery"))
+    assert not errors

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from urllib.parse import quote
 
 import covey
-from celery import maybe_signature, states
+from celery import current_task, maybe_signature, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import ChordError
 from celery.exceptions import TimeoutError as ResultTimeout
@@ -101,6 +101,10 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
     ) -> Any:
         try:
             meta = self._get_result_meta(result, state, traceback, request)
+            if state == states.RETRY and not current_task:  # A cold shutdown cancels the task, and must not wait.
+                with _ignoring_outage():
+                    self._write_meta(task_id, meta, RESULT_SHARE)
+                return result
             self._retry(lambda: self._write_meta(task_id, meta, RESULT_SHARE))
         except REFUSALS as refusal:
             if state not in states.EXCEPTION_STATES:
