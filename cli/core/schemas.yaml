@@ -344,13 +344,17 @@ lines:
     trace: text, cause: text, topic: text, source: text, id: int, node: int, (node_name): text, (latency_ms): number,
     (error): *error, (undelivered): text, (late): bool, (job): text, (attempt): int, (attempts): int, (depth): int,
     (headers): {<name>: text}, (body): any, (answer_body): any, (binary): *binary, (classes): {<class>: int},
-    (undecodable): text, (retried): bool}
+    (undecodable): text, (retried)~: bool, (lost_worker): bool, (uncaptured): [body|answer_body]}
+  tap --brief (gap): &gap_line {gap: *gap}
+  tap --brief (loss): &loss {lost: int}
   tap (summary): &summary {summary: {passed: int, matched: int, shown: int, dropped: int, undecodable: int,
     sampled_out: int, (unread): int, (hidden): int}, (gaps): [*gap]}
   tap.read: *message
   tap.read --pairs: *pair
   tap.read --trace: *step
   tap.read --brief: *entry
+  tap.read --brief (gap): *gap_line
+  tap.read --brief (loss): *loss
   tap.read (summary): *summary
   tap.snap: *summary
   tap.play: *message

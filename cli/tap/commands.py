@@ -348,9 +348,9 @@ def command(
             raise click.UsageError("--segment requires --write FILE.pcapng")
         view = options.view()
         view.hides_routine |= is_terminal(view.stream) and not options.asks_for_routine
-    elif options.pairs or options.trace is not None:
+    elif options.pairs or options.trace is not None or options.tests_outcome:
         raise click.UsageError(
-            "--pairs, --slower and --trace cannot be used with --write; pass them to `covey tap read`"
+            "`outcome`, --pairs, --slower and --trace cannot be used with --write; pass them to `covey tap read`"
         )
     else:
         view = _recording_view(write, segment, options.count)

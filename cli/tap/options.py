@@ -71,6 +71,14 @@ class TapOptions:
 
         return self.routine or self.slower is not None or self.trace is not None or names_traffic(self.filter)
 
+    @property
+    def tests_outcome(self) -> bool:
+        """Whether the filter needs the brief view: single messages do not tell how a call or a job has ended."""
+        from ...config.expressions.expression import parse
+        from .filtering.filters import OUTCOME, fields_of
+
+        return bool(self.filter) and OUTCOME in fields_of(parse(self.filter))
+
     def view(self) -> View:
         """Return the selected view."""
         from .views.brief import BriefView
@@ -78,10 +86,12 @@ class TapOptions:
         from .views.pairs import PairView
         from .views.trace import TraceView
 
+        if self.layout == "wide" and self.tests_outcome:
+            raise click.UsageError("a filter on `outcome` cannot be used with --wide; try --kind error")
         stream = Stream(settings())
         if self.layout and not settings().output:
             stream.output_format = "table"
-        is_brief = self.layout == "brief" or (not self.layout and is_terminal(stream))
+        is_brief = self.layout == "brief" or self.tests_outcome or (not self.layout and is_terminal(stream))
         if self.trace is not None:
             folds = (is_brief or stream.output_format == "table") and not self.routine
             view_type = BriefTraceView if is_brief else TraceView

@@ -42,14 +42,14 @@ RATE_WINDOW_SECONDS = 30
 
 
 class _Collector(Stream):
-    """Keeps the lines of a view, without its summary."""
+    """Keeps the lines of a view, without its summary and its losses."""
 
     def __init__(self) -> None:
         super().__init__(Settings(output="json"))
         self.lines: list[Mapping[str, Any]] = []
 
     def line(self, data: Mapping[str, Any], text: str | list[str]) -> None:
-        if "summary" not in data:
+        if "at" in data:
             self.lines.append(data)
 
 

@@ -21,6 +21,7 @@ from ....config.expressions.expression import (
 )
 from ....config.expressions.predicate import FieldType, Predicate, compile_predicate
 from ....config.utilities.routine import BUILT_IN
+from ....config.utilities.suggestions import closest_match
 from ....errors import BadExpression
 
 BODY = "body"
@@ -31,6 +32,8 @@ _ADDRESS_FIELDS = (Name("source"), Name("destination"))
 _TOPIC = re.compile(r"[^\s\"'=<>&|!()]+")
 _NAME = re.compile(r"\w[\w-]*(@[\w-]+)?")
 _FAILURES = ("failed", "lost", "refused", "dropped", "no answer", "no subscriber")
+_JOB_STEPS = ("added", "already added", "started", "postponed", "done")
+_OUTCOMES = ("ok", "waiting", "answer unseen", "published", "sent", *_JOB_STEPS, *_FAILURES)
 _HYPHENATED_HEADER = re.compile(r"\bheaders\.(\w+-[\w-]+)")
 _LOOKS_LIKE_REGEX = re.compile(r"^\^|\$$|^\.\*|\.\+|\||\(.*\)|\\")
 
@@ -115,6 +118,10 @@ def _comparison_hints(node: Binary, value: str) -> list[str]:
         return [f"=~ matches the whole string; to match a part, write {field} =~ {quote(f'*{value}*')}"]
     if "*" in value or ("?" in value and not field.startswith(tuple(_PAYLOAD_FIELDS))):
         return [f"`{node.operator}` takes {quote(value)} literally; for a pattern, write {field} =~ {quote(value)}"]
+    if field == OUTCOME and node.operator != "like" and value not in _OUTCOMES and "." not in value:
+        similar = closest_match(value, _OUTCOMES)
+        advice = f"did you mean {quote(similar)}?" if similar else f"use an error's code, or {', '.join(_OUTCOMES)}"
+        return [f"{quote(value)} is not a known outcome; {advice}"]
     return []
 
 

@@ -105,5 +105,7 @@ class Entry:
         optional: dict[str, Any] = {"error": self.error, "undelivered": request.undelivered, "late": self.call.is_late}
         if self.job:
             optional |= {"job": self.job.id, "attempt": self.job.attempt, "attempts": self.job.attempts}
-            optional["retried"] = self.job.is_retried
+            optional["lost_worker"] = self.job.has_lost_worker
+            if self.job.outcome == "failed":
+                line["retried"] = self.job.is_retried
         return line | {name: value for name, value in optional.items() if value}

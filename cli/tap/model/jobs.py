@@ -34,7 +34,8 @@ Body = TypeVar("Body")
 class JobStep:
     """A job was added, started, done or failed. `data` is its body, or its result once it is done.
 
-    `attempt` and its limit `attempts` are 0 unless the attempt's start was seen.
+    `attempt` and its limit `attempts` are 0 unless the attempt's start was seen. Without that, `is_retried` is None
+    for a failure that may or may not be the last.
     """
 
     queue: str
@@ -45,7 +46,8 @@ class JobStep:
     error: dict[str, str] | None = None
     attempt: int = 0
     attempts: int = 0
-    is_retried: bool = False
+    is_retried: bool | None = False
+    has_lost_worker: bool = False
 
     @property
     def trace(self) -> str:
@@ -91,7 +93,7 @@ class Jobs:
     """Follows jobs through the calls of their producers and workers."""
 
     def __init__(self) -> None:
-        self._running: Recent[tuple[str, str], tuple[float, JobStep]] = Recent()  # By queue and id.
+        self._running: Recent[tuple[str, str, int], tuple[float, JobStep]] = Recent()  # By queue, id and claim.
 
     def read(self, call: Call) -> list[JobStep]:
         """Return the steps of jobs in a call. There are none unless it has succeeded and its bodies were captured."""
@@ -130,19 +132,20 @@ class Jobs:
 
     def _start(self, queue: str, job: Assignment, at: float) -> JobStep:
         step = JobStep(queue, job.id, "started", attempt=job.attempt, attempts=job.attempts)
-        self._running[queue, job.id] = at, step
-        return replace(step, data=job.body)
+        self._running[queue, job.id, job.claim] = at, step
+        return replace(step, data=job.body, has_lost_worker=bool(job.has_lost_worker))
 
     def _end(self, queue: str, outcome: Outcome, at: float) -> JobStep:
-        started_at, step = self._running.pop((queue, outcome.id), (None, JobStep(queue, outcome.id, "started")))
+        unseen = JobStep(queue, outcome.id, "started")
+        started_at, step = self._running.pop((queue, outcome.id, outcome.claim), (None, unseen))
         step = replace(step, seconds=None if started_at is None else at - started_at)
         if outcome.error is None:
             return replace(step, outcome="done", data=outcome.result)
         error = {"code": outcome.error.code, "message": outcome.error.message, "hint": ""}
         if not outcome.uses_attempt:
             return replace(step, outcome="postponed", error=error)
-        is_retried = step.attempt < step.attempts and not outcome.final
-        return replace(step, outcome="failed", error=error, is_retried=is_retried)
+        has_attempts_left = None if started_at is None else step.attempt < step.attempts
+        return replace(step, outcome="failed", error=error, is_retried=False if outcome.final else has_attempts_left)
 
 
 def _list_event_steps(event: _NewEvent, result: Published) -> list[JobStep]:

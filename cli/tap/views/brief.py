@@ -24,6 +24,7 @@ class BriefView(View):
     prefers_bodies = True
     body_topics = JOB_TOPICS
     filters_calls = True
+    prints_losses = True
 
     def __init__(self, *args: Any, filter: str = "", **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -31,6 +32,7 @@ class BriefView(View):
         self._keeps_bodies = self.payloads is not None or "body" in filter
         self.output = BriefLines(self)
         self.explains_missing_jobs = True
+        self._given_warnings: set[str] = set()
 
     @cached_property
     def activity(self) -> Activity:
@@ -76,8 +78,14 @@ class BriefView(View):
 
     def _explain_missing_jobs(self, record: Record) -> None:
         """Warn once that jobs pass unseen. A failed job has no line then, since the call that reports it succeeds."""
-        lacks_body = record.kind == "request" and record.topic in JOB_TOPICS and record.body is None
-        is_too_large = record.size > MAX_STORED_BODY_BYTES
-        if lacks_body and not is_too_large and self.explains_missing_jobs:
-            self.explains_missing_jobs = False
-            self.warn("warning: jobs are not shown: that needs the admin role, and --payload on a node of 0.7.0")
+        if record.topic not in JOB_TOPICS or record.body is not None or not self.explains_missing_jobs:
+            return
+        if record.size > MAX_STORED_BODY_BYTES:  # One call can carry the steps of many jobs.
+            warning = "steps of jobs are missing, even of small ones: the flight recorder keeps no body over 64 KiB"
+        elif record.kind == "request":
+            warning = "jobs are not shown: that needs the admin role, and --payload on a node of 0.7.0"
+        else:
+            return
+        if warning not in self._given_warnings:
+            self._given_warnings.add(warning)
+            self.warn(f"warning: {warning}")

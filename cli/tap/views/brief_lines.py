@@ -90,13 +90,16 @@ class BriefLines:
             return {"body": job.data, **binary_field("body", job.data)}, _format_body(format_plain(job.data))
         fields: dict[str, Any] = {}
         rows = [f"    {format_headers(call.request.headers)}"] if call.request.headers else []
+        uncaptured = []
         for record in call.messages:
             if record.kind != "error":
                 line, text = self._view.account_for(record)
                 is_response = record is call.response
                 fields = payload_fields(fields, line) if is_response else payload_fields(line, {})
                 rows += _format_body("= " * is_response + text.strip()) if text.strip() else []
-        return fields, rows
+                if record.body is None and record.size:
+                    uncaptured.append("answer_body" if is_response else "body")
+        return fields | ({"uncaptured": uncaptured} if uncaptured else {}), rows
 
 
 def terminal_width() -> int | None:
@@ -123,5 +126,8 @@ def _format_outcome(entry: Entry) -> str:
     job = entry.job
     if job is None:
         return f"{entry.outcome}, late" if entry.call.is_late else entry.outcome
+    if job.is_retried is None:
+        return f"{job.outcome} ?/?"
     has_attempt = job.is_retried or (job.outcome == "started" and job.attempt > 1)
-    return f"{job.outcome} {job.attempt}/{job.attempts}" if has_attempt else job.outcome
+    text = f"{job.outcome} {job.attempt}/{job.attempts}" if has_attempt else job.outcome
+    return f"{text}, lost a worker" if job.has_lost_worker else text

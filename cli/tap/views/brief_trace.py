@@ -14,6 +14,8 @@ from .trace import Span, TraceView, walk_spans
 class BriefTraceView(TraceView):
     """Prints the tree. If it `folds`, it leaves out routine steps such as replication."""
 
+    prints_losses = True
+
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._output = BriefLines(self, has_reasons=True)

@@ -144,7 +144,8 @@ class TraceView(PairView):
         added = {step.trace for _, step in work.steps if step.is_addition}
         if job := next((step for step in latest.values() if step.trace not in added), None):
             self.warn(one_line(f"warning: the call that added {job.title} is too old, or was not captured"))
-        if unended := [step for step in latest.values() if step.is_retried or step.outcome not in ("done", "failed")]:
+        ends = (("done", False), ("failed", False))
+        if unended := [step for step in latest.values() if (step.outcome, step.is_retried) not in ends]:
             job = unended[0]
             others = f" and {len(unended) - 1} more" if len(unended) > 1 else ""
             command = shlex.join(["covey", "queue", "show", job.queue, job.id])

@@ -89,6 +89,9 @@ class View:
     filters_calls = False
     """Whether it applies the filter itself, to requests together with their responses."""
 
+    prints_losses = False
+    """Whether its data has an object of its own for each gap and each loss of messages."""
+
     max_merge_seconds = 0.0
     """How long live messages wait for a silent node's, to be merged with them by time. 0 means until it fails."""
 
@@ -188,7 +191,7 @@ class View:
         """Report an outage. It is also added to the node's next message and to the summary."""
         self._gaps.append(gap)
         self._unmarked[gap.node] = gap
-        self.warn(gap.text(self.node_names))
+        self._report_loss({"gap": gap.data(self.node_names)}, gap.text(self.node_names))
 
     def report_unreadable_bodies(self, count: int) -> None:
         """Report the messages that a body filter could not be applied to."""
@@ -241,7 +244,7 @@ class View:
 
     def report_unrecorded(self, count: int, at: float) -> None:
         """Report that a recording lacks messages before the time `at`."""
-        self.warn(f"-- {count} messages were not recorded before {format_clock(at)} --")
+        self._report_loss({"lost": count}, f"-- {count} messages were not recorded before {format_clock(at)} --")
 
     def report_missed(self, count: int) -> None:
         """Report lost messages on standard error. In a flood, the counts of a second are added up."""
@@ -249,8 +252,13 @@ class View:
         if self._unreported_losses and time.monotonic() >= self._next_loss_report:
             self._next_loss_report = time.monotonic() + LOSS_INTERVAL_SECONDS
             reason = "this reader was too slow (see --buffer), or a link failed"
-            self.warn(f"-- {self._unreported_losses} matching messages not shown: {reason} --")
-            self._unreported_losses = 0
+            lost, self._unreported_losses = self._unreported_losses, 0
+            self._report_loss({"lost": lost}, f"-- {lost} matching messages not shown: {reason} --")
+
+    def _report_loss(self, data: dict[str, Any], text: str) -> None:
+        self.warn(text)
+        if self.prints_losses and self.stream.output_format != "table":
+            self.stream.line(data, [])
 
     def account_for(self, record: Record) -> tuple[dict[str, Any], str]:
         """Count a message; return it as data, with its body as text if payloads are shown."""

@@ -23,6 +23,7 @@ const outcomeOf = ({ outcome, failed, undelivered, late, attempt, attempts, retr
   badge(outcome, failed ? "bad" : undelivered ? "warn" : tone(outcome)),
   late && badge("late", "warn"),
   (retried || attempt > 1) && muted(` attempt ${attempt}`, retried ? ` of ${attempts}` : ""),
+  retried === null && muted(" attempt unknown"),
 ];
 
 /** A call, an event or a step of a job, as `covey tap --brief` has it. A trace gives its own `time`, `depth` and `bodies`. */

@@ -199,6 +199,13 @@ def test_losses_reach_standard_error_with_json(covey: Any, bus: Any) -> None:
     assert "dropped 7 messages" in covey("tap").stderr
 
 
+def test_json_has_objects_for_losses_and_marks_uncaptured_bodies(covey: Any, bus: Any) -> None:
+    request, reply = call(1, time.time(), "till@1", "shop", "order", "abc", "reply")
+    FakeTap([request | {"lost": 7, "body": None, "size": 70_000}, reply], dropped=7).put_on(bus)
+    loss, entry, _ = read_objects(covey, "--payload")
+    assert loss == {"lost": 7} and entry["uncaptured"] == ["body"] and "answer_body" in entry
+
+
 def test_a_recording_is_cut_by_time(covey: Any, tmp_path: Path) -> None:
     period = ["--since", "2023-11-14T22:13:22Z", "--until", "2023-11-14T22:13:22.5Z"]
     assert covey("tap", "read", record_traffic(tmp_path, 0), "--brief", *period).stdout.endswith("Showed 2 calls.\n")

@@ -90,6 +90,8 @@ def test_filters_select_and_count_exactly(words: list[str], ids: list[int], file
         (['topic =~ "app"'], '"*app*"'),
         (['source =~ ".*client"'], "regular expression"),
         (["failed"], 'outcome == "failed"'),
+        (['outcome == "faild"'], 'did you mean "failed"?'),
+        (['outcome in ["bad"]'], "use an error's code, or ok, waiting"),
         (["--topic", "app.%"], 'try "app.*"'),
     ],
 )

@@ -12,6 +12,7 @@ from covey.cli.tap.sources import capture
 from covey.errors import NotFound, Unreachable
 from support.bus.fake_tap import FakeTap, lines, record
 from support.bus.samples import NAMES, node_row
+from support.nodes.output_schema import check
 
 LINK_DOWN = Unreachable("no link")
 
@@ -46,6 +47,14 @@ def test_a_tap_is_resumed_after_a_link_failure(nodes: Any, covey: Any) -> None:
     assert "gap" not in first and second["gap"]["node_name"] == "n3"
     assert (second["gap"]["node"], second["gap"]["counted"], second["gap"]["reason"]) == (2, True, LINK_DOWN.code)
     assert result.stderr.count("reconnecting") == result.stderr.count("gap on node n3") == 1
+
+
+def test_the_brief_view_has_an_object_for_a_gap(nodes: Any, covey: Any) -> None:
+    nodes[1]["next"] = [None, LINK_DOWN]
+    words = ["tap", "--node", "all", "--brief", "-o", "json"]
+    result = covey(*words)
+    check(words, result.stdout)
+    assert [line["gap"]["node_name"] for line in lines(result)[0] if "type" not in line] == ["n3"]
 
 
 def test_a_tap_that_expired_meanwhile_is_replaced(nodes: Any, covey: Any) -> None:

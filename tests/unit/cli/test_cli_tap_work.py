@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from covey.errors import NotFound
 from msgspec.structs import replace
 from support.bus.fake_tap import lines, record
 from support.bus.samples import tap_state
+from support.nodes.output_schema import check
 
 ERROR = {"code": "core.not_found", "message": "no account"}
 SHOP, WORKER = "shop@1", "worker@2"
@@ -32,6 +34,7 @@ class Traffic:
         self.records: list[Record] = []
         self._directory = directory
         self._numbers = itertools.count(1)
+        self._claims: dict[str, int] = {}
 
     def call(self, caller: str, topic: str, cause: str, body: Any = None, result: Any = None, id: int = 0) -> None:
         service, node = topic.partition(".")[0], int(caller[-1])
@@ -46,11 +49,13 @@ class Traffic:
     def put(self, caller: str, cause: str, id: str) -> None:
         self.call(caller, "covey-queue.put", cause, {"queue": "q", "id": id}, {"id": id, "created": True})
 
-    def exchange(self, start: str = "", done: str = "", fail: str = "", attempt: int = 1) -> None:
-        """Each letter is a job."""
-        outcomes = [{"id": id, "claim": 1} | ({"error": ERROR} if id in fail else {}) for id in done + fail]
-        job = {"claim": 1, "body": None, "headers": {}, "attempt": attempt, "attempts": 2, "timeout": None}
-        result = {"jobs": [job | {"id": id} for id in start], "lost": []}
+    def exchange(self, start: str = "", done: str = "", fail: str = "", attempt: int = 1, **fields: Any) -> None:
+        """Each letter is a job. `fields` are added to those that start."""
+        outcomes = [{"id": id, "claim": self._claims[id]} for id in done + fail]
+        outcomes = [each | {"error": ERROR} if each["id"] in fail else each for each in outcomes]
+        self._claims |= dict.fromkeys(start, attempt)
+        job = {"claim": attempt, "body": None, "headers": {}, "attempt": attempt, "attempts": 2, "timeout": None}
+        result = {"jobs": [job | fields | {"id": id} for id in start], "lost": []}
         cause = f"{WORKER}#{next(self._numbers)}"
         self.call(WORKER, "covey-queue.exchange", cause, {"queue": "q", "outcomes": outcomes}, result)
 
@@ -140,6 +145,34 @@ def test_a_failure_is_shown_although_the_next_jobs_were_too_large(covey: Any, or
     assert trace(covey, orders, "order")[0] == TREE
 
 
+def test_a_failure_is_not_final_if_a_large_job_hid_its_start(covey: Any, orders: Traffic) -> None:
+    orders.records[-5] = replace(orders.records[-5], body=None, size=10**5)
+    words = ["tap", "read", orders.save(), "--topic", "job b", "--kind", "error", "--brief"]
+    result = covey(*words)
+    assert re.findall(r"failed \S+", result.stdout) == ["failed 1/2", "failed ?/?"]
+    assert result.stderr.count("steps of jobs are missing") == 1
+    result = covey(*words, "-o", "json")
+    check([*words, "-o", "json"], result.stdout)
+    assert [line["retried"] for line in lines(result)[0]] == [True, None]
+    assert "covey queue show q b" in covey(*words[:3], "--trace", "order").stderr
+
+
+def test_a_failure_is_not_matched_with_an_earlier_attempt(covey: Any, orders: Traffic) -> None:
+    orders.records[-6] = replace(orders.records[-6], body=None, size=10**5)
+    shown, _ = lines(covey("tap", "read", orders.save(), "--topic", "job b", 'outcome == "failed"'))
+    assert [(line.get("attempt"), line["retried"]) for line in shown] == [(None, None)]
+
+
+def test_a_start_says_that_the_job_has_lost_a_worker(covey: Any, traffic: Traffic) -> None:
+    traffic.exchange(start="a")
+    traffic.exchange(start="a", attempt=2, has_lost_worker=True)
+    traffic.exchange(done="a")
+    file = traffic.save()
+    assert "started 2/2, lost a worker" in covey("tap", "read", file, "--brief").stdout
+    shown, _ = lines(covey("tap", "read", file, "--brief", "-o", "json"))
+    assert [line.get("lost_worker") for line in shown] == [None, True, None]
+
+
 def test_a_job_that_adds_itself_again_makes_a_chain_of_any_length(covey: Any, traffic: Traffic) -> None:
     traffic.put(SHOP, "order", "a")
     for _ in range(550):
@@ -161,12 +194,20 @@ def test_only_the_work_outlasts_the_backlog(orders: Traffic, monkeypatch: pytest
     assert len(unrelated._older + unrelated._recent) <= 20
 
 
-def test_a_message_is_selected_by_its_outcome(covey: Any, traffic: Traffic) -> None:
+def test_a_filter_on_the_outcome_gives_a_pipe_the_brief_view(covey: Any, traffic: Traffic) -> None:
     event = {"kind": "event", "destination": "", "topic": "app.x"}
     traffic.records += [Record(**record(0, **event, undelivered=reason)) for reason in ("", "no subscriber")]
     traffic.call(SHOP, "stock.count", "order")
-    shown, _ = lines(covey("tap", "read", traffic.save(), 'outcome in ["no subscriber", "ok"]'))
-    assert [(line["kind"], line.get("undelivered")) for line in shown] == [("event", "no subscriber"), ("reply", None)]
+    traffic.exchange(start="a", attempt=2)
+    traffic.exchange(fail="a")
+    event, call, job = lines(covey("tap", "read", traffic.save(), 'outcome in ["no subscriber", "ok", "failed"]'))[0]
+    assert (event["outcome"], call["what"], job["retried"]) == ("no subscriber", "count", False)
+
+
+@pytest.mark.parametrize("option", ["--wide", "--write"])
+def test_single_messages_cannot_be_selected_by_outcome(covey: Any, option: str, tmp_path: Path) -> None:
+    result = covey("tap", 'outcome == "failed"', option, *[str(tmp_path / "a.pcapng")] * (option == "--write"))
+    assert result.exit_code == 2 and f"cannot be used with {option}" in result.stderr
 
 
 @pytest.mark.parametrize("trusted", [True, False])
