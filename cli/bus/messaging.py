@@ -159,6 +159,7 @@ def publish(topic: str, value: str | None, as_json: bool, durable: bool, event_i
 
     async def send(session: Session) -> Any:
         from ...bus.rpc.typed.interface import ping
+        from ...components.client.operations.waiting import polling
 
         if not as_json and _looks_like_json(body):
             session.warnings.append(
@@ -172,7 +173,8 @@ def publish(topic: str, value: str | None, as_json: bool, durable: bool, event_i
             await publish_durably(session, topic, body, event_id)
         else:
             await session.bus.publish(topic, body)
-        await ping(session, "bus")  # A rejection would arrive before this response.
+        with polling(session.bus):
+            await ping(session, "bus")  # A rejection would arrive before this response.
         if rejections:
             raise rejections[0]
         return {"topic": topic}

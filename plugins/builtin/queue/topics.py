@@ -24,7 +24,8 @@ class ReservedNames:
         """Return the names, from the broker unless they are recent."""
         now = asyncio.get_running_loop().time()
         if now >= self._expiry:
-            self._names = await self._bus.call_as(frozenset[str], "bus", "reserved")
+            with covey.polling(self._bus):  # It is no part of the trace that happens to find the names expired.
+                self._names = await self._bus.call_as(frozenset[str], "bus", "reserved")
             self._expiry = now + RESERVED_CACHE_SECONDS
         return self._names
 

@@ -40,6 +40,8 @@ async def test_headers_are_traced_recorded_and_replayed_but_not_bundled(folder: 
         assert "has nothing older" in (await asyncio.to_thread(run_covey, words, dict(os.environ))).err
 
         await covey("publish", "app.mode", "night", "--header", "tenant=acme=1")
+        listed = await asyncio.to_thread(run_covey, [*words[:3], "--last", "1m", "--brief"], dict(os.environ))
+        assert " app.mode " in listed.out and listed.out.count(" ping ") == 1  # That of `covey call`.
         assert (await covey("subscribe", "app.mode", "--count", "1"))["headers"] == {"tenant": "acme=1"}
         await covey("tap", "snap", f"{folder}/a.pcapng")
         await covey("tap", "play", f"{folder}/a.pcapng", "-s", '"tenant" in headers', "--into", "1")
