@@ -39,6 +39,7 @@ MAX_TIME = 253_370_764_800
 
 _LENGTH_BYTES = 2
 _UNDELIVERED = "undelivered: "  # It begins the comment of an event that reached nobody.
+_RETAINED = "retained"  # In `request_ids`, it marks a captured copy of a retained event.
 
 
 class _Field(msgspec.Struct):
@@ -172,6 +173,7 @@ class Segments:
         """Write a record as one packet: the length of the envelope, an envelope for this item alone, and the body."""
         if record.node not in self._interfaces:  # The node was unreachable when the segment began.
             self._add_interface(record.node)
+        mark = _RETAINED if record.retained else ROUTINE_MARK if record.declared_routine else ""
         envelope_frame = codec.encode_envelope(
             Envelope(
                 Kind[record.kind.upper()],
@@ -183,7 +185,7 @@ class Segments:
                 compressed=record.compressed,
                 welcome=is_metadata,  # In a recording, the flag of retained events marks metadata.
                 causes=(record.cause,) if record.cause else (),
-                request_ids=(ROUTINE_MARK,) if record.declared_routine else (),
+                request_ids=(mark,) if mark else (),
                 headers=(record.headers,) if record.headers else (),
             )
         )
@@ -259,6 +261,7 @@ def _decode_packet(packet: pcapng.Packet, node: int) -> RecordedMessage | None:
     )
     if envelope.request_ids == (ROUTINE_MARK,):  # In a recording, requests have the mark too.
         message.routine_topics = {envelope.topic}
+    message.is_retained = envelope.request_ids == (_RETAINED,)
     if packet.comment.startswith(_UNDELIVERED):
         message.undelivered = packet.comment.removeprefix(_UNDELIVERED)
     return RecordedMessage(message, packet.lost, envelope.welcome)

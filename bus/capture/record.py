@@ -32,6 +32,7 @@ class Record(msgspec.Struct, frozen=True):
     `undelivered` says why an event reached nobody. `error` has an error's code, and for an admin its message and hint.
     `headers` are as confidential as the body, and are empty for a reader who does not get bodies.
     `declared_routine` tells that the provider has declared the method as routine.
+    `retained` marks the copy of an earlier event, for a new subscriber or a restarted broker.
     """
 
     at: float
@@ -52,6 +53,7 @@ class Record(msgspec.Struct, frozen=True):
     error: dict[str, str] | None = None
     headers: dict[str, str] = {}
     declared_routine: bool = False
+    retained: bool = False
 
     @property
     def is_routine(self) -> bool:
@@ -134,6 +136,7 @@ class CapturedMessage:
         self.body = body
         self.size = size
         self.undelivered = undelivered
+        self.is_retained = envelope.welcome
         self.memory_bytes = decoded_size(envelope.headers) + (0 if body is None else len(body))
         self.count = envelope.count if 0 < envelope.count <= codec.MAX_BATCH_ITEMS else 1
 
@@ -194,6 +197,7 @@ class CapturedMessage:
                     undelivered=self.undelivered,
                     headers=envelope.item_headers(index) if has_headers else {},
                     declared_routine=topic in self.routine_topics,
+                    retained=kind is Kind.EVENT and self.is_retained,
                 )
             )
         return records

@@ -108,7 +108,7 @@ class Activity:
                 self._show_call(call, jobs)
 
     def _show_call(self, call: Call, jobs: list[JobStep]) -> None:
-        sender = self.processes.label(call.request.source)
+        sender = self.processes.likely_label(call.request.source)
         for entry in filter(self._is_wanted, (Entry(call, sender, job) for job in jobs)):
             self.show(entry)
         if jobs and self.hides_routine:  # With --routine, or a filter on its real topic, their call is shown too.

@@ -90,6 +90,8 @@ class Calls:
 
     def take(self, record: Record) -> Call | None:
         """Return the call that a message begins or ends, or None if it adds nothing."""
+        if record.retained:  # It was published earlier.
+            return None
         if not _has_callers_id(record):
             return self._take_without_id(record)
         is_response = record.kind in ("reply", "error")

@@ -55,6 +55,7 @@ class Processes:
         self._services: Recent[str, set[str]] = Recent()  # By process.
         self._providers: Recent[str, str] = Recent()  # The latest of each service.
         self._components: Recent[str, None] = Recent()  # The clients with the role `component`, as an ordered set.
+        self._inferred: Recent[str, set[str]] = Recent()  # Services by client. None are inferred if a status has it.
 
     def add_status(self, node: int, status: BrokerStatus) -> None:
         """Learn from a broker's `bus.status`.
@@ -64,6 +65,7 @@ class Processes:
         """
         providers: dict[int, list[str]] = {}
         for client in status.parties:
+            self._inferred[f"{client.name}@{node}"] = set()
             if client.role == "component":
                 self._components[f"{client.name}@{node}"] = None
             if names := _list_names(client):
@@ -89,6 +91,26 @@ class Processes:
             services.add(service)
         self._services[process] = services
         self._providers[service] = process
+
+    def infer(self, client: str, services: set[str]) -> None:
+        """Note the services of a client's process as its traces suggest them, unless more is known."""
+        if services and self.is_unidentified(client):
+            self._inferred[client] = set(services)
+
+    def is_unidentified(self, client: str) -> bool:
+        """Whether a client may belong to any program."""
+        is_known = client in self._inferred or self.provides(client)
+        return not is_known and bool(_ASSIGNED_NAME.fullmatch(client.partition("@")[0]))
+
+    def likely_services(self, client: str) -> set[str]:
+        """Return the known services of a client's process, or else the inferred ones."""
+        return self.provides(client) or self._inferred.get(client, set())
+
+    def likely_label(self, client: str) -> str:
+        """Like `label`, but also with an inferred name. Only the brief view shows those."""
+        if self.provides(client) or not (services := self.likely_services(client)):
+            return self.label(client)
+        return f"{'+'.join(sorted(services))}@{client.partition('@')[2]}"
 
     def process_of(self, client: str) -> str:
         return self._processes.get(client, client)
@@ -118,7 +140,7 @@ class Processes:
     def all_names(self, client: str) -> set[str]:
         """Return the names, without a node, under which a client may be shown."""
         names = {client.partition("@")[0], self.process_of(client).partition("@")[0]}
-        return names if names.intersection(COMPONENTS) else names | self.provides(client)
+        return names if names.intersection(COMPONENTS) else names | self.likely_services(client)
 
     def clients_named(self, pattern: str) -> list[str]:
         """Return the known clients that have chosen a name, and have any name that matches a shell pattern."""
@@ -134,7 +156,7 @@ class Processes:
 
     def is_unnamed_handler(self, record: Record) -> bool:
         """Whether a message's sender continues another client's trace, but is not known to provide a service."""
-        if record.kind not in ("request", "event") or not record.cause or self.provides(record.source):
+        if record.kind not in ("request", "event") or not record.cause or self.likely_services(record.source):
             return False
         has_begun_trace = record.cause.startswith((f"{record.source}#", POLL_PREFIX, JOB_TRACE_PREFIX))
         return not (has_begun_trace or self.is_component(record.source))

@@ -398,6 +398,7 @@ class Capture:
         if not self.view.summary.matched:
             self.view.report_recent_starts()
         self.view.end()
+        self.view.report_unidentified_senders()
         if dropped := self.view.summary.dropped:
             self.view.warn(f"warning: the output is incomplete: the tap has dropped {format_count(dropped, 'message')}")
 

@@ -206,6 +206,7 @@ class _Reader:
             tap.add_counts(view.summary)
         view.report_unreadable_bodies(sum(tap.selection.unreadable for tap in self._taps.values()))
         view.end()
+        view.report_unidentified_senders()
         if self._lost:
             view.warn(f"warning: {self._lost} messages are missing: the recorder was too slow or reached its limit")
 

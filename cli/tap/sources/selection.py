@@ -16,9 +16,12 @@ import msgspec
 from ....bus.capture.record import CapturedMessage, Record
 from ....bus.capture.tap import MAX_AWAITED_REQUESTS, Matcher, TapOptions, is_sampled_out
 from ....config.expressions.expression import parse
+from ....config.utilities.routine import JOB_TRACE_PREFIX
 from ..filtering.broker_filter import BrokerFilter
 from ..filtering.criteria import Criteria
-from ..filtering.filters import reads_payload
+from ..filtering.filters import fields_of, reads_payload
+from ..model.handlers import Handlers
+from ..model.jobs import EXCHANGE
 from ..model.open_requests import OpenRequests, request_key
 from ..model.recent import Recent
 from ..model.shown_names import ShownNames
@@ -40,20 +43,27 @@ class NameWait:
         self._view = view
         self._seconds = seconds
         self._open_requests = OpenRequests(view.processes)
+        self._handlers = Handlers(view.processes)
         self._awaited: dict[str, float] = {}  # By client, the time until which its messages are held.
 
     def take(self, records: list[Record], now: float) -> list[Record]:
         """Add the messages up to `now`, and return those that are ready, in order."""
         for record in records:
             self._open_requests.take(record)
+            self._handlers.take(record)
         for record in records:
-            if record.source not in self._awaited and self._view.processes.is_unnamed_handler(record):
+            if record.source not in self._awaited and self._lacks_name(record):
                 self._await_name(record.source, max(record.at, now))
         self.held += records
         ready = []
         while self.held and not self._must_wait(self.held[0], now):
             ready.append(self.held.popleft())
         return ready
+
+    def _lacks_name(self, record: Record) -> bool:
+        processes = self._view.processes
+        is_workers = (record.topic == EXCHANGE and not record.is_routine) or record.cause.startswith(JOB_TRACE_PREFIX)
+        return processes.is_unnamed_handler(record) or (is_workers and processes.is_unidentified(record.source))
 
     def _await_name(self, client: str, now: float) -> None:
         if len(self._awaited) >= MAX_HELD_MESSAGES:
@@ -62,7 +72,7 @@ class NameWait:
         self._view.request_status(client)
 
     def _must_wait(self, record: Record, now: float) -> bool:
-        if len(self.held) > MAX_HELD_MESSAGES or not self._view.processes.is_unnamed_handler(record):
+        if len(self.held) > MAX_HELD_MESSAGES or not self._lacks_name(record):
             return False
         return now < self._awaited.get(record.source, 0.0)
 
@@ -78,6 +88,7 @@ class Selection:
         self.upstream = dict(arguments)
         self.names_programs = False
         """Whether the filter depends on which client provides which service."""
+        self._names_senders = False
         self._view = view
         self._is_live = is_live
         self._filter: str = arguments.get("filter", "")
@@ -96,6 +107,7 @@ class Selection:
         view = self._view
         broker_filter = BrokerFilter(self._filter, view.node_names.names)
         self.names_programs = broker_filter.names_programs
+        self._names_senders = self.names_programs and "source" in fields_of(parse(self._filter))
         self._set_upstream_filter(broker_filter)
         if reads_payload(parse(self._filter)):
             self.upstream["payload"] = True
@@ -134,6 +146,8 @@ class Selection:
         """
         if self._name_wait:
             records = self._name_wait.take(records, now)
+        for record in records if self._names_senders else ():
+            self._view.note_sender(record)
         if not self.active and self._view.window.is_unlimited:
             return records
         selected = []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import sys
 import textwrap
@@ -25,6 +26,7 @@ MAX_PAYLOAD_ROWS = 10
 MAX_PAYLOAD_CHARACTERS = 1000
 """The limits for the text of one body. Data has it whole."""
 
+_KEY = re.compile(r"(#[0-9a-f]{8})[0-9a-f]{56}$")
 _NOUNS = {"call": "call", "event": "event", "job": "job step"}
 
 
@@ -67,11 +69,11 @@ class BriefLines:
         self._view.stream.line(line, _wrap(self._view.summary.sentence(clauses), ""))
 
     def _shorten(self, address: str) -> str:
-        """Return an address with its node's name, or without a node if that is the view's home."""
+        """Return an address with its node's name, or without a node if that is the view's home. A key is cut."""
         name, _, node = address.partition("@")
         home = self._view.home_node
         is_at_home = node in (str(home), self._view.node_names.names.get(home))
-        return name if is_at_home else self._view.node_names.address(address)
+        return name if is_at_home else self._view.node_names.address(_KEY.sub(r"\1…", address))
 
     def _format_reason(self, entry: Entry) -> list[str]:
         if not self._has_reasons:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from ....bus.capture.record import Record
 from ..model.calls import Call
 from ..model.entries import Entry
+from ..model.handlers import Handlers
 from ..model.routine import is_routine
 from .brief_lines import BriefLines
 from .trace import Span, TraceView, walk_spans
@@ -20,6 +22,14 @@ class BriefTraceView(TraceView):
         super().__init__(*args, **kwargs)
         self._output = BriefLines(self, has_reasons=True)
         self._folded = 0
+        self._handlers = Handlers(self.processes)
+
+    def take(self, record: Record) -> None:
+        self._handlers.take(record)
+        if record.retained:
+            self.report_missed(record.lost)
+        else:
+            super().take(record)
 
     def print_tree(self, roots: list[Span]) -> None:
         is_all_routine = all(is_routine(root.first) and not root.job for root in roots)
@@ -28,7 +38,7 @@ class BriefTraceView(TraceView):
             if self.folds and not is_all_routine and not span.job and is_routine(span.response or span.first):
                 self._folded += 1
             else:
-                self._output.print(Entry(call, self.processes.label(call.request.source), span.job), depth)
+                self._output.print(Entry(call, self.processes.likely_label(call.request.source), span.job), depth)
 
     def print_summary(self) -> None:
         self._output.print_summary(self._folded)

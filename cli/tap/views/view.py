@@ -125,6 +125,7 @@ class View:
         self._unmarked: dict[int, Gap] = {}  # By node, the gap to mark on its next message.
         self._next_class_fetch = self._next_status_fetch = self._next_loss_report = 0.0
         self._unreported_losses = 0
+        self._unidentified_sender = ""
 
     @property
     def found_nothing(self) -> bool:
@@ -197,6 +198,16 @@ class View:
         """Report the messages that a body filter could not be applied to."""
         if count:
             self.warn(f"warning: {count} messages did not match because their body was not captured or is malformed")
+
+    def note_sender(self, record: Record) -> None:
+        """Remember a sender that a filter on a program's name cannot judge."""
+        if self.processes.is_unidentified(record.source) and record.at in self.window and not record.is_routine:
+            self._unidentified_sender = record.source
+
+    def report_unidentified_senders(self) -> None:
+        if sender := self._unidentified_sender:
+            example = one_line(self.node_names.address(sender))
+            self.warn(f"warning: the filter may miss messages: the tap cannot name some senders, such as {example}")
 
     def report_short_history(self, node: str, periods: RecordedPeriods) -> None:
         """Report that a flight recorder has evicted some of the messages that were asked for."""
