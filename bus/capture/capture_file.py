@@ -173,7 +173,9 @@ class Segments:
         """Write a record as one packet: the length of the envelope, an envelope for this item alone, and the body."""
         if record.node not in self._interfaces:  # The node was unreachable when the segment began.
             self._add_interface(record.node)
-        mark = _RETAINED if record.retained else ROUTINE_MARK if record.declared_routine else ""
+        mark = ROUTINE_MARK if record.declared_routine else ""
+        if record.retained:
+            mark = _RETAINED
         envelope_frame = codec.encode_envelope(
             Envelope(
                 Kind[record.kind.upper()],

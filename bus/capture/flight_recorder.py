@@ -134,7 +134,8 @@ class Recorder:
         if envelope.abouts or len(causes) > 1:
             is_routine = self._is_routine_batch(envelope, source)
         else:  # A missing trace id would begin with the caller's address.
-            cause = causes[0] if causes else envelope.destination if envelope.kind in RESPONSE_KINDS else source
+            caller = envelope.destination if envelope.kind in RESPONSE_KINDS else source
+            cause = causes[0] if causes else caller
             is_routine = cause.startswith(routine_causes(envelope.topic)) or envelope.topic in self._declared
         ring = self._users
         if is_routine:

@@ -102,7 +102,8 @@ class TapOptions:
             view.hides_routine = not self.asks_for_routine
         else:
             view = (PairView if self.pairs else View)(stream, self.payload, self.count)
-        view.slower, view.hides_topic = self.slower or 0.0, self._hides_topic
+        view.slower = self.slower or 0.0
+        view.hides_topic = self._hides_topic
         return view
 
     def _hides_topic(self, topic: str) -> bool:
@@ -168,15 +169,16 @@ def with_tap_options(function: Callable[..., int]) -> Callable[..., int]:
 
 
 def _refuse_conflicts(options: TapOptions, kinds: Sequence[str]) -> None:
-    pairing = "--pairs" if options.pairs else "--slower" if options.slower is not None else ""
-    if pairing and (unpaired := [name for name in kinds if name != "request"]):
+    is_pairing = options.pairs or options.slower is not None
+    pairing = "--pairs" if options.pairs else "--slower"
+    if is_pairing and (unpaired := [name for name in kinds if name != "request"]):
         hint = f"{pairing} matches requests and adds their responses"
         raise click.UsageError(f"{pairing} cannot be used with --kind {unpaired[0]}: {hint}")
     if options.long_polls and options.slower is None:
         raise click.UsageError("--long-polls requires --slower")
     if options.trace == "":
         raise click.UsageError("--trace requires a trace id: see the end of a line of `covey tap`, or the log")
-    if pairing and options.trace is not None:
+    if is_pairing and options.trace is not None:
         raise click.UsageError(f"{pairing} and --trace cannot be used together; a trace has the responses")
 
 

@@ -76,7 +76,8 @@ class Work:
         if self._recent_bytes > BACKLOG_BYTES:
             related = set(map(id, self.select().records))
             self._older = [each for each in self._older if id(each) in related] + self._recent
-            self._recent, self._recent_bytes = [], 0
+            self._recent = []
+            self._recent_bytes = 0
 
     def select(self) -> Selected:
         """Return the trace, all that has followed from it, and for a job's trace also what has led to it."""

@@ -193,7 +193,8 @@ class Dispatcher:
         changes = self._machine.table.take_changes() | self._offers.list_lapsed(now)
         subscription_changes = self._machine.table.subscriptions.take_changes()
         self._empty_lanes()
-        self._committing, self._uncommitted = self._uncommitted, []
+        self._committing = self._uncommitted
+        self._uncommitted = []
         offers = self._wake_polls(changes)
         self._offers.note_commit(changes, offers, now)
         if subscription_changes:
