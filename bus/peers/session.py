@@ -2,7 +2,7 @@
 
 ZeroMQ silently loses messages in flight when a connection breaks. So each side numbers its messages, keeps them until
 they are acknowledged, and resends them on the next connection. An acknowledgement means that the other broker has the
-message, not that a client has read it. docs/reference/wire.md has the format.
+message, not that a client has read it. docs/reference/wire.md has the frames' layout.
 
 A session is *paced* if both sides support that. It then numbers and sends only as much as its `Pacer` allows, and cuts
 large messages into pieces. The rest waits in its `Backlog`, which decides the order. Acknowledgements make room, so
