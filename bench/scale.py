@@ -87,6 +87,8 @@ def read_view(directory: Path, node: int = 1) -> tuple[int, set[int]]:
             return await bus.call("liveness", "status", timeout=30)
 
     status = asyncio.run(call())
+    if status["view"] is None:  # The node is rejoining.
+        return 0, set()
     members = status["view"]["members"] if status["quorate"] else []
     return int(status["view"]["id"][1]), {member["number"] for member in members if member["state"] == "online"}
 
