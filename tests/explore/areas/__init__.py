@@ -1,4 +1,8 @@
-"""The steps and the promises, by part of the product. A new feature extends an area or adds one to `AREAS`."""
+"""The steps and the promises, by part of the product. A new feature extends an area or adds one to `AREAS`.
+
+A step is a method with `@step`. It describes what people do, not one known failure.
+Check a promise in the area's `check`, or in `unsettled` if it need only hold in the end.
+"""
 
 from .actors import Actors
 from .alerts import Alerts
