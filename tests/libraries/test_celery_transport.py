@@ -97,6 +97,10 @@ def wait_for_counts(bus, queue, **expected):
     block_until(lambda: expected.items() <= bus.queue(queue).count().items(), f"{expected} in {queue}")
 
 
+def list_failing(bus, queue):
+    return bus.call("covey-queue", "jobs", queue=queue, failing=True)["jobs"]
+
+
 def test_a_message_is_held_until_it_is_acknowledged_and_then_marked_if_it_comes_again(open_connection, bus, name):
     send(open_connection(), name, 1)
     first = Receiver(open_connection(), name)
@@ -114,12 +118,17 @@ def test_a_message_is_held_until_it_is_acknowledged_and_then_marked_if_it_comes_
     assert bus.queue(name).count() == {"ready": 0, "delayed": 0, "running": 0, "failed": 0, "done": 1}
 
 
-def test_a_message_can_be_returned_more_often_than_a_job_has_attempts_by_default(open_connection, name):
+def test_a_message_can_be_returned_many_times_and_keeps_failing_only_if_it_is_rejected(open_connection, bus, name):
     send(open_connection(), name, 1)
     receiver = Receiver(open_connection(), name)
-    for _ in range(7):
-        receiver.get().requeue()
-    assert receiver.get().payload == 1
+    message = receiver.get()
+    for _ in range(7):  # More than a job's attempts by default.
+        receiver.consumer.recover(requeue=True)  # As at a shutdown or a reconnection.
+        message = receiver.get()
+        assert not list_failing(bus, name)
+    message.requeue()  # As when the task's process has died.
+    block_until(lambda: list_failing(bus, name), "a failing job")
+    wait_for_counts(bus, name, delayed=1, failed=0)
 
 
 def test_the_prefetch_count_covers_all_queues_and_can_change(open_connection, bus, name, monkeypatch):

@@ -33,15 +33,23 @@ class Delivery:
     """A message as kombu represents it. A job's handler waits for `outcome`: None, or the error that it must raise."""
 
     message: dict[str, Any]
-    outcome: asyncio.Future[covey.Retry | None] | None = None
+    outcome: asyncio.Future[covey.CoveyError | None] | None = None
 
-    def settle(self, *, requeue: bool) -> None:
-        """End the job, or return it to the queue. Any thread may call this."""
+    def settle(self, *, requeue: bool, is_to_blame: bool = False) -> None:
+        """End the job, or return it to the queue. Any thread may call this.
+
+        If the task is to blame for its return, the attempt fails: the queue delays the job, and reports it if it keeps
+        failing. `Retry` does neither.
+        """
+        error: covey.CoveyError | None = None
+        if requeue and is_to_blame:
+            error = covey.Refused("Celery has rejected the task: its process died, it timed out, or it raised Reject")
+        elif requeue:
+            error = covey.Retry("Celery has returned the task", after=0)
         if self.outcome:
-            error = covey.Retry("Celery has returned the task", after=0) if requeue else None
             self.outcome.get_loop().call_soon_threadsafe(self.resolve, error)
 
-    def resolve(self, error: covey.Retry | None) -> None:
+    def resolve(self, error: covey.CoveyError | None) -> None:
         """End the handler's wait, unless the worker has lost the job. Only the event loop may call this."""
         if self.outcome and not self.outcome.done():
             self.outcome.set_result(error)
@@ -188,7 +196,7 @@ class Inbox:
         if not self.slots:
             raise _make_busy_error()
         message["properties"]["delivery_info"]["redelivered"] = job.redelivered
-        outcome: asyncio.Future[covey.Retry | None] = self._loop.create_future()
+        outcome: asyncio.Future[covey.CoveyError | None] = self._loop.create_future()
         delivery = Delivery(message, outcome)
         self._waiting.append(delivery)
         self._wake()

@@ -216,15 +216,15 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         self.basic_reject(delivery_tag, requeue=False)
 
-    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+    def basic_reject(self, delivery_tag: str, requeue: bool = False, *, is_to_blame: bool = True) -> None:
         if delivery := self.unacknowledged.pop(delivery_tag, None):
-            delivery.settle(requeue=requeue)
+            delivery.settle(requeue=requeue, is_to_blame=is_to_blame)
             self.qos.ack(delivery_tag)
             self._transport.bell.ring()  # There is room for another message.
 
     def basic_recover(self, requeue: bool = False) -> None:
         for tag in list(self.unacknowledged):
-            self.basic_reject(tag, requeue=True)
+            self.basic_reject(tag, requeue=True, is_to_blame=False)
 
     def close(self) -> None:
         for tag, consumer in list(self._transport.consumers.items()):
