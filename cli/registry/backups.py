@@ -14,7 +14,7 @@ from ..core.output import Block, Table, print_note, print_warning
 from ..core.session import Session, print_local_result, run_query
 
 if TYPE_CHECKING:
-    from ...components.management.backups.interface import BackupDirectory, NodeReport, ScheduleReport
+    from ...components.management.backups.interface import BackupDirectory, BackupFile, NodeReport, ScheduleReport
 
 
 @standalone_command("backups", examples=["covey registry backups", "covey registry backups /var/backups/covey"])
@@ -31,7 +31,9 @@ def backups(directory: Path | None) -> int:
     from ...components.management.backups.files import list_directory
     from ...components.management.backups.interface import BackupDirectory
 
-    return print_local_result(BackupDirectory(*list_directory(directory)), _render_directory)
+    files, unreadable = list_directory(directory)
+    _warn_of_newer_unscheduled(directory, files[0] if files else None)
+    return print_local_result(BackupDirectory(files, unreadable), _render_directory)
 
 
 async def _list_schedules(session: Session) -> list[ScheduleReport]:
@@ -76,6 +78,17 @@ def _render_directory(data: BackupDirectory) -> list[Block]:
     return [table, *(f"damaged or unreadable: {path}" for path in data.unreadable)]
 
 
+def _warn_of_newer_unscheduled(directory: Path, scheduled: BackupFile | None) -> None:
+    from ...components.management.backups.files import find_newer_unscheduled
+
+    for path, header in find_newer_unscheduled(directory, scheduled).items():
+        reason = "newer, but not a scheduled backup" if scheduled else "not a scheduled backup"
+        print_warning(
+            f"skipping {path} ({header.cluster_name} at revision {header.revision}), which is {reason}; "
+            "to restore it, pass it instead of the directory"
+        )
+
+
 def read_newest(directory: Path) -> tuple[str, Any]:
     """Return the path and content of the newest intact scheduled backup. Raises Ambiguous or BackupDamaged."""
     from ...components.management.backups.files import list_directory
@@ -99,6 +112,8 @@ def read_newest(directory: Path) -> tuple[str, Any]:
         except BackupDamaged as error:
             print_warning(f"{error.message}; skipping it")
         else:
+            _warn_of_newer_unscheduled(directory, file)
             print_note(f"using {file.file}")
             return file.file, backup
+    _warn_of_newer_unscheduled(directory, None)
     raise BackupDamaged(f"{directory} has no intact scheduled backup", "pass a file, or look on another node")

@@ -101,6 +101,27 @@ def list_directory(directory: Path) -> tuple[list[BackupFile], list[str]]:
     return files, [path for path, file in described.items() if file is None]
 
 
+def find_newer_unscheduled(directory: Path, scheduled: BackupFile | None) -> dict[Path, administration.BackupHeader]:
+    """Return the backups that `list_directory` omits because of their names, if they are newer than `scheduled`."""
+    newer = {}
+    for path in sorted(directory.iterdir()):
+        if _FILE_NAME.fullmatch(path.name) or _TEMPORARY_NAME.fullmatch(path.name):
+            continue
+        with suppress(BackupDamaged, OSError):
+            if path.is_file():
+                with path.open("rb") as file:
+                    header = administration.read_header(file, str(path))
+                if scheduled is None or _is_newer(header, scheduled):
+                    newer[path] = header
+    return newer
+
+
+def _is_newer(header: administration.BackupHeader, other: BackupFile) -> bool:
+    if header.cluster_id == other.cluster_id:
+        return header.incarnation > other.incarnation
+    return header.taken_at > other.taken_at  # Clusters share no history.
+
+
 def check_directory(directory: Path, state_dir: Path) -> None:
     """Raise Refused if backups there would be lost with the state directory, or another user could replace them."""
     resolved = Path(os.path.realpath(directory))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -88,6 +89,18 @@ def test_a_restore_takes_the_newest_intact_backup_of_the_only_cluster(tmp_path: 
     write(tmp_path, "another-cluster")
     with pytest.raises(Ambiguous, match="backups of 2 clusters"):
         read_newest(tmp_path)
+
+
+def test_a_restore_names_the_newer_backups_that_it_skips(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    write(tmp_path, generation=1, year=2040).rename(tmp_path / "old.backup")
+    write(tmp_path, generation=3, year=2020).rename(tmp_path / "now.backup")
+    write(tmp_path, "another-cluster", year=2030).rename(tmp_path / "other")
+    (tmp_path / "notes.txt").write_text("no backup")
+    os.mkfifo(tmp_path / "pipe")
+    scheduled = write(tmp_path, generation=2)
+    assert read_newest(tmp_path)[0] == str(scheduled)
+    skipped = re.findall(r"skipping (\S+) .* newer", capsys.readouterr().err)
+    assert skipped == [str(tmp_path / "now.backup"), str(tmp_path / "other")]
 
 
 def test_a_directory_lists_the_cluster_with_the_latest_backup_first(tmp_path: Path) -> None:
