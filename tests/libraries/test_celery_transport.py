@@ -17,13 +17,14 @@ from unittest.mock import Mock
 
 import covey
 import pytest
+from celery import current_app
 from celery.concurrency import thread
-from celery.exceptions import CeleryWarning
+from celery.exceptions import CeleryWarning, Reject, SoftTimeLimitExceeded
 from celery.signals import worker_ready
 from celery.worker import state
 from celery.worker.consumer import Mingle
 from covey.components.client.queues import worker as queue_worker
-from covey.plugins.builtin.celery import inbox, transport
+from covey.plugins.builtin.celery import inbox, outages, transport
 from covey.plugins.builtin.celery.connection import connect
 from covey.plugins.builtin.celery.routing import to_covey_name
 from covey.testing import running_cluster
@@ -285,6 +286,7 @@ def test_a_node_that_is_down_is_an_operational_error_and_its_restart_repeats_not
 def age_leases(monkeypatch):
     """Calling it makes a lease's time pass for the workers of this process."""
     monkeypatch.setattr(queue_worker, "LEASE_CHECK_SECONDS", 0.02)
+    monkeypatch.setattr(transport, "FRESH_SECONDS", 0)
 
     def age():
         monkeypatch.setattr(queue_worker, "lease_clock", lambda: covey.lease_clock() + queue_worker.LEASE_SECONDS)
@@ -318,16 +320,18 @@ def test_a_long_outage_drops_the_prefetched_tasks_and_keeps_the_acknowledgements
         wait_for_counts(bus, message.delivery_info["routing_key"], ready=1, done=0)
 
 
-@pytest.mark.parametrize("reason", ["it runs", "its pool will start it"])
-def test_an_overdue_lease_does_not_return_a_task_that_celery_cannot_drop(
+@pytest.mark.parametrize("reason", ["it runs", "it is newer than the outage", "its pool will start it"])
+def test_an_overdue_lease_does_not_return_a_task_needlessly(
     open_connection, bus, name, age_leases, monkeypatch, reason
 ):
     monkeypatch.setattr(transport.CeleryTransport, "can_drop_prefetched", True)
-    send(open_connection(), name, 1, headers={"id": "held"})
+    send(open_connection(), name, 1)
     receiver = Receiver(open_connection(), name)
     message = receiver.get()
     if reason == "it runs":
-        monkeypatch.setattr(state, "active_requests", [SimpleNamespace(id="held")])
+        monkeypatch.setattr(state, "active_requests", [SimpleNamespace(message=message)])
+    elif reason == "it is newer than the outage":
+        monkeypatch.setattr(transport, "FRESH_SECONDS", TIMEOUT_SECONDS)
     else:
         worker_ready.send(sender=Mock(pool=thread.TaskPool(1)))
     age_leases()
@@ -335,6 +339,46 @@ def test_an_overdue_lease_does_not_return_a_task_that_celery_cannot_drop(
         receiver.get(timeout=0.3)
     message.ack()
     wait_for_counts(bus, name, done=1)
+
+
+@pytest.mark.parametrize("cancels", [False, True])
+def test_reconnecting_returns_a_running_task_only_if_celery_cancels_it(
+    open_connection, bus, name, monkeypatch, cancels
+):
+    send(open_connection(), name, 1, 2, headers={"id": "same"})
+    receiver = Receiver(open_connection(), name)
+    running, _ = receiver.get(), receiver.get()
+    monkeypatch.setattr(state, "active_requests", [SimpleNamespace(message=running)])
+    monkeypatch.setitem(current_app.conf, "worker_cancel_long_running_tasks_on_connection_loss", cancels)
+    receiver.connection.collect()
+    running.ack()
+    wait_for_counts(bus, name, ready=2 if cancels else 1, done=0 if cancels else 1)
+
+
+def test_a_kept_task_that_ends_unacknowledged_returns_at_the_next_reconnection(open_connection, bus, name, monkeypatch):
+    send(open_connection(), name, 1)
+    receiver = Receiver(open_connection(), name)
+    monkeypatch.setattr(state, "active_requests", [SimpleNamespace(message=receiver.get())])
+    receiver.connection.collect()
+    state.active_requests.clear()
+    Receiver(open_connection(), f"{name}2").connection.collect()
+    wait_for_counts(bus, name, ready=1)
+
+
+@pytest.mark.parametrize(
+    ("errors", "expected"),
+    [
+        ([covey.NoQuorum("lost"), covey.Denied("refused")], covey.Denied),
+        ([covey.QueueFull("full")], covey.QueueFull),
+        ([covey.NoQuorum("lost"), SoftTimeLimitExceeded()], Reject),
+        ([SoftTimeLimitExceeded()], SoftTimeLimitExceeded),
+    ],
+)
+def test_a_task_waits_only_for_an_outage(monkeypatch, errors, expected):
+    task = SimpleNamespace(acks_late=True, request=SimpleNamespace(id="a", is_eager=False))
+    monkeypatch.setattr(outages, "current_app", SimpleNamespace(current_worker_task=task))
+    with pytest.raises(expected):
+        outages.wait_in_task(Mock(side_effect=errors))
 
 
 def test_returning_a_prefetched_task_logs_no_failure_and_no_endless_wait(open_connection, name, caplog):

@@ -9,7 +9,8 @@ import time
 from collections import UserList
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any
 from urllib.parse import quote
 
 import covey
@@ -22,19 +23,19 @@ from kombu.exceptions import EncodeError, OperationalError
 
 from .chords import ChordCounter
 from .job_ids import sending_once
+from .outages import T, wait_in_task
 from .store import ERROR_SHARE, PREFIX, RESULT_SHARE, get_store, guard
 from .waiting import following, split_keys
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 Meta = dict[str, Any]
 """Celery's record of a task's state and result."""
 
 MAX_RESULT_BYTES = 1_000_000
 """Leaves room for the rest of a registry value and of an application's request, which may each have 1 MiB."""
 OUTAGE_SECONDS = 60.0
-"""How long a write is retried. `result_backend_always_retry` then takes over."""
+"""How long a write is retried outside a task. `result_backend_always_retry` then takes over."""
 IDLE_SECONDS = 1.0
 """The time between a waiting caller's calls of `on_interval`, as on Redis."""
 
@@ -70,7 +71,7 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
         has_warned = False
         while True:
             try:
-                return operation()
+                return wait_in_task(operation)
             except Exception as error:
                 if not _is_outage(error) or time.monotonic() >= deadline:
                     raise
@@ -84,7 +85,7 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
     # --- storing ---
 
     def get(self, key: bytes) -> bytes | None:
-        entry = self._store.read(_registry_key(key))
+        entry = wait_in_task(partial(self._store.read, _registry_key(key)))
         return _unpack(entry.value) if entry else None
 
     def mget(self, keys: Iterable[bytes]) -> list[bytes | None]:
@@ -183,7 +184,8 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
         bus = self._store.bus
         with _ignoring_outage():
             for keys in split_keys(list(pending)):
-                for entry in bus.registry.ls(keys, timeout=min(max(deadline - time.monotonic(), 1), 10)):
+                read = partial(bus.registry.ls, keys, timeout=min(max(deadline - time.monotonic(), 1), 10))
+                for entry in wait_in_task(read):
                     yield from receive(entry.key, entry.value, entry.mod_revision)
         if not pending or max_iterations:
             return
@@ -229,7 +231,7 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
             value = self._retry(lambda: self._pack(self.encode([request.id, state, result])))
         except REFUSALS as refusal:
             error = self.prepare_exception(_explain(refusal, result if state in states.EXCEPTION_STATES else None))
-            value = self._pack(self.encode([request.id, states.FAILURE, error]), ERROR_SHARE)
+            value = self._retry(partial(self._pack, self.encode([request.id, states.FAILURE, error]), ERROR_SHARE))
         is_complete = self._retry(lambda: counter.finish_part(request.id, request.group_index, value))
         if is_complete and (outcome := self._retry(counter.read_parts)):
             revision, parts = outcome

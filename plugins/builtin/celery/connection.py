@@ -5,16 +5,16 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from typing import TypeVar
+from functools import partial
 from urllib.parse import unquote
 
 import covey
 from kombu.transport import TRANSPORT_ALIASES
 
+from .outages import T, wait_in_task
+
 # `celery report` and `celery inspect conf` parse the URL without `broker_transport`, and kombu has no entry points.
 TRANSPORT_ALIASES["covey"] = "covey:CeleryTransport"
-
-T = TypeVar("T")
 
 _connections: dict[str | None, covey.SyncConnection] = {}
 
@@ -35,7 +35,14 @@ def connect(url: str | None) -> covey.SyncConnection:
 
 
 def call_when_online(bus: covey.SyncConnection, timeout: float, operation: Callable[[], T]) -> T:
-    """Repeat an idempotent operation while the node lacks the service for it; raises NotOnline after `timeout`."""
+    """Repeat an idempotent operation while the node lacks the service for it; raises NotOnline after `timeout`.
+
+    A worker's task waits for the end of any outage instead.
+    """
+    return wait_in_task(partial(_wait_for_service, bus, timeout, operation))
+
+
+def _wait_for_service(bus: covey.SyncConnection, timeout: float, operation: Callable[[], T]) -> T:
     deadline = time.monotonic() + timeout
     while True:
         try:

@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 import covey
 from kombu.transport.virtual.exchange import TopicExchange
 
-from .connection import T, call_when_online
+from .connection import call_when_online
+from .outages import T
 
 BINDINGS_PREFIX = "/app/celery/bindings/"
 

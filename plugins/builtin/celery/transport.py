@@ -11,11 +11,11 @@ import weakref
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from typing import Any, ClassVar
 
 import covey
 from amqp.protocol import queue_declare_ok_t
-from celery import current_task
+from celery import current_app, current_task
 from celery.exceptions import CeleryWarning
 from celery.signals import worker_ready
 from celery.worker import state
@@ -25,6 +25,7 @@ from kombu.utils.uuid import uuid
 
 from .connection import connect
 from .inbox import Delivery, Inbox
+from .outages import is_stopping, wait_in_task
 from .revocations import recall_revocation
 from .routing import Binding, Bindings, to_covey_name, to_topic
 from .sending import put_message
@@ -39,6 +40,9 @@ DEFAULT_TIMEOUT_SECONDS = 4.0
 
 CLOSE_SECONDS = 10.0
 """How long closing a channel waits in an outage for the last acknowledgements to be stored."""
+
+FRESH_SECONDS = 5.0
+"""A task that is this new came with a renewal of its lease. A report of an overdue lease cannot concern it."""
 
 TRANSIENT = 1
 """The `delivery_mode` of a message that need not be stored."""
@@ -89,7 +93,7 @@ class Consumer:
         if self.no_ack:
             delivery.settle(requeue=False)
         else:
-            self.channel.unacknowledged[tag] = delivery
+            self.channel.unacknowledged[tag] = delivery, covey.lease_clock()
             self.channel.qos.append(message, tag)
         self.callback(message)
 
@@ -98,10 +102,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     """The methods are those of AMQP, as kombu documents them."""
 
     do_restore = False  # `close` returns the jobs themselves, instead of adding copies.
+    _closed_with_jobs: ClassVar[set[Channel]] = set()
 
     def __init__(self, connection: CeleryTransport, **options: Any) -> None:
         super().__init__(connection, **options)
-        self.unacknowledged: dict[str, Delivery] = {}
+        self.unacknowledged: dict[str, tuple[Delivery, float]] = {}
+        """Each delivery and its time, by tag."""
         self._transport = connection
         self._bus = connect(connection.client.hostname)
         self._stored_bindings = Bindings(self._bus, connection.timeout)
@@ -217,7 +223,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self.basic_reject(delivery_tag, requeue=False)
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        if delivery := self.unacknowledged.pop(delivery_tag, None):
+        delivery, _ = self.unacknowledged.pop(delivery_tag, (None, None))
+        if delivery:
             delivery.settle(requeue=requeue)
             self.qos.ack(delivery_tag)
             self._transport.bell.ring()  # There is room for another message.
@@ -227,25 +234,42 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             self.basic_reject(tag, requeue=True)
 
     def close(self) -> None:
+        """Return the jobs to the queue, except those whose tasks keep running. Celery acknowledges these later."""
         for tag, consumer in list(self._transport.consumers.items()):
             if consumer.channel is self:
                 self.basic_cancel(tag)
-        self.basic_recover()
-        deadline = time.monotonic() + CLOSE_SECONDS
+        if self._inboxes or self.unacknowledged:
+            # If Celery fails to store a task's failure, it reconnects without acknowledging. So check earlier channels.
+            for channel in {self, *self._closed_with_jobs}:
+                channel._return_idle_jobs()
+        deadline = time.monotonic() + (0 if self.unacknowledged else CLOSE_SECONDS)
         while self._inboxes:
             self._inboxes.popitem()[1].close(max(deadline - time.monotonic(), 0))
         super().close()
 
+    def _return_idle_jobs(self) -> None:
+        are_tasks_ending = is_stopping() or current_app.conf.worker_cancel_long_running_tasks_on_connection_loss
+        for tag in list(self.unacknowledged) if are_tasks_ending else self._find_idle():
+            self.basic_reject(tag, requeue=True)
+        if self.unacknowledged:
+            self._closed_with_jobs.add(self)
+        else:
+            self._closed_with_jobs.discard(self)
+
     def check_leases(self) -> None:
         """Raise ConnectionLost if another worker may get a prefetched task. Celery then drops them, and reconnects.
 
-        That also returns the running tasks that are not yet acknowledged, so it must not happen without need.
+        A task that is just starting then runs twice, so it must not happen without need.
         """
         if self._is_overdue and self._transport.can_drop_prefetched:
             self._is_overdue = False
-            held = {delivery.message["headers"].get("id") for delivery in self.unacknowledged.values()}
-            if held - {request.id for request in state.active_requests}:
+            if any(covey.lease_clock() - since >= FRESH_SECONDS for since in self._find_idle().values()):
                 raise covey.ConnectionLost("the lease was not renewed in time, so the prefetched tasks are dropped")
+
+    def _find_idle(self) -> dict[str, float]:
+        """Return the times of the deliveries whose tasks are not running, by tag."""
+        running = {request.message.delivery_tag for request in tuple(state.active_requests)}
+        return {tag: since for tag, (_, since) in self.unacknowledged.copy().items() if tag not in running}
 
     def _on_overdue(self) -> None:
         self._is_overdue = True
@@ -326,11 +350,10 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
 
     def establish_connection(self) -> Any:
         _warn_of_unsupported(f"the option {name}" for name in self.client.transport_options.keys() - RETRY_OPTIONS)
-        is_stopping = state.should_stop is not None or state.should_terminate is not None
         try:
-            _require_node(connect(self.client.hostname), self.timeout)
+            wait_in_task(lambda: _require_node(connect(self.client.hostname), self.timeout))
         except covey.NoDaemon as error:
-            if is_stopping and not current_task:  # The worker's heartbeat retries a connection error for ever.
+            if is_stopping() and not current_task:  # The worker's heartbeat retries a connection error for ever.
                 raise OperationalError(f"{error}, and the worker is shutting down") from None
             raise
         return super().establish_connection()

@@ -1,0 +1,80 @@
+"""Lets a worker's task wait for the end of an outage.
+
+Celery sends a task's next step and stores its result as a part of the task. It takes an error in these for a failure of
+the task, and acknowledges the message. So the error of an outage must not reach it.
+"""
+
+from __future__ import annotations
+
+import logging
+import mmap
+import time
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import covey
+from celery import current_app
+from celery.exceptions import Reject, SoftTimeLimitExceeded, WorkerShutdown
+from celery.signals import worker_shutting_down
+from celery.worker import state
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+RETRY_SECONDS = 0.25
+
+STOP_SECONDS = 45.0
+"""How long an outage can delay a worker's shutdown. With the time to close, that is less than systemd's 90 s."""
+
+_shutdown_flag = mmap.mmap(-1, 1)
+"""Shared with the processes of the prefork pool, which Celery does not tell about a shutdown."""
+
+
+class Abandoned(WorkerShutdown):  # type: ignore[misc]
+    """Ends a task without an outcome, and leaves its message unacknowledged.
+
+    It is no `Exception`, because `Task.retry` turns each of those into a failure, even `Reject`.
+    """
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Reach the main process of a prefork worker as `Reject`. It would take an exit for a crash of the task."""
+        return Reject, (str(self), True)
+
+
+def is_stopping() -> bool:
+    """Return whether this process belongs to a worker that is shutting down."""
+    return state.should_stop is not None or state.should_terminate is not None or bool(_shutdown_flag[0])
+
+
+def wait_in_task(operation: Callable[[], T]) -> T:
+    """Call an idempotent operation. In a worker's task, repeat it until the outage ends or the worker must stop."""
+    task = current_app.current_worker_task
+    if task is None or task.request.is_eager:
+        return operation()
+    started_at = time.monotonic()
+    outage = None
+    try:
+        while True:
+            try:
+                return operation()
+            except covey.CoveyError as error:
+                # Only workers make room in a full queue, so they must not all wait for it.
+                if not error.is_transient or isinstance(error, covey.QueueFull):
+                    raise
+                if outage is None:
+                    log.warning("the task %s waits for the cluster: %s", task.request.id, error)
+                outage = error
+            if is_stopping() and time.monotonic() - started_at >= STOP_SECONDS:
+                log.error("abandoning the task %s, because the worker is shutting down: %s", task.request.id, outage)
+                raise Abandoned(str(outage))
+            time.sleep(RETRY_SECONDS)
+    except SoftTimeLimitExceeded:
+        if outage and task.acks_late:  # The outage has used up the time, so the task deserves another run.
+            raise Reject(str(outage), requeue=True) from None
+        raise
+
+
+@worker_shutting_down.connect  # type: ignore[untyped-decorator]
+def _note_shutdown(**_: Any) -> None:
+    _shutdown_flag[0] = 1

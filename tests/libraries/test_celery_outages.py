@@ -1,0 +1,104 @@
+"""Celery's workflows in an outage, with a real worker on one of three nodes."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import contextmanager
+
+import pytest
+from celery import chord
+from covey.plugins.builtin.celery.connection import connect
+from covey.testing import running_cluster
+from kombu import pools
+from support.celery_suite.processes import environment_for, kill_worker
+from support.celery_workflows import make_app
+from support.waiting import TIMEOUT_SECONDS, block_until, wait_for_log
+
+pytestmark = pytest.mark.xdist_group("celery-outages")
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with running_cluster(3, servers=3) as cluster, connect(f"covey://{cluster[1].state}"):
+        yield cluster
+
+
+@pytest.fixture
+def step(cluster, tmp_path):
+    """The task, with a queue that no other test uses."""
+    with make_app(f"covey://{cluster[1].state}") as app:
+        app.conf.update(task_default_queue=tmp_path.name, broker_connection_timeout=TIMEOUT_SECONDS)
+        yield app.tasks["step"]
+    pools.reset()
+
+
+@contextmanager
+def running_worker(node, folder, *options):
+    command = [sys.executable, "-m", "celery", "-A", "support.celery_workflows", "worker", "--without-mingle", *options]
+    environment = environment_for(node) | {"C_FORCE_ROOT": "1"}
+    (folder / "runs").touch()
+    with (folder / "log").open("ab") as log:
+        worker = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log, process_group=0)
+    try:
+        yield worker
+    finally:
+        kill_worker(worker)
+        print((folder / "log").read_text())
+
+
+@contextmanager
+def stopped(cluster, *numbers):
+    for number in numbers:
+        cluster[number].stop()
+    try:
+        yield
+    finally:
+        for number in numbers:
+            cluster[number].start()
+        cluster.wait_ready()
+
+
+def read_runs(folder):
+    return sorted((folder / "runs").read_text().split())
+
+
+def test_workflows_outlast_the_loss_of_the_quorum_and_no_task_runs_twice(cluster, step, tmp_path):
+    results = [
+        (step.si("first", waits=True) | step.si("second")).delay(),
+        chord([step.si("part", waits=True)], step.si("body")).delay(),
+        step.delay("retried", waits=True, retries=1),
+        step.delay("prefetched"),
+    ]
+    with running_worker(cluster[1], tmp_path, "-c", "3"):
+        block_until(lambda: len(read_runs(tmp_path)) == 3)
+        with stopped(cluster, 2, 3):
+            (tmp_path / "go").touch()
+            wait_for_log(tmp_path / "log", "prefetched tasks are dropped")
+            block_until(lambda: (tmp_path / "log").read_text().count("waits for the cluster") == 3)
+            time.sleep(2)  # Longer than the remaining retries of Celery and of the backend.
+        assert [result.get(TIMEOUT_SECONDS) for result in results] == ["second", "body", "retried", "prefetched"]
+        queue = connect(step.app.conf.broker_url).queue(tmp_path.name)
+        block_until(lambda: not any(count for state, count in queue.count().items() if state != "done"))
+    assert read_runs(tmp_path) == ["body", "first", "part", "prefetched", "retried", "retried", "second"]
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_worker_that_stops_while_its_node_is_down_leaves_its_tasks_to_another(cluster, step, tmp_path, pool):
+    results = [
+        (step.si("first", waits=True) | step.si("second")).delay(),
+        step.delay("retried", waits=True, retries=1),
+    ]
+    with running_worker(cluster[3], tmp_path, "-c", "2", "-P", pool) as worker:
+        block_until(lambda: len(read_runs(tmp_path)) == 2)
+        with stopped(cluster, 3):
+            (tmp_path / "go").touch()
+            wait_for_log(tmp_path / "log", "waits for the cluster")
+            os.kill(worker.pid, signal.SIGTERM)
+            assert worker.wait(TIMEOUT_SECONDS) == 0
+    assert [result.state for result in results] == ["PENDING", "PENDING"]
+    with running_worker(cluster[1], tmp_path, "-P", "solo"):
+        assert [result.get(TIMEOUT_SECONDS) for result in results] == ["second", "retried"]
