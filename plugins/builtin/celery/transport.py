@@ -241,13 +241,14 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         if self._inboxes or self.unacknowledged:
             # If Celery fails to store a task's failure, it reconnects without acknowledging. So check earlier channels.
             for channel in {self, *self._closed_with_jobs}:
-                channel._return_idle_jobs()
+                channel.return_idle_jobs()
         deadline = time.monotonic() + (0 if self.unacknowledged else CLOSE_SECONDS)
         while self._inboxes:
             self._inboxes.popitem()[1].close(max(deadline - time.monotonic(), 0))
         super().close()
 
-    def _return_idle_jobs(self) -> None:
+    def return_idle_jobs(self) -> None:
+        """Return the jobs that no task will acknowledge, and remember this closed channel while it has others."""
         are_tasks_ending = is_stopping() or current_app.conf.worker_cancel_long_running_tasks_on_connection_loss
         for tag in list(self.unacknowledged) if are_tasks_ending else self._find_idle():
             self.basic_reject(tag, requeue=True)
