@@ -45,8 +45,8 @@ SYSTEM_FILE_MARKER = re.compile(r"^pytestmark = .*mark\.(slow|system)\b", re.MUL
 """Moves a whole file, which the fast suite then does not import."""
 
 SYSTEM_LIBRARIES = {
-    "aiohttp", "celery", "cryptography", "django", "gevent", "mypy", "numpy", "playwright", "redis", "sqlalchemy",
-    "textual", "watchfiles",
+    "aiohttp", "celery", "cryptography", "django", "gevent", "mypy", "numpy", "opentelemetry", "playwright",
+    "redis", "sqlalchemy", "textual", "watchfiles",
 }  # fmt: skip
 """The libraries that `make test` does not install."""
 

@@ -124,12 +124,16 @@ def package_of(module: str) -> str:
     return ".".join(parts[:2]) if parts[0] == "components" else parts[0]
 
 
+NEED_EXTRAS = ("covey.plugins.builtin.celery", "covey.plugins.builtin.tracing.")
+"""Modules that have no structs, and need an extra that `make test` does not install."""
+
+
 def structs_in(package: str) -> Iterator[type[msgspec.Struct]]:
     """Yield every struct that a package of the installed covey defines."""
     path = import_module(f"covey.{package}").__path__
     for module in pkgutil.walk_packages(path, f"covey.{package}."):
-        if module.name.startswith("covey.plugins.builtin.celery"):
-            continue  # It has no structs, and needs an extra that `make test` does not install.
+        if module.name.startswith(NEED_EXTRAS):
+            continue
         for value in list(vars(import_module(module.name)).values()):
             if isinstance(value, type) and issubclass(value, msgspec.Struct) and value.__module__ == module.name:
                 yield value
