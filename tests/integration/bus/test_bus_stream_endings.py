@@ -123,16 +123,18 @@ async def test_a_generator_that_does_not_stop_is_given_up_on(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(producer, "CLEANUP_SECONDS", 0.1)
-    released = threading.Event()
+    is_stuck, released = threading.Event(), threading.Event()
 
     def stuck() -> Iterator[str]:
         yield "first"
+        is_stuck.set()
         released.wait()
 
     async with cluster(folder, 1) as (bus,), AsyncExitStack() as stack:
         stack.callback(released.set)
         async with serve_blocking(folder / "1", "logs", lambda _: {"stuck": stuck}):
             await anext(await stack.enter_async_context(bus.stream("logs", "stuck")))
+            await wait_until(is_stuck.is_set)  # At its `yield`, the generator would simply be closed.
         assert "logs.stuck/stream still runs" in caplog.text
 
 
