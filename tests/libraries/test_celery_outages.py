@@ -84,6 +84,7 @@ def test_workflows_outlast_the_loss_of_the_quorum_and_no_task_runs_twice(cluster
         queue = connect(step.app.conf.broker_url).queue(tmp_path.name)
         block_until(lambda: not any(count for state, count in queue.count().items() if state != "done"))
     assert read_runs(tmp_path) == ["body", "first", "part", "prefetched", "retried", "retried", "second"]
+    assert "Frequent restarts" not in (tmp_path / "log").read_text()
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])

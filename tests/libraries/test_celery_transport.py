@@ -25,7 +25,7 @@ from celery.worker import state
 from celery.worker.consumer import Mingle
 from covey.components.client.queues import worker as queue_worker
 from covey.plugins.builtin.celery import inbox, outages, transport
-from covey.plugins.builtin.celery.connection import connect
+from covey.plugins.builtin.celery.connection import call_when_online, connect
 from covey.plugins.builtin.celery.routing import to_covey_name
 from covey.testing import running_cluster
 from kombu import Connection, Exchange, Queue, pools
@@ -388,6 +388,35 @@ def test_a_task_waits_only_for_an_outage(monkeypatch, errors, expected):
     monkeypatch.setattr(outages, "current_app", SimpleNamespace(current_worker_task=task))
     with pytest.raises(expected):
         outages.wait_in_task(Mock(side_effect=errors))
+
+
+def test_a_denied_queue_spares_the_others_and_works_once_it_is_allowed(open_connection, name, caplog, monkeypatch):
+    denied = {f"{name}-denied"}
+    start = queue_worker.Worker._start
+
+    async def start_if_allowed(worker):
+        if worker._queue in denied:
+            raise covey.Denied("the application may not use it")
+        await start(worker)
+
+    monkeypatch.setattr(queue_worker.Worker, "_start", start_if_allowed)
+    monkeypatch.setattr(inbox, "DENIED_SECONDS", 0.05)
+    send(open_connection(), f"{name}-denied", "second")
+    receiver = Receiver(open_connection(), f"{name}-denied", name, no_ack=True)
+    with pytest.raises(TimeoutError):
+        receiver.get(timeout=0.1)
+    block_until(lambda: f"cannot consume from '{name}-denied'" in caplog.text)
+    send(open_connection(), name, "first")
+    assert receiver.get().payload == "first"
+    denied.clear()
+    assert receiver.get().payload == "second"
+
+
+@pytest.mark.parametrize("error", [covey.NoQuorum("lost"), covey.ReadOnly("lost"), covey.NoService("starting")])
+def test_a_caller_waits_for_a_short_outage_and_reports_a_long_one(bus, error):
+    assert call_when_online(bus, TIMEOUT_SECONDS, Mock(side_effect=[error, "sent"])) == "sent"
+    with pytest.raises(transport.CeleryTransport.connection_errors):
+        call_when_online(bus, 0, Mock(side_effect=error))
 
 
 def test_returning_a_prefetched_task_logs_no_failure_and_no_endless_wait(open_connection, name, caplog):

@@ -35,7 +35,7 @@ def connect(url: str | None) -> covey.SyncConnection:
 
 
 def call_when_online(bus: covey.SyncConnection, timeout: float, operation: Callable[[], T]) -> T:
-    """Repeat an idempotent operation while the node lacks the service for it; raises NotOnline after `timeout`.
+    """Repeat an idempotent operation for up to `timeout` seconds while the node is not online or has no quorum.
 
     A worker's task waits for the end of any outage instead.
     """
@@ -50,4 +50,7 @@ def _wait_for_service(bus: covey.SyncConnection, timeout: float, operation: Call
         except covey.NoService as error:
             if time.monotonic() >= deadline:
                 raise covey.NotOnline(f"the node in {bus.state_directory} is not online, or still starting") from error
+        except (covey.NoQuorum, covey.ReadOnly):  # These come at once, and Celery's own retries hardly pause.
+            if time.monotonic() >= deadline:
+                raise
         time.sleep(0.1)

@@ -9,6 +9,7 @@ A retired worker takes no more jobs, but keeps those that it has.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 from collections import deque
@@ -21,11 +22,16 @@ import covey
 
 from .routing import Binding, to_covey_name
 
+log = logging.getLogger(__name__)
+
 MAX_WAITING_MESSAGES = 10_000
 """Beyond this, the oldest event is dropped. Jobs are limited by the slots."""
 
 STALL_SECONDS = 1.0
 """If Celery takes no message for this long, the waiting jobs return to the queue, so that other workers get them."""
+
+DENIED_SECONDS = 10.0
+"""The time between the tries of a queue that the application may not use."""
 
 
 @dataclass(eq=False)
@@ -90,7 +96,7 @@ class Inbox:
         return bool(self._waiting or self._error)
 
     def take(self) -> Delivery | None:
-        """Return the oldest message, if any. Raises the error that has ended a worker or a listener, such as Denied."""
+        """Return the oldest message, if any. Raises the error that has ended a worker or a listener."""
         if error := self._error:
             self._error = None
             raise error
@@ -182,6 +188,15 @@ class Inbox:
         return None
 
     async def _work(self, slots: int) -> None:
+        """Wait for the permission to use the queue. Raising Denied would also stop Celery's other queues."""
+        while True:
+            try:
+                await self._take_jobs(slots)
+            except covey.Denied as error:
+                log.error("cannot consume from '%s', retrying in %g s: %s", self._queue, DENIED_SECONDS, error)
+                await asyncio.sleep(DENIED_SECONDS)
+
+    async def _take_jobs(self, slots: int) -> None:
         queue = self._bus.queue(self._queue)
         async with queue.work(self._hold, concurrency=slots, drain=math.inf, on_overdue=self._on_overdue):
             while True:
