@@ -87,6 +87,34 @@ def test_workflows_outlast_the_loss_of_the_quorum_and_no_task_runs_twice(cluster
     assert "Frequent restarts" not in (tmp_path / "log").read_text()
 
 
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_a_task_that_reaches_its_hard_time_limit_in_an_outage_runs_again(cluster, step, tmp_path, pool):
+    result = (step.si("first", waits=True).set(time_limit=10) | step.si("second")).delay()
+    with running_worker(cluster[1], tmp_path, "-c", "1", "-P", pool):
+        block_until(lambda: read_runs(tmp_path))
+        with stopped(cluster, 2, 3):
+            wait_for_log(tmp_path / "log", "runs again")
+            (tmp_path / "go").touch()
+        assert result.get(TIMEOUT_SECONDS) == "second"
+    assert read_runs(tmp_path) == ["first", "first", "second"]
+
+
+def test_a_hard_time_limit_that_a_reconnection_has_put_off_fails_no_task(cluster, step, tmp_path):
+    """While Celery reconnects, it runs no timers."""
+    result = (step.si("first", waits=True).set(time_limit=12) | step.si("second")).delay()
+    step.delay("prefetched")
+    with running_worker(cluster[1], tmp_path, "-c", "1"):
+        block_until(lambda: read_runs(tmp_path))
+        expires_at = time.monotonic() + 12
+        with stopped(cluster, 2, 3):
+            wait_for_log(tmp_path / "log", "prefetched tasks are dropped")
+            block_until(lambda: time.monotonic() > expires_at)
+        wait_for_log(tmp_path / "log", "runs again")
+        (tmp_path / "go").touch()
+        assert result.get(TIMEOUT_SECONDS) == "second"
+    assert read_runs(tmp_path).count("first") == 2
+
+
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_a_worker_that_stops_while_its_node_is_down_leaves_its_tasks_to_another(cluster, step, tmp_path, pool):
     results = [

@@ -16,7 +16,7 @@ from urllib.parse import quote
 import covey
 from celery import current_task, maybe_signature, states
 from celery.backends.base import KeyValueStoreBackend
-from celery.exceptions import ChordError
+from celery.exceptions import ChordError, Reject
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import GroupResult, ResultSet, allow_join_result
 from kombu.exceptions import EncodeError, OperationalError
@@ -25,6 +25,7 @@ from .chords import ChordCounter
 from .job_ids import sending_once
 from .outages import T, wait_in_task
 from .store import ERROR_SHARE, PREFIX, RESULT_SHARE, get_store, guard
+from .transport import return_interrupted_job
 from .waiting import following, split_keys
 
 log = logging.getLogger(__name__)
@@ -96,6 +97,29 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def delete(self, key: bytes) -> None:
         self._retry(lambda: self._store.bus.registry.delete(_registry_key(key)))
+
+    def mark_as_failure(
+        self, task_id: str, exc: Exception, traceback: Any = None, request: Any = None, *more: Any, **options: Any
+    ) -> None:
+        """Record a failure, unless the worker has killed a task that may have spent its time waiting for an outage.
+
+        That task runs again. Otherwise Celery would acknowledge it, even if its failure cannot be stored.
+        """
+        # A task that records its own failure waits for an outage to end. Only the worker gives up.
+        properties = {} if current_task else getattr(request, "properties", None) or {}
+        if properties and return_interrupted_job(properties, is_outage=not self._can_read(task_id)):
+            raise Reject(f"the task {task_id} has met an outage, and runs again", requeue=True)
+        try:
+            super().mark_as_failure(task_id, exc, traceback, request, *more, **options)
+        except Exception as error:
+            return_interrupted_job(properties, is_outage=_is_outage(error))
+            raise
+
+    def _can_read(self, task_id: str) -> bool:
+        with _ignoring_outage():
+            self.get(self.get_key_for_task(task_id))
+            return True
+        return False
 
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any

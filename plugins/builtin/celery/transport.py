@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import select
 import time
@@ -47,11 +48,30 @@ FRESH_SECONDS = 5.0
 TRANSIENT = 1
 """The `delivery_mode` of a message that need not be stored."""
 
+RETURNED = "covey_returned"
+"""The property of a message whose job `return_interrupted_job` has returned."""
+
 RETRY_OPTIONS = {
     "max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout", "retry_errors",
     "errback", "callback", "on_revive",
 }  # fmt: skip
 """The transport options that kombu itself applies."""
+
+_channels_by_tag: weakref.WeakValueDictionary[str, Channel] = weakref.WeakValueDictionary()
+"""The channel of each unacknowledged delivery."""
+
+
+def return_interrupted_job(properties: dict[str, Any], *, is_outage: bool) -> bool:
+    """Return a message's unacknowledged job to the queue if there is an outage, or was one since its delivery.
+
+    The result says whether this call or an earlier one has returned it.
+    """
+    tag = properties.get("delivery_tag", "")
+    channel = _channels_by_tag.get(tag)
+    if channel and (is_outage or channel.was_interrupted(tag)):
+        channel.basic_reject(tag, requeue=True)  # A task that keeps blocking its worker must count as failing.
+        properties[RETURNED] = True
+    return RETURNED in properties
 
 
 def _warn_of_unsupported(settings: Iterable[str]) -> None:
@@ -93,6 +113,7 @@ class Consumer:
         if self.no_ack:
             delivery.settle(requeue=False)
         else:
+            _channels_by_tag[tag] = self.channel
             self.channel.unacknowledged[tag] = delivery, covey.lease_clock()
             self.channel.qos.append(message, tag)
         self.callback(message)
@@ -113,6 +134,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self._stored_bindings = Bindings(self._bus, connection.timeout)
         self._inboxes: dict[str, Inbox] = {}
         self._is_overdue = False
+        self._overdue_at = -math.inf
 
     # --- declaring ---
 
@@ -225,6 +247,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     def basic_reject(self, delivery_tag: str, requeue: bool = False, *, is_to_blame: bool = True) -> None:
         delivery, _ = self.unacknowledged.pop(delivery_tag, (None, None))
         if delivery:
+            del _channels_by_tag[delivery_tag]
             delivery.settle(requeue=requeue, is_to_blame=is_to_blame)
             self.qos.ack(delivery_tag)
             self._transport.bell.ring()  # There is room for another message.
@@ -267,6 +290,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             if any(covey.lease_clock() - since >= FRESH_SECONDS for since in self._find_idle().values()):
                 raise covey.ConnectionLost("the lease was not renewed in time, so the prefetched tasks are dropped")
 
+    def was_interrupted(self, tag: str) -> bool:
+        """Return whether Celery has reconnected since a delivery, or the lease of its job has been overdue."""
+        _, since = self.unacknowledged.get(tag, (None, math.inf))
+        return self.closed or since <= self._overdue_at
+
     def _find_idle(self) -> dict[str, float]:
         """Return the times of the deliveries whose tasks are not running, by tag."""
         running = {request.message.delivery_tag for request in tuple(state.active_requests)}
@@ -274,6 +302,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def _on_overdue(self) -> None:
         self._is_overdue = True
+        self._overdue_at = covey.lease_clock()
         self._transport.bell.ring()
 
     def _open_inbox(self, queue: str) -> Inbox:
