@@ -137,7 +137,7 @@ suite_network() {
         pytest -v --tb=short -n "${WORKERS:-1}" tests/netns/test_slow_line_*.py -k "${CASES:-}"
 }
 
-## Three nodes through a year of new names, in which nothing may keep growing (an idle host; DAYS=365; up to an hour)
+## Three nodes through a year of new names, in which nothing may keep growing (an idle host; DAYS=365; 35 to 60 minutes)
 suite_year() {
     python -u -m year.run --days "${DAYS:-365}" --output "$VENV/year"
 }

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import covey
 from covey.components.interfaces.dcm import call_dcm
+from covey.components.registry.settings import Settings
 from covey.testing import Cluster, Node
 from support.failover.flags import kill_guard, remove_cgroups
 
@@ -23,6 +24,9 @@ from .samples import take_sample
 from .workload import FORTNIGHT_DAYS, TIMEOUT_SECONDS, Workload, echo, use_group
 
 YEAR_DAYS = 365
+MIN_DAY_SECONDS = 3 * Settings().history_seconds / YEAR_DAYS
+"""The registry keeps its changes for a time. Even on a fast host, that history must fill in a third of the year."""
+
 SAMPLES = 52
 MAX_FAILED_DAYS = 10
 DEFAULT_TTL_SECONDS = 10.0
@@ -78,6 +82,7 @@ class Year:
     async def _pass_days(self, days: int) -> None:
         print(f"{'day':>4}{'seconds':>9}" + "".join(f"{kind:>14}" for kind in TOLERANCES))
         for day in range(1, days + 1):
+            ends_at = time.monotonic() + MIN_DAY_SECONDS
             with self.checking(f"day {day}"):
                 await self.workload.pass_day(day)
                 if day % max(1, days // SAMPLES) == 0:
@@ -85,6 +90,7 @@ class Year:
                 if day % FORTNIGHT_DAYS == 1:
                     await self.workload.end_fortnight(day)
             assert len(self.problems) < MAX_FAILED_DAYS, f"gave up on day {day}"
+            await asyncio.sleep(ends_at - time.monotonic())
 
     async def _record_sample(self, day: int) -> None:
         sample = await take_sample(self.cluster, self.buses[0], self.workload.list_recent_days())
