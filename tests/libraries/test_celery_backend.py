@@ -12,18 +12,20 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
+from unittest.mock import DEFAULT, Mock
 from uuid import uuid4
 
 import covey
 import pytest
 from celery import Celery, chord, group, states
 from celery.app.task import Context
-from celery.exceptions import ChordError, TaskRevokedError
+from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.signals import after_task_publish
-from covey.plugins.builtin.celery import store, waiting
+from covey.plugins.builtin.celery import backend, store, waiting
 from covey.plugins.builtin.celery.connection import connect
 from covey.testing import Node, running_cluster
 from kombu import pools
@@ -142,6 +144,30 @@ def test_results_and_groups_can_be_pickled_restored_and_forgotten(app: Celery, s
     assert pickle.loads(pickle.dumps(app.backend)).url == app.backend.url
     app.AsyncResult("a/ü").forget()
     assert app.AsyncResult("a/ü").state == states.PENDING
+
+
+@pytest.mark.parametrize("is_outage", [False, True])
+@pytest.mark.parametrize(("succeeds", "expected"), [(True, states.PENDING), (False, states.FAILURE)])
+def test_a_time_limit_fails_the_next_step_only_of_a_task_that_does_not_finish(
+    app: Celery, monkeypatch: pytest.MonkeyPatch, is_outage: bool, succeeds: bool, expected: str
+) -> None:
+    next_step = app.signature("next")
+    next_result = next_step.freeze()
+    request = Context(id=uuid4().hex, chain=[next_step], properties={"delivery_tag": "acknowledged"})
+
+    def end_task(*_: object) -> None:
+        if succeeds:
+            app.backend.mark_as_done(request.id, 1, request)
+
+    if is_outage:
+        errors = chain([covey.NoQuorum("lost")], repeat(DEFAULT))
+        results = store.get_store(app.backend.url)
+        monkeypatch.setattr(results, "read", Mock(side_effect=errors, wraps=results.read))
+        monkeypatch.setattr(backend, "grace", Mock(start=end_task))
+    else:
+        end_task()
+    app.backend.mark_as_failure(request.id, TimeLimitExceeded(1), request=request)
+    assert next_result.state == expected
 
 
 def test_an_error_that_is_too_large_is_shortened(app: Celery) -> None:

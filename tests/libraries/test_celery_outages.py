@@ -100,19 +100,21 @@ def test_a_task_that_reaches_its_hard_time_limit_in_an_outage_runs_again(cluster
 
 
 def test_a_hard_time_limit_that_a_reconnection_has_put_off_fails_no_task(cluster, step, tmp_path):
-    """While Celery reconnects, it runs no timers."""
-    result = (step.si("first", waits=True).set(time_limit=12) | step.si("second")).delay()
+    """While Celery reconnects, it runs no timers. One task has done its work by then, and the other has not."""
+    finished = (step.si("first", waits=True).set(time_limit=12) | step.si("second")).delay()
+    unfinished = step.si("slow", waits=True, until="later").set(time_limit=12).delay()
     step.delay("prefetched")
-    with running_worker(cluster[1], tmp_path, "-c", "1"):
-        block_until(lambda: read_runs(tmp_path))
+    with running_worker(cluster[1], tmp_path, "-c", "2"):
+        block_until(lambda: len(read_runs(tmp_path)) == 2)
         expires_at = time.monotonic() + 12
         with stopped(cluster, 2, 3):
+            (tmp_path / "go").touch()
             wait_for_log(tmp_path / "log", "prefetched tasks are dropped")
             block_until(lambda: time.monotonic() > expires_at)
-        wait_for_log(tmp_path / "log", "runs again")
-        (tmp_path / "go").touch()
-        assert result.get(TIMEOUT_SECONDS) == "second"
-    assert read_runs(tmp_path).count("first") == 2
+        wait_for_log(tmp_path / "log", f"{unfinished.id} has met an outage")
+        (tmp_path / "later").touch()
+        assert [finished.get(TIMEOUT_SECONDS), unfinished.get(TIMEOUT_SECONDS)] == ["second", "slow"]
+    assert [run for run in read_runs(tmp_path) if run != "prefetched"] == ["first", "second", "slow", "slow"]
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])

@@ -17,10 +17,10 @@ def make_app(url):
     app.conf.update(broker_transport="covey:CeleryTransport", task_acks_late=True)
 
     @app.task(name="step", bind=True, shared=False)
-    def step(task, name, *, waits=False, retries=0):
+    def step(task, name, *, waits=False, until="go", retries=0):
         with Path("runs").open("a") as runs:
             runs.write(f"{name}\n")
-        while waits and not Path("go").exists():
+        while waits and not Path(until).exists():
             time.sleep(0.02)
         if task.request.retries < retries:
             raise task.retry(countdown=0)

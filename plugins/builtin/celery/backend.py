@@ -23,7 +23,7 @@ from kombu.exceptions import EncodeError, OperationalError
 
 from .chords import ChordCounter
 from .job_ids import sending_once
-from .outages import T, wait_in_task
+from .outages import T, grace, wait_in_task
 from .store import ERROR_SHARE, PREFIX, RESULT_SHARE, get_store, guard
 from .transport import return_interrupted_job
 from .waiting import following, split_keys
@@ -101,25 +101,35 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def mark_as_failure(
         self, task_id: str, exc: Exception, traceback: Any = None, request: Any = None, *more: Any, **options: Any
     ) -> None:
-        """Record a failure, unless the worker has killed a task that may have spent its time waiting for an outage.
+        """Record a failure, unless the worker reports it for a task that may only have waited for an outage.
 
-        That task runs again. Otherwise Celery would acknowledge it, even if its failure cannot be stored.
+        The worker does so before it kills a task at its hard time limit, and acknowledges the task whatever happens.
+        So the task either gets the time to finish, or runs again.
         """
-        # A task that records its own failure waits for an outage to end. Only the worker gives up.
         properties = {} if current_task else getattr(request, "properties", None) or {}
-        if properties and return_interrupted_job(properties, is_outage=not self._can_read(task_id)):
-            raise Reject(f"the task {task_id} has met an outage, and runs again", requeue=True)
+        if properties:
+            if self._read_state(task_id) is None:
+                _run_again_if_interrupted(task_id, properties, is_outage=True)
+                if not request.ignore_result:  # Otherwise nothing would show whether it has finished.
+                    self._retry(partial(self.get, self.get_key_for_task(task_id)))
+                    grace.start()
+            grace.wait()
+            # Celery sends a task's next step before it stores the success, but counts a part of a chord afterwards.
+            if self._read_state(task_id) == states.SUCCESS and not request.chord:
+                return
+            _run_again_if_interrupted(task_id, properties, is_outage=False)
         try:
             super().mark_as_failure(task_id, exc, traceback, request, *more, **options)
         except Exception as error:
-            return_interrupted_job(properties, is_outage=_is_outage(error))
+            _run_again_if_interrupted(task_id, properties, is_outage=_is_outage(error))
             raise
 
-    def _can_read(self, task_id: str) -> bool:
+    def _read_state(self, task_id: str) -> str | None:
+        """Return a task's state, or None in an outage."""
         with _ignoring_outage():
-            self.get(self.get_key_for_task(task_id))
-            return True
-        return False
+            entry = self._store.read(_registry_key(self.get_key_for_task(task_id)))
+            return str(entry.value.get("state") if entry else states.PENDING)
+        return None
 
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
@@ -308,6 +318,12 @@ def _unpack(value: dict[str, str]) -> bytes:
 
 def _is_ready(value: dict[str, str]) -> bool:
     return value.get("state") in states.READY_STATES
+
+
+def _run_again_if_interrupted(task_id: str, properties: dict[str, Any], *, is_outage: bool) -> None:
+    """Raise Reject if the task's job returns to the queue. That keeps Celery from calling the task's hooks."""
+    if return_interrupted_job(properties, is_outage=is_outage):
+        raise Reject(f"the task {task_id} has met an outage, and runs again", requeue=True)
 
 
 def _explain(refusal: covey.CoveyError, task_error: object = None) -> Exception:

@@ -27,6 +27,9 @@ RETRY_SECONDS = 0.25
 STOP_SECONDS = 45.0
 """How long an outage can delay a worker's shutdown. With the time to close, that is less than systemd's 90 s."""
 
+GRACE_SECONDS = 5.0
+"""How long a task has after an outage to send its next step and store its result, even past its hard time limit."""
+
 _shutdown_flag = mmap.mmap(-1, 1)
 """Shared with the processes of the prefork pool, which Celery does not tell about a shutdown."""
 
@@ -40,6 +43,24 @@ class Abandoned(WorkerShutdown):  # type: ignore[misc]
     def __reduce__(self) -> tuple[Any, ...]:
         """Reach the main process of a prefork worker as `Reject`. It would take an exit for a crash of the task."""
         return Reject, (str(self), True)
+
+
+class GracePeriod:
+    """The time after an outage in which the worker kills no task."""
+
+    def __init__(self) -> None:
+        self._ends_at = 0.0
+
+    def start(self) -> None:
+        """Note that an outage has just ended."""
+        self._ends_at = time.monotonic() + GRACE_SECONDS
+
+    def wait(self) -> None:
+        """Block until the period has ended."""
+        time.sleep(max(self._ends_at - time.monotonic(), 0))
+
+
+grace = GracePeriod()
 
 
 def is_stopping() -> bool:

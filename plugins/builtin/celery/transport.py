@@ -26,7 +26,7 @@ from kombu.utils.uuid import uuid
 
 from .connection import connect
 from .inbox import Delivery, Inbox
-from .outages import is_stopping, wait_in_task
+from .outages import grace, is_stopping, wait_in_task
 from .revocations import recall_revocation
 from .routing import Binding, Bindings, to_covey_name, to_topic
 from .sending import put_message
@@ -293,7 +293,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     def was_interrupted(self, tag: str) -> bool:
         """Return whether Celery has reconnected since a delivery, or the lease of its job has been overdue."""
         _, since = self.unacknowledged.get(tag, (None, math.inf))
-        return self.closed or since <= self._overdue_at
+        return self.closed or self._overdue_at - since >= FRESH_SECONDS
 
     def _find_idle(self) -> dict[str, float]:
         """Return the times of the deliveries whose tasks are not running, by tag."""
@@ -396,6 +396,8 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
         super().close_connection(connection)
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        if state.active_requests:  # Celery has reconnected. It now runs the time limits that have expired meanwhile.
+            grace.start()
         self._hub = loop
         loop.on_tick.add(self._ring_if_ready)
         loop.add_reader(self.bell.descriptor, self._deliver_next)
