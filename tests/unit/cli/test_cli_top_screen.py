@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import html
 import re
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -48,8 +49,11 @@ def crowded_sample() -> dict[str, Any]:
     }
 
 
-async def show(samples: list[dict[str, Any]], size: tuple[int, int], *keys: str) -> str:
-    """Return the text on the screen after the samples and the keys."""
+async def show(samples: list[dict[str, Any]], size: tuple[int, int], *keys: str, until: Sequence[str] = ()) -> str:
+    """Return the text on the screen after the samples and the keys, once it has each string of `until`.
+
+    On a busy host, the pilot's pause can end before the tables are drawn.
+    """
     from covey.cli.top.screen import Top  # Imported late, since every test worker would otherwise load textual.
 
     waiting = asyncio.Event()
@@ -60,18 +64,21 @@ async def show(samples: list[dict[str, Any]], size: tuple[int, int], *keys: str)
             await asyncio.Future()
         return samples.pop(0)
 
+    def read_screen() -> str:
+        texts = re.findall(r">([^<]*)</text>", app.export_screenshot())
+        return html.unescape(" ".join(texts)).replace("\xa0", " ")
+
     app = Top(take_sample, 0.0)
     async with app.run_test(size=size) as pilot:
         await wait_until(waiting.is_set, "the last sample")
         await pilot.press(*keys)
         await pilot.pause()
-        screenshot = app.export_screenshot()
-    return html.unescape(" ".join(re.findall(r">([^<]*)</text>", screenshot))).replace("\xa0", " ")
+        await wait_until(lambda: all(map(read_screen().__contains__, until)), f"{until} on the screen")
+        return read_screen()
 
 
 @pytest.mark.parametrize("size", [(80, 24), (100, 30), (120, 40), (200, 60)])
 async def test_every_table_has_its_figures_on_a_crowded_screen(size: tuple[int, int]) -> None:
-    text = await show([crowded_sample()], size, "p")
     expected = [
         *("registry writes", "paused"),
         *("offline", "rack-7-host-100", "127"),
@@ -80,29 +87,28 @@ async def test_every_table_has_its_figures_on_a_crowded_screen(size: tuple[int, 
         *("app2\\n.long", ".get", "111 ms", "2.0 s", "4321", "unanswered"),
         *("eth0", "BytesIn=77000"),
     ]
+    text = await show([crowded_sample()], size, "p", until=expected)
     assert [each for each in expected if each not in text] == []
 
 
 async def test_only_the_last_changes_of_resources_take_space() -> None:
     unchanged = quiet_sample() | {"resources": [adapter("eth0"), adapter("eth1")]}
-    text = await show([quiet_sample(), unchanged], (80, 24))
-    assert "BytesIn=77000" in text
+    text = await show([quiet_sample(), unchanged], (80, 24), until=["BytesIn=77000"])
     assert "Mtu" not in text
     assert "eth1" not in text
 
 
 async def test_a_removed_resource_leaves_the_screen() -> None:
-    assert "eth0" not in await show([quiet_sample(), quiet_sample() | {"resources": []}], (80, 24))
+    assert "eth0" not in await show([quiet_sample(), quiet_sample() | {"resources": []}], (80, 24), until=["online"])
 
 
 async def test_a_filter_shows_all_attributes_of_an_unchanged_resource() -> None:
-    text = await show([quiet_sample()], (80, 24), "slash", *"eth1", "enter")
+    text = await show([quiet_sample()], (80, 24), "slash", *"eth1", "enter", until=["Up=yes"])
     assert text.count("192.0.2.2/24") == 9
-    assert "Up=yes" in text
 
 
 async def test_tab_and_the_arrow_keys_reach_hidden_rows() -> None:
-    assert "eth39" in await show([crowded_sample()], (80, 24), "tab", *["down"] * 40)
+    assert "eth39" in await show([crowded_sample()], (80, 24), "tab", *["down"] * 40, until=["eth39"])
 
 
 async def test_a_tiny_terminal_is_no_error() -> None:
