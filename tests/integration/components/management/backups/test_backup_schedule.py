@@ -127,7 +127,7 @@ def test_backups_rotate_through_clock_steps_and_lost_files(node: HostedNode, tmp
     wait_for_files(node, 2, 1)
     node.clock.jump(-60 * 86400)
     node.clock.advance("30s")
-    assert 30 <= wait_for(node, bool)["age_seconds"] < 60
+    assert 30 <= round(wait_for(node, bool)["age_seconds"]) < 60
     node.clock.advance("30s")
     newest, _ = wait_for_files(node, 3, 2)
 
