@@ -181,15 +181,18 @@ class Top(App[None]):
         """Replace a table's rows, and fit them to the screen's width."""
         cells = [[cell if isinstance(cell, Text) else Text(one_line(cell)) for cell in row] for row in rows]
         texts = [[cell.plain for cell in row] for row in cells]
-        *widths, last_width = fit_columns(headings, texts, self.size.width - SCROLL_BAR_WIDTH)
+        widths = fit_columns(headings, texts, self.size.width - SCROLL_BAR_WIDTH)
         table = self._table(name)
         scroll_position = table.scroll_y
-        table.clear(columns=True).add_columns(*headings)  # Columns never shrink by themselves.
+        table.clear(columns=True)
+        for heading, width in zip(headings, widths, strict=True):
+            # The table would measure its cells only later. If it is drawn before that, they stay cut off.
+            table.add_column(heading, width=width)
         for *leading, last in cells:
             shortened = [
-                Text(shorten(cell.plain, width), cell.style) for cell, width in zip(leading, widths, strict=True)
+                Text(shorten(cell.plain, width), cell.style) for cell, width in zip(leading, widths[:-1], strict=True)
             ]
-            lines = self._fit_text(last, last_width, overflow)
+            lines = self._fit_text(last, widths[-1], overflow)
             table.add_row(*shortened, Text("\n").join(lines), height=len(lines))
         table.scroll_to(y=scroll_position, animate=False)
 

@@ -49,6 +49,11 @@ def crowded_sample() -> dict[str, Any]:
     }
 
 
+def read_screen(app: Any) -> str:
+    texts = re.findall(r">([^<]*)</text>", app.export_screenshot())
+    return html.unescape(" ".join(texts)).replace("\xa0", " ")
+
+
 async def show(samples: list[dict[str, Any]], size: tuple[int, int], *keys: str, until: Sequence[str] = ()) -> str:
     """Return the text on the screen after the samples and the keys, once it has each string of `until`.
 
@@ -64,17 +69,13 @@ async def show(samples: list[dict[str, Any]], size: tuple[int, int], *keys: str,
             await asyncio.Future()
         return samples.pop(0)
 
-    def read_screen() -> str:
-        texts = re.findall(r">([^<]*)</text>", app.export_screenshot())
-        return html.unescape(" ".join(texts)).replace("\xa0", " ")
-
     app = Top(take_sample, 0.0)
     async with app.run_test(size=size) as pilot:
         await wait_until(waiting.is_set, "the last sample")
         await pilot.press(*keys)
         await pilot.pause()
-        await wait_until(lambda: all(map(read_screen().__contains__, until)), f"{until} on the screen")
-        return read_screen()
+        await wait_until(lambda: all(map(read_screen(app).__contains__, until)), f"{until} on the screen")
+        return read_screen(app)
 
 
 @pytest.mark.parametrize("size", [(80, 24), (100, 30), (120, 40), (200, 60)])
@@ -89,6 +90,19 @@ async def test_every_table_has_its_figures_on_a_crowded_screen(size: tuple[int, 
     ]
     text = await show([crowded_sample()], size, "p", until=expected)
     assert [each for each in expected if each not in text] == []
+
+
+async def test_a_table_that_is_drawn_right_after_it_was_filled_has_whole_cells() -> None:
+    from covey.cli.top.screen import Top
+
+    async def take_sample() -> Any:
+        return crowded_sample()
+
+    app = Top(take_sample, 600.0)
+    async with app.run_test(size=(200, 60)):
+        await wait_until(lambda: "rack-7-host-100" in read_screen(app), "the first sample")
+        app.action_pause()
+        assert "rack-7-host-100" in read_screen(app)
 
 
 async def test_only_the_last_changes_of_resources_take_space() -> None:
