@@ -20,11 +20,13 @@ class ThreadPolicy(NamedTuple):
     """`waiting()` wraps a wait for a thread. An executor job that expects more work waits for `linger_seconds`.
 
     Threads measure durations with `clock`, because uvloop's own counts whole milliseconds and is not thread-safe.
+    `connected()` wraps a client's connection whose messages pass ZeroMQ's threads.
     """
 
     waiting: Callable[[], AbstractContextManager[None]] = nullcontext
     linger_seconds: float = 0.25
     clock: Callable[[], float] = time.monotonic
+    connected: Callable[[], AbstractContextManager[None]] = nullcontext
 
 
 _DEFAULT = ThreadPolicy()

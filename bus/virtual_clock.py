@@ -2,7 +2,7 @@
 
 Time stands still while any callback is ready, then jumps to the next timer. It runs at real speed while the loop waits
 for a thread, so timeouts keep their meaning, unless the clock is `suspended`. Tests that wait for other processes
-or for ZeroMQ's threads must set `fastest`.
+or for links between nodes must set `fastest`. A client's connection to a broker's socket limits the speed by itself.
 """
 
 from __future__ import annotations
@@ -27,6 +27,9 @@ POLL_INTERVAL_ITERATIONS = 8
 
 MAX_REAL_WAIT_SECONDS = 0.1
 """The most that one wait for a thread adds to the clock, so that a stop of the whole process does not count."""
+
+MAX_CLOCK_SPEEDUP = 20.0
+"""The highest ratio of virtual to real time while messages pass ZeroMQ's threads, which takes real time."""
 
 MAX_UNCHECKED_SKIP_SECONDS = 0.25
 """With `fastest`, the time that may be skipped between two checks that ZeroMQ's threads are idle."""
@@ -78,8 +81,9 @@ class _Selector(selectors.DefaultSelector):
         ready = super().select(0)
         if ready or (timeout is not None and timeout <= 0):
             return ready
-        if self.loop.fastest and timeout is not None and not self.loop.awaited_threads:
-            ready = super().select(timeout / self.loop.fastest)
+        fastest = self.loop.fastest or (MAX_CLOCK_SPEEDUP if self.loop.connections else 0.0)
+        if fastest and timeout is not None and not self.loop.awaited_threads:
+            ready = super().select(timeout / fastest)
             if not ready and self.loop.now + timeout > self.checked_at + MAX_UNCHECKED_SKIP_SECONDS:
                 if _is_zeromq_busy():
                     return []  # On a loaded host, the wait for a CPU would count `fastest` times as network delay.
@@ -104,15 +108,18 @@ class _Selector(selectors.DefaultSelector):
 class VirtualClockLoop(asyncio.SelectorEventLoop):
     """`now` is the virtual time in seconds, and `awaited_threads` counts the threads being waited for.
 
-    `fastest` limits virtual seconds per real second (0: no limit).
+    `fastest` limits virtual seconds per real second (0: no limit, unless clients have `connections`).
     """
 
     def __init__(self) -> None:
         self.now = 0.0
         self.awaited_threads = 0
+        self.connections = 0
         self.fastest = 0.0
         # A lingering job keeps the clock at real speed.
-        self._thread_policy = ThreadPolicy(self._real_time, linger_seconds=0.002, clock=self.time)
+        self._thread_policy = ThreadPolicy(
+            self._real_time, linger_seconds=0.002, clock=self.time, connected=self._connected
+        )
         selector = _Selector()
         selector.loop = self
         super().__init__(selector)
@@ -161,6 +168,14 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
             yield
         finally:
             self.awaited_threads -= 1
+
+    @contextmanager
+    def _connected(self) -> Iterator[None]:
+        self.connections += 1
+        try:
+            yield
+        finally:
+            self.connections -= 1
 
     def _on_thread_done(self, _: object) -> None:
         self.awaited_threads -= 1

@@ -20,6 +20,7 @@ import zmq
 
 from .. import codec
 from ..messages import HELLO_WANTED, SYNC, Envelope, Kind
+from ..threads import thread_policy
 from .dealer import NEVER_RECONNECT_MS, Dealer, Failure
 from .sockets import Context, LoopSocket, ipc_endpoint, new_context
 
@@ -172,6 +173,7 @@ class IpcConnection:
     def _connect(self) -> None:
         if self._closing:
             return
+        self._resources.enter_context(thread_policy.get().connected())
         try:
             self._dealer = Dealer(
                 _context(self._pid),

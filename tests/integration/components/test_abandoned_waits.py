@@ -10,7 +10,7 @@ from typing import Any
 
 import covey
 import pytest
-from covey.components.daemon.process.test_harness import MAX_CLOCK_SPEEDUP, HostedNode
+from covey.components.daemon.process.test_harness import HostedNode
 from covey.testing import clock, cluster, node
 from support.bus.threads import serve_blocking
 from support.registry.real_nodes import server_and_client
@@ -104,8 +104,6 @@ async def test_a_blocking_handler_keeps_its_lock_after_its_caller_gives_up(state
 def test_a_join_that_is_cut_off_leaves_the_group(
     node: HostedNode, monkeypatch: pytest.MonkeyPatch, is_cancelled: bool
 ) -> None:
-    node.clock.loop.fastest = MAX_CLOCK_SPEEDUP  # The client's messages pass ZeroMQ's threads.
-
     async def main() -> None:
         async with covey.connect(node.state) as bus:
             call, has_joined = bus.call, asyncio.Event()

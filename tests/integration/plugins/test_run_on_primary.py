@@ -14,7 +14,7 @@ import covey
 import pytest
 from covey.bus.rpc.client import opened
 from covey.components.client.connection import Connection
-from covey.components.daemon.process.test_harness import MAX_CLOCK_SPEEDUP, HostedNode
+from covey.components.daemon.process.test_harness import HostedNode
 from covey.testing import clock, cluster, node
 from support.waiting import wait_until
 
@@ -87,5 +87,4 @@ def test_the_guides_example_reads_every_page_and_deletes_nothing_during_the_hold
                 running.cancel()
                 await asyncio.wait([running])
 
-    node.clock.loop.fastest = MAX_CLOCK_SPEEDUP  # The component's messages pass ZeroMQ's threads.
     node.run(main())

@@ -6,9 +6,11 @@ import asyncio
 import time
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import covey
 import pytest
+from covey.bus import virtual_clock
 from covey.components.daemon.process import test_harness
 from covey.testing import Clock, HostedCluster, HostedNode, clock, cluster, node
 from support.nodes.fake_packages import put_controller
@@ -38,6 +40,26 @@ def test_a_hosted_node_is_complete_and_runs_on_virtual_time(
             return str((await anext(news)).body)
 
     assert node.run(publish_and_receive()) == "hello"
+
+
+@pytest.mark.slow
+def test_the_clock_waits_for_zeromq_only_while_a_program_is_connected(
+    node: HostedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the connection's timeouts would expire whenever ZeroMQ's threads have to wait for a CPU."""
+    is_busy = Mock(wraps=virtual_clock._is_zeromq_busy)
+    monkeypatch.setattr(virtual_clock, "_is_zeromq_busy", is_busy)
+
+    async def stay_connected() -> None:
+        async with covey.connect(node.state):
+            await asyncio.sleep(1)
+
+    node.run(stay_connected())
+    is_busy.assert_called()
+
+    is_busy.reset_mock()
+    node.clock.advance("1s")
+    is_busy.assert_not_called()
 
 
 def test_a_hosted_cluster_runs_the_authors_controller(

@@ -7,7 +7,6 @@ from contextlib import contextmanager
 
 import covey
 import pytest
-from covey.components.daemon.process.test_harness import MAX_CLOCK_SPEEDUP
 from covey.components.interfaces.queue import DURABLE_HEADER, MAX_VALUE_BYTES, call_queue
 from covey.plugins.builtin.queue import plain_events
 from covey.testing import clock, cluster, node
@@ -129,7 +128,6 @@ class Stamping(covey.Middleware):
 
 @on_node
 async def test_middleware_sees_one_event_whose_headers_reach_jobs_and_subscribers(node):
-    node.clock.loop.fastest = MAX_CLOCK_SPEEDUP  # The client's messages pass ZeroMQ's threads.
     middleware = Stamping()
     received = asyncio.Queue()
 

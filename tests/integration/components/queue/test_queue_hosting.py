@@ -14,7 +14,7 @@ from covey.cli.core.session import connect_to_node
 from covey.components.client import features
 from covey.components.client.queue_start import are_queues_unused, start_queues
 from covey.components.daemon.hosting import demand
-from covey.components.daemon.process.test_harness import MAX_CLOCK_SPEEDUP, HostedCluster, HostedNode
+from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.plugins.loading import shipped_components
 from covey.components.interfaces.queue import FORMAT_2_FEATURE, OFFERS_FEATURE, SERVICE, call_queue
 from covey.errors import Denied, InvalidFile, QueuesDown, Refused
@@ -122,8 +122,6 @@ def test_a_plain_event_for_a_subscribed_queue_raises_an_alert(node: HostedNode) 
 
 
 def test_the_name_is_reserved_before_first_use_and_a_block_is_explained(node: HostedNode) -> None:
-    node.clock.loop.fastest = MAX_CLOCK_SPEEDUP  # The client's messages pass ZeroMQ's threads.
-
     async def serve() -> None:
         async with covey.connect(node.state) as bus, bus.serve("queue", {}), bus.serve(SERVICE, {}):
             pass
@@ -136,8 +134,6 @@ def test_the_name_is_reserved_before_first_use_and_a_block_is_explained(node: Ho
 
 
 def test_a_guest_of_the_console_reads_jobs_like_registry_values_and_changes_none(node: HostedNode) -> None:
-    node.clock.loop.fastest = MAX_CLOCK_SPEEDUP
-
     async def main() -> None:
         await node.bus.queue("mail").put("hello", id="a")
         async with connect_to_node(node.state, read_only=True) as guest:

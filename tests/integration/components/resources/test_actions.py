@@ -10,7 +10,6 @@ from typing import Any
 
 import covey
 import pytest
-from covey.components.daemon.process.test_harness import MAX_CLOCK_SPEEDUP
 from covey.components.resources.rpc import action_history, change_router
 from covey.testing import HostedCluster, HostedNode, clock, cluster
 from support.nodes.job_controller import Jobs
@@ -126,7 +125,6 @@ def test_queued_work_is_dropped_when_its_caller_gives_up(
             call.cancel()
         await wait_for_states(node, "running", "cancelled")
 
-    node.clock.loop.fastest = MAX_CLOCK_SPEEDUP  # The client's messages pass ZeroMQ's threads.
     node.run(disconnect())
     jobs.release("1", "2")
     assert wait_for_end(node, first)["state"] == "done"

@@ -15,7 +15,7 @@ import pytest
 from covey.bus.rpc.client import connect
 from covey.components.client import features
 from covey.components.client.registry.api import Registry
-from covey.components.daemon.process.test_harness import MAX_CLOCK_SPEEDUP, HostedCluster, HostedNode
+from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.node import applications
 from covey.components.interfaces import failover
 from covey.components.management.diagnostics.support.redactor import Redactor
@@ -169,7 +169,6 @@ def test_connected_clients_follow_edits_and_have_nothing_while_their_node_is_off
 def test_a_user_who_is_created_later_gets_the_grant(
     node: HostedNode, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.clock.loop.fastest = MAX_CLOCK_SPEEDUP  # The client's messages pass ZeroMQ's threads.
     (warning,) = define(node, users=["no-such-user"])["warnings"]
     assert "n1 has no such user or group" in warning
     monkeypatch.setattr(applications, "uids_of", lambda name: frozenset({UID}))
@@ -237,7 +236,6 @@ def test_a_plugin_keeps_its_section_of_the_same_name(
 
 
 def test_an_operator_cannot_change_what_needed_an_admin(node: HostedNode) -> None:
-    node.clock.loop.fastest = MAX_CLOCK_SPEEDUP  # The client's messages pass ZeroMQ's threads.
     node.run(apply(node.bus, {"responses": {"other": {"log": "info"}}}))
     node.run(apply(node.bus, {"responses": {"page": {"command": ["true"]}}}))
     define(node)
@@ -263,8 +261,6 @@ def test_an_operator_cannot_change_what_needed_an_admin(node: HostedNode) -> Non
 
 
 def test_only_an_admin_writes_under_the_lock_of_a_defined_failover_service(node: HostedNode) -> None:
-    node.clock.loop.fastest = MAX_CLOCK_SPEEDUP  # The client's messages pass ZeroMQ's threads.
-
     async def main() -> None:
         async with (
             connect(node.state, component=True) as client,

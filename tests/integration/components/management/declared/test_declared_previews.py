@@ -11,7 +11,6 @@ from typing import Any
 
 import covey
 import pytest
-from covey.components.daemon.process.test_harness import MAX_CLOCK_SPEEDUP
 from covey.testing import HostedCluster, HostedNode, clock, cluster
 from support.bus.other_users import AS_OPERATOR, other_users
 from support.nodes.fake_packages import put_package
@@ -69,7 +68,6 @@ def backend(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 def node(backend: Any, cluster: Callable[..., HostedCluster]) -> Iterator[HostedNode]:
     with other_users():
         node = cluster(controllers={"shelves": {}})[1]
-        node.clock.loop.fastest = MAX_CLOCK_SPEEDUP  # The client's messages pass ZeroMQ's threads.
         node.clock.advance("2s")
         yield node
 

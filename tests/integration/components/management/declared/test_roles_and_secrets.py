@@ -9,7 +9,6 @@ from typing import Any
 import covey
 import pytest
 from covey.bus.messages import Role
-from covey.components.daemon.process.test_harness import MAX_CLOCK_SPEEDUP
 from covey.components.resources.rpc import change_router
 from covey.components.sections.plan import ClusterFile
 from covey.components.sections.section import SectionPlanner
@@ -84,7 +83,6 @@ def test_on_change_runs_text_as_code_only_if_an_admin_has_declared_it(cluster, c
         node = with_commands(cluster(controllers=controllers))[1]
         apply(node, declare("admin"))
         node.wait("the action", lambda status: status["count"] and not status["items"], ask=("resources", "declared"))
-        node.clock.loop.fastest = MAX_CLOCK_SPEEDUP  # The client's messages pass ZeroMQ's threads.
         node.run(apply_as_operator())
         node.wait("the refusal", lambda status: "run as code" in str(status), ask=("resources", "declared"))
     assert (tmp_path / "said").read_text() == "admin\n"
