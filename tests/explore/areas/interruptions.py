@@ -52,7 +52,8 @@ class Interruptions(Area):
         if any("replicated" in each for each in services.definitions.values()):
             return set(INCIDENT_CONDITIONS)  # The journal has no entries for a replicated resource.
         since, conditions = world.now() - ALERT_LASTS_SECONDS - GRACE_SECONDS, set()
-        if self._moved_at > since:
+        # A failed start has no entry, so a service can move to such a host and back without a trace in the journal.
+        if self._moved_at > since or services.may_have_failed_to_start_since(since):
             conditions.add("service-moved")
         if entries and entries[-1].at > since and not services.is_healthy_since(world.started_at + GRACE_SECONDS):
             conditions.add("service-recovered")

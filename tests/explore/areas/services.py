@@ -54,6 +54,7 @@ class Services(Area):
         self.edited: dict[str, Timeline] = defaultdict(partial(Timeline, world.now))
         """The units whose settings were changed, by the kind of edit."""
         self._faulty = Timeline(world.now)
+        self._unstartable = Timeline(world.now)
         self._failures: list[tuple[float, str]] = []
         self._journal = world.stack.enter_context((world.site.folder / "journal").open())
         self._entries: list[Entry] = []
@@ -93,6 +94,9 @@ class Services(Area):
 
     def has_mistakes_since(self, time: float) -> bool:
         return any(self.edited[kind].since(time) for kind in ("misspelt-program", "unstartable-resource"))
+
+    def may_have_failed_to_start_since(self, time: float) -> bool:
+        return bool(self._unstartable.since(time)) or self.has_mistakes_since(time)
 
     def is_healthy_since(self, time: float) -> bool:
         """Whether no fault and no mistake has given a service a reason to stop, or not to start."""
@@ -139,7 +143,10 @@ class Services(Area):
     def _set_flag(self, name: str, fault: str, unit: str, seconds: float | None) -> None:
         async def end() -> None:
             self.world.hosts[name].set_flag(f"{fault}.{unit}", False)
+            self._unstartable.end((name, fault, unit))
 
+        if fault in ("cannot-start", "start-hangs"):
+            self._unstartable.begin((name, fault, unit), [unit])
         self._failures += [(self.world.now(), unit)] * RESTARTS_BEFORE_MOVE
         self.world.hosts[name].set_flag(f"{fault}.{unit}", True)
         self.world.area(Faults).hold(self.units_beside(unit) or [unit], seconds, end, self._faulty)
