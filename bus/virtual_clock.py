@@ -2,12 +2,14 @@
 
 Time stands still while any callback is ready, then jumps to the next timer. It runs at real speed while the loop waits
 for a thread, so timeouts keep their meaning, unless the clock is `suspended`. Tests that wait for other processes
-or for links between nodes must set `fastest`. A client's connection to a broker's socket limits the speed by itself.
+or for links between nodes must set `fastest`. While a client is connected to a broker's socket, the speed has no
+limit, but time stands still whenever ZeroMQ's threads have work.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import selectors
 import threading
@@ -28,11 +30,8 @@ POLL_INTERVAL_ITERATIONS = 8
 MAX_REAL_WAIT_SECONDS = 0.1
 """The most that one wait for a thread adds to the clock, so that a stop of the whole process does not count."""
 
-MAX_CLOCK_SPEEDUP = 20.0
-"""The highest ratio of virtual to real time while messages pass ZeroMQ's threads, which takes real time."""
-
 MAX_UNCHECKED_SKIP_SECONDS = 0.25
-"""With `fastest`, the time that may be skipped between two checks that ZeroMQ's threads are idle."""
+"""With `fastest` or a connection, the time that may be skipped between two checks that ZeroMQ's threads are idle."""
 
 MAX_ITERATIONS_PER_INSTANT = 10_000
 NUDGE_SECONDS = 1e-9
@@ -81,7 +80,7 @@ class _Selector(selectors.DefaultSelector):
         ready = super().select(0)
         if ready or (timeout is not None and timeout <= 0):
             return ready
-        fastest = self.loop.fastest or (MAX_CLOCK_SPEEDUP if self.loop.connections else 0.0)
+        fastest = self.loop.fastest or (math.inf if self.loop.connections else 0.0)
         if fastest and timeout is not None and not self.loop.awaited_threads:
             ready = super().select(timeout / fastest)
             if not ready and self.loop.now + timeout > self.checked_at + MAX_UNCHECKED_SKIP_SECONDS:
@@ -108,7 +107,7 @@ class _Selector(selectors.DefaultSelector):
 class VirtualClockLoop(asyncio.SelectorEventLoop):
     """`now` is the virtual time in seconds, and `awaited_threads` counts the threads being waited for.
 
-    `fastest` limits virtual seconds per real second (0: no limit, unless clients have `connections`).
+    `fastest` limits virtual seconds per real second (0: no limit). `connections` counts the connected clients.
     """
 
     def __init__(self) -> None:

@@ -21,7 +21,7 @@ import msgspec
 from ....bus import wall_clock
 from ....bus.lease_clock import inject_lease_clock, lease_clock
 from ....bus.rpc.client import opened
-from ....bus.virtual_clock import MAX_CLOCK_SPEEDUP, VirtualClockLoop
+from ....bus.virtual_clock import VirtualClockLoop
 from ....config.fields.quantities import validate_duration
 from ....config.loading.error_messages import suggestion_hint
 from ....config.node import NodeConfig
@@ -41,6 +41,9 @@ SHIPPED = ("adapter", "filesystem", "host", "network", "process", "service")
 
 ON_REQUEST = ("exec", "file", "ocf", "postgresql")
 """Built-in controllers that have resources only when they have options or declarations."""
+
+MAX_CLOCK_SPEEDUP = 20.0
+"""Maximum ratio of virtual to real time with several nodes, whose messages take real time."""
 
 COMPONENTS_WAIT_SECONDS = 60.0
 """Virtual seconds to wait for plugin components to start."""

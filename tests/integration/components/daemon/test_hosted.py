@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import selectors
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -60,6 +61,25 @@ def test_the_clock_waits_for_zeromq_only_while_a_program_is_connected(
     is_busy.reset_mock()
     node.clock.advance("1s")
     is_busy.assert_not_called()
+
+
+@pytest.mark.slow
+def test_a_connected_program_does_not_make_the_clock_sleep(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a limit on its speed, a test that advances by a day would take an hour."""
+    select, real_waits = selectors.DefaultSelector.select, []
+
+    def record_wait(selector: selectors.DefaultSelector, timeout: float | None = None) -> object:
+        if timeout != 0 and not node.clock.loop.awaited_threads:
+            real_waits.append(timeout)
+        return select(selector, timeout)
+
+    async def stay_connected() -> None:
+        async with covey.connect(node.state):
+            await asyncio.sleep(10)
+
+    monkeypatch.setattr(selectors.DefaultSelector, "select", record_wait)
+    node.run(stay_connected())
+    assert real_waits == []
 
 
 def test_a_hosted_cluster_runs_the_authors_controller(
