@@ -3,7 +3,7 @@
 Time stands still while any callback is ready, then jumps to the next timer. It runs at real speed while the loop waits
 for a thread, so timeouts keep their meaning, unless the clock is `suspended`. Tests that wait for other processes
 or for links between nodes must set `fastest`. While a client is connected to a broker's socket, the speed has no
-limit, but time stands still whenever ZeroMQ's threads have work.
+limit, but the clock waits for ZeroMQ's threads at least once in `MAX_UNCHECKED_SKIP_SECONDS`.
 """
 
 from __future__ import annotations
