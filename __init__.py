@@ -70,7 +70,7 @@ if TYPE_CHECKING:
     from .components.client.operations.waiting import polling as polling
     from .components.client.queues.api import Job as Job
     from .components.client.queues.api import Queue as Queue
-    from .components.client.queues.handler import RunningJob as RunningJob
+    from .components.client.queues.job_function import RunningJob as RunningJob
     from .components.client.registry.api import Registry as Registry
     from .components.client.registry.api import RegistryListing as RegistryListing
     from .components.client.registry.api import TransactionResult as TransactionResult
@@ -151,7 +151,7 @@ if TYPE_CHECKING:
     from .plugins.hookspecs import IdentitySource as IdentitySource
     from .plugins.hookspecs import hookimpl as hookimpl
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 """The version of the code that is running. Package metadata could already describe an upgrade."""
 
 _HOMES: dict[str, str] = {
@@ -195,7 +195,7 @@ _HOMES: dict[str, str] = {
     "SyncIterator": "components.client.blocking.loop_thread",
     **dict.fromkeys(("Queue", "Job"), "components.client.queues.api"),
     **dict.fromkeys(("SyncQueue", "SyncJob"), "components.client.blocking.queues"),
-    "RunningJob": "components.client.queues.handler",
+    "RunningJob": "components.client.queues.job_function",
     **dict.fromkeys(("Group", "GroupEvent", "GroupEvents", "GroupProposal"), "components.client.groups"),
     "GroupMember": "components.interfaces.groups",
     **dict.fromkeys(("Lease", "Lock"), "components.client.locks.client"),

@@ -497,8 +497,8 @@ class LeaseNotFound(NotFound):
 
 
 class LeasesUnavailable(Refused):
-    """Leases and locks can be used once this node and all registry servers run a release that has them. Finish the
-    upgrade. A server that is down must be started or removed, unless its release is already known."""
+    """A primary of 0.9.0 grants the first lease only once it has heard from every registry server. Start or remove the
+    server that is down, or finish the upgrade."""
 
     code = "registry.leases_unavailable"
 

@@ -35,12 +35,14 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
+import psutil
+
 from .apps.testing import Apps, clear_node, wait_until_idle
 from .bus import virtual_clock
 from .bus.rpc.typed.interface_check import check_interface
 from .bus.transport.keys import make_keys
 from .components.client.blocking.connection import connect_sync
-from .components.client.cluster_readiness import ALL_CONTROLLERS_REPORTED_STEP, wait_until_ready
+from .components.client.cluster_readiness import wait_until_ready
 from .components.client.connection import Connection, connect
 from .components.daemon.process.fork_server import ForkedProcess, ForkServer
 from .components.daemon.process.test_harness import (
@@ -51,6 +53,7 @@ from .components.daemon.process.test_harness import (
     hosted_cluster,
     with_timeout,
 )
+from .config.utilities.polling import Poll
 from .controllers.api.base import Controller
 from .controllers.kit.contract_tests import ContractTest, Skipped, contract_of
 from .controllers.kit.fake_node import FakeNode
@@ -143,7 +146,11 @@ if not TYPE_CHECKING:  # Otherwise a type checker would accept any misspelt name
     __getattr__ = _import_lazily
 
 
-# The process asks the kernel to kill it when its parent dies, and then runs the `covey` command.
+_ALL_CONTROLLERS_REPORTED_STEP = 24
+"""The step of the boot log at which every controller has stored its first discovery."""
+
+# The process asks the kernel to kill it when its parent dies, and then runs the `covey` command. It does not use
+# `die_with_parent`, because `Node.python` may have another release of covey.
 _START = "import ctypes; ctypes.CDLL(None).prctl(1, 9); from covey.cli import run; run()"
 
 
@@ -329,16 +336,17 @@ class Node:
 
     def _wait_for_all_processes(self, seconds: float = 5.0) -> None:
         """Wait until all of the daemon's processes have exited. Kill any that remain, and raise AssertionError."""
-        strays: dict[int, str] = {}
-        deadline = time.monotonic() + seconds
-        while (remaining := self.processes()) and time.monotonic() < deadline + seconds:
-            if time.monotonic() > deadline:
-                strays |= remaining
-                for pid in remaining:
-                    with suppress(ProcessLookupError):
-                        os.kill(pid, signal.SIGKILL)
-            time.sleep(0.01)
-        assert not strays, f"{self.name} exited and left processes running: {strays}"
+        for _ in Poll(0.01, timeout=seconds):
+            if not (strays := self.processes()):
+                return
+        for _ in Poll(0.01, timeout=seconds):
+            if not (remaining := self.processes()):
+                break
+            strays |= remaining
+            for pid in remaining:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+        raise AssertionError(f"{self.name} exited and left processes running: {strays}")
 
     def last_words(self, lines: int = 30) -> str:
         """Return the end of the daemon's log, for messages."""
@@ -434,7 +442,7 @@ class Node:
         """Wait until each controller has stored its resources or failed. A node can be online before that."""
 
         def reported(steps: Any) -> bool:
-            return ALL_CONTROLLERS_REPORTED_STEP in [
+            return _ALL_CONTROLLERS_REPORTED_STEP in [
                 step["step"] for step in steps if step["how"] in ("done", "failed")
             ]
 
@@ -623,18 +631,13 @@ def _is_free(host: str, port: int) -> bool:
 
 def _session_processes(session: int) -> Iterator[tuple[int, str]]:
     """Yield `(pid, name)` of a session's live processes. A daemon's children stay in it even when orphaned."""
-    for path in Path("/proc").iterdir():
-        if not path.name.isdecimal():
-            continue
-        try:
-            if os.getsid(int(path.name)) != session:
+    for pid in psutil.pids():
+        with suppress(psutil.Error, OSError):  # The process has exited in the meantime.
+            if os.getsid(pid) != session:
                 continue
-            text = (path / "stat").read_text()
-        except OSError:
-            continue  # The process has exited in the meantime.
-        name, _, rest = text.partition("(")[2].rpartition(")")
-        if rest.split()[0] not in "ZX":
-            yield int(path.name), name
+            process = psutil.Process(pid)
+            if process.status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):
+                yield pid, process.name()
 
 
 if find_spec("pytest"):

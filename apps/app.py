@@ -67,7 +67,7 @@ class App:
             raise AttributeError(f"`app.{name}` exists only while the app runs, and not in an isolated job")
 
     def method(self, function: Function) -> Function:
-        """Serve a function as the method of its name. `covey.verb` can give it another role than operator."""
+        """Serve a function as the method of its name. It needs the operator role, or that of `covey.verb`."""
         if not (callable(function) and hasattr(function, "__name__")):
             hint = "write @app.method without arguments: the method has the name of its function"
             raise covey.UsageError(f"expected a function, not {function!r}", hint)

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NoReturn
@@ -96,7 +95,7 @@ class Scheduler:
         """Add and remove jobs as needed, and return the seconds until the next check."""
         schedule = self._plan.schedule
         delayed = await list_jobs(self._bus, self._plan.name, "delayed")
-        now = delayed.cutoff.time or time.time()  # Up to 0.8.0, a cluster without any job yet gives no time.
+        now = delayed.cutoff.time
         listed_at = asyncio.get_running_loop().time()
         planned = {job.id: job for job in self._unstarted_slots(delayed.jobs)}
         if schedule:

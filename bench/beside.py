@@ -1,4 +1,4 @@
-"""Compare calls, events, puts and jobs with those of another installation of covey, such as the last release.
+"""Compare calls, events, puts, reads and jobs with those of another installation of covey, such as the last release.
 
 Each installation runs its own nodes and clients. Both clusters stay up and take turns in short rounds, so that a
 change in the host's speed affects them alike. A ratio is this installation's figure divided by the other's.
@@ -7,6 +7,7 @@ change in the host's speed affects them alike. A ratio is this installation's fi
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import statistics
 import sys
@@ -35,6 +36,8 @@ MAIN_FIGURE = {
     "subscribe": "rate",
     "put": "p50",
     "puts": "rate",
+    "linear": "rate",
+    "stale": "rate",
     "added": "rate",
     "completed": "rate",
 }
@@ -94,6 +97,18 @@ def start_registry(stack: ExitStack, python: str) -> Measurements:
     return {row: partial(client.request, do=row, clients=32) for row in ("put", "puts")}
 
 
+def start_application(stack: ExitStack, python: str) -> Measurements:
+    """Reads by a user without a role, within its entry of `applications`. Only root can become that user."""
+    (node,) = cluster = start_cluster(stack, 1, python=python)
+    cluster.folder.chmod(0o755)
+    entry = {"users": ["nobody"], "keys": ["/app/bench/"]}
+    node.call("dcm", "cluster_apply", text=json.dumps({"covey": 1, "applications": {"bench": entry}}), timeout=60)
+    options = {"state": str(node.state), "python": python, "user": "nobody"}
+    client = start_worker(stack, "lib.registry_covey", "client", options)
+    client.request(do="fill", keys=KEYS, modulo=KEYS)
+    return {row: partial(client.request, do=row, clients=32) for row in ("linear", "stale")}
+
+
 def start_queue(stack: ExitStack, python: str) -> Measurements:
     """The rows of queues.py, through a follower."""
     cluster = start_cluster(stack, 3, python=python)
@@ -113,6 +128,8 @@ PARTS: dict[str, Callable[[ExitStack, str], Measurements]] = {
     "registry": start_registry,
     "queue": start_queue,
 }
+if os.getuid() == 0:
+    PARTS["application"] = start_application
 
 
 class Installation:

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from urllib.request import ProxyHandler, build_opener
+from urllib.request import ProxyHandler, Request, build_opener
 
 from covey.testing import Cluster
 from playwright.sync_api import sync_playwright
@@ -47,16 +47,18 @@ def running_console(count: int) -> Iterator[str]:
             with subprocess.Popen(argv, env=cluster[1].environment, stdout=subprocess.PIPE) as server:
                 assert server.stdout is not None
                 try:
-                    yield f"http://{json.loads(server.stdout.readline())['listen']}/"
+                    yield json.loads(server.stdout.readline())["url"]
                 finally:
                     server.terminate()
 
 
 def time_requests(url: str, count: int, rounds: int) -> Iterator[float]:
     """Yield the seconds of each request."""
+    address, _, token = url.partition("#token=")
+    request = Request(f"{address}api/resource/ls?class=Sample&limit=50", headers={"X-Covey-Token": token})
     for _ in range(rounds):
         start_time = time.perf_counter()
-        with build_opener(ProxyHandler({})).open(f"{url}api/resource/ls?class=Sample&limit=50") as response:
+        with build_opener(ProxyHandler({})).open(request) as response:
             assert json.load(response)["total"] == count
         yield time.perf_counter() - start_time
 

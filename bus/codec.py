@@ -6,7 +6,8 @@ untrusted, so envelope size and decompressed size are bounded.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -14,6 +15,7 @@ import lz4.block
 import msgspec
 
 from ..config.utilities.known_secrets import scrub, scrub_data
+from ..config.utilities.routine import BUILT_IN
 from ..errors import CoveyError, Malformed, TooLarge, UsageError, custom_attributes, from_wire
 from . import models, nesting
 from .messages import MAX_NAME_LENGTH, PROTOCOL, RESPONSE_KINDS, Envelope, ErrorBody, ItemVariant, Kind
@@ -43,11 +45,13 @@ Invalid UTF-8 is a ValueError. In msgspec 0.19, so is a timestamp out of range, 
 """
 
 _EVENT, _CONTROL = Kind.EVENT, Kind.CONTROL  # Looking up an enum member costs as much as a function call.
+_OWN_TOPICS = tuple(f"{name}." for name in (*BUILT_IN, "controller"))
 _VERSION = bytes([PROTOCOL])
 _START_WITHOUT_HEADERS = _VERSION + b"\xdc\x00\x16"  # The msgpack marker of an array of 22 fields.
 encode = msgspec.msgpack.Encoder(enc_hook=models.encode).encode
 """Like `encode_item`, but without the size check and with msgspec's exceptions."""
 
+_encode_secrets = msgspec.msgpack.Encoder(enc_hook=partial(models.encode, sends_secrets=True)).encode
 _envelope_decoder = msgspec.msgpack.Decoder(Envelope)
 _items_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _error_decoder = msgspec.msgpack.Decoder(ErrorBody)
@@ -61,8 +65,8 @@ def encode_envelope(envelope: Envelope) -> bytes:
         fields = encode(envelope)
     except (UnicodeEncodeError, OverflowError):
         fields = _encode_or_explain(envelope)  # This raises the error as a CoveyError.
-    # Releases up to 0.6.0 recognise the messages `sync` and `hello?` by their exact bytes, which lack the last field,
-    # `headers`. So omit that field if it is empty: drop its one byte, and replace the array's 3-byte length marker.
+    # Clients and brokers recognise the message `sync` by its exact bytes, which lack the last field, `headers`.
+    # So omit that field if it is empty: drop its one byte, and replace the array's 3-byte length marker.
     frame = _VERSION + fields if envelope.headers else _START_WITHOUT_HEADERS + fields[3:-1]
     if len(frame) > MAX_ENVELOPE_BYTES:
         raise TooLarge(
@@ -137,15 +141,28 @@ def _is_valid_mixed_batch(envelope: Envelope) -> bool:
     )
 
 
-def encode_item(value: Any) -> bytes:
+def encode_item(value: Any, encode: Callable[[Any], bytes] = encode) -> bytes:
     """Return the bytes of one item; raises TooLarge, UsageError, TypeError."""
     try:
         data = encode(value)
     except (UnicodeEncodeError, OverflowError, RecursionError):
-        data = _encode_or_explain(value)  # This raises the error as a CoveyError.
+        data = _encode_or_explain(value, encode)  # This raises the error as a CoveyError.
     if len(data) > MAX_BODY_BYTES:
         raise TooLarge(f"a body of {len(data)} bytes, at most {MAX_BODY_BYTES} are allowed", "send it in parts")
     return data
+
+
+def encode_with_secrets(value: Any, topic: str = "") -> bytes:
+    """Like `encode_item`, but accept pydantic's secrets, with the marks that hide them from taps.
+
+    covey's own services still refuse them, because they store or pass on what they get, which loses the marks.
+    """
+    try:
+        return encode_item(value)
+    except TypeError:
+        if topic.startswith(_OWN_TOPICS):
+            raise
+        return encode_item(value, _encode_secrets)
 
 
 def join_items(items: list[bytes]) -> bytes:
@@ -223,7 +240,7 @@ def split_message(envelope: Envelope, body: Any, sizes: Sequence[int] = ()) -> I
         )
 
 
-def _encode_or_explain(value: Any) -> bytes:
+def _encode_or_explain(value: Any, encode: Callable[[Any], bytes] = encode) -> bytes:
     try:
         return encode(value)
     except UnicodeEncodeError as error:

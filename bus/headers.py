@@ -1,7 +1,6 @@
 """The limits of headers: the small mapping of text that a request or an event can carry.
 
-Headers travel in the envelope, so a release up to 0.6.0 skips them like any field that it does not know. They are the
-sender's claim, and nothing in the broker depends on their content.
+Headers travel in the envelope. They are the sender's claim, and nothing in the broker depends on their content.
 """
 
 from __future__ import annotations

@@ -12,7 +12,6 @@ from typing import Annotated, Any
 
 import msgspec
 
-from ..config.capabilities import BusCapability, list_features
 from ..errors import ConnectionLost, CoveyError, WrongCluster
 
 PROTOCOL = 2
@@ -37,7 +36,7 @@ FIRST_RECEIPT_ID = 1 << 52
 """Ids from here on are chosen by brokers, to learn when a worker has finished a one-way request."""
 
 ROUTINE_MARK = "routine"
-"""In a response's `request_ids`, it says that the method is declared as routine. Releases up to 0.8.0 pass it on."""
+"""In a response's `request_ids`, it says that the method is declared as routine."""
 
 MAX_CLIENTS = 4000
 """Maximum clients per node. Each needs a file descriptor."""
@@ -230,7 +229,7 @@ class Hello(msgspec.Struct, frozen=True):
 
     `name` is the requested name (empty: the broker assigns one). `shared` lists those `services` that other clients may
     serve too. `before` and `proof` reclaim the name of a previous connection. A peer broker sends its `node`.
-    `read_only` asks for the read-only role, whatever role the user has. `workers` has the options of shared services.
+    `read_only` gives up the permission to change anything. `workers` has the options of shared services.
     With `cancellable`, the client is sent `CANCEL` when a caller gives up. `accepts` lists the optional control
     messages that the sender understands. `draining` lists shared services that are no longer in `services`, but whose
     waiting requests the client still takes if no other worker can. `uncompressed` declines compressed bodies.
@@ -254,13 +253,18 @@ class Hello(msgspec.Struct, frozen=True):
     label: str | msgspec.UnsetType = msgspec.UNSET
 
 
+class HelloWithSecrets(Hello, frozen=True):
+    """The hello of a client whose methods have arguments that taps must hide. `secrets` lists them by topic."""
+
+    secrets: dict[str, tuple[str, ...]] = {}
+
+
 class Welcome(msgspec.Struct, frozen=True):
     """The response to `Hello`, repeated when the node's identity changes. `proof` lets the client reclaim `name`.
 
-    `channel` is the client's topic on the feed socket. Brokers that send it also support `SYNC`. `read_only` confirms
-    that request of the `Hello`, which a broker without `BusCapability.READ_ONLY` ignores. `features` lists additions to
-    the protocol. `awaited` lists the client's draining services for which other nodes may still have requests.
-    `unsolicited` marks a repetition, which answers no `Hello`.
+    `channel` is the client's topic on the feed socket. `read_only` confirms that request of the `Hello`. `features`
+    lists additions to the protocol. `awaited` lists the client's draining services for which other nodes may still have
+    requests. `unsolicited` marks a repetition, which answers no `Hello`.
     """
 
     name: str
@@ -276,7 +280,7 @@ class Welcome(msgspec.Struct, frozen=True):
 class ErrorBody(msgspec.Struct, frozen=True):
     """The body of an `ERROR`: see `covey.errors.from_wire`.
 
-    `may_have_run` is sent only when it is false. Releases up to 0.6.0 never send it, so their errors promise nothing.
+    `may_have_run` is sent only when it is false. An error without it promises nothing.
     """
 
     code: str
@@ -331,10 +335,10 @@ class Tally(msgspec.Struct, frozen=True):
     has_gap: bool = False
 
 
-class Subscribed(Subscribe, frozen=True):
-    """The body of `SUBSCRIBED`. A subscriber that accepts `TALLY` counts its events from `tally`."""
+class Subscribed(Subscribe, frozen=True, kw_only=True):
+    """The body of `SUBSCRIBED` for a subscriber that accepts `TALLY`, which counts its events from `tally`."""
 
-    tally: Tally | msgspec.UnsetType = msgspec.UNSET
+    tally: Tally
 
 
 class Resolve(msgspec.Struct, frozen=True):
@@ -381,8 +385,8 @@ from the first `WELCOME`, inclusive. `hello?` is not counted and resets the tota
 above what was sent are ignored.
 """
 
-FEATURES = list_features(BusCapability)
-"""What this broker announces in a `Welcome`."""
+FEATURES = ("cancel", "workers", "uncompressed", "cluster", "streams")
+"""What this broker announces in a `Welcome`. Clients of 0.9.0, and those that follow its manual, look for these."""
 
 # The topics of the events that every broker publishes about itself.
 CLIENT_TOPIC = "bus.party"
@@ -393,6 +397,8 @@ TAP_TOPIC = "bus.tap"
 """`{on}`: whether a tap is attached. If so, users of direct links send copies to `bus.tap_show`."""
 TAPPED_TOPIC = "bus.tapped"
 """`{by, uid, filter, payload, last}`: a tap was attached."""
+GRANTS_TOPIC = "bus.grants"
+"""`{}`: the grants of applications have changed, so a component must forget those that it has fetched."""
 
 CUT_TOPIC = "bus.cut"
 """`{out, into}`: the hosts to and from which a lab node blocks traffic."""

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, TypeVar, get_origin
 import msgspec
 
 from ..errors import Malformed, UsageError
-from . import pydantic_types
+from . import pydantic_types, secret_values
 from .annotations import unresolved_error
 from .pydantic_aliases import refusing_lost_fields
 from .pydantic_types import StandIn, is_model, is_pydantics, run_validator
@@ -88,15 +88,15 @@ def adapt(annotation: Any) -> Any:
     return pydantic_types.adapt(annotation, decode)
 
 
-def encode(value: Any) -> Any:
+def encode(value: Any, sends_secrets: bool = False) -> Any:
     """Return the plain form of an object, which for a model is the mapping of its fields; raises TypeError."""
     if (convert_to_plain := _find_encoder(value)) is not None:
         return convert_to_plain(value)
     if is_model(type(value)):
         fields = value.model_dump(by_alias=True, round_trip=True)
-        return msgspec.Raw(msgspec.msgpack.encode(fields, enc_hook=_encode_field))
+        return msgspec.Raw(msgspec.msgpack.encode(fields, enc_hook=partial(_encode_field, sends_secrets)))
     if is_pydantics(type(value)):
-        return _encode_field(value)
+        return _encode_field(sends_secrets, value)
     raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported; see covey.register_type")
 
 
@@ -118,13 +118,15 @@ def _is_numpy(annotation: object) -> bool:
     return numpy is not None and isinstance(annotation, type) and issubclass(annotation, numpy.ndarray | numpy.generic)
 
 
-def _encode_field(value: Any) -> Any:
+def _encode_field(sends_secrets: bool, value: Any) -> Any:
     """Convert a value of pydantic's or a model's field that msgpack has no type for, such as a path or a URL."""
     from pydantic import TypeAdapter
 
     if (convert_to_plain := _find_encoder(value)) is not None:
         return convert_to_plain(value)
     if hasattr(value, "get_secret_value"):  # pydantic would silently send asterisks.
+        if sends_secrets and isinstance(secret := value.get_secret_value(), str | bytes):
+            return secret_values.mark(secret)
         hint = "pass its `get_secret_value()`, or give its field a field_serializer"
         raise TypeError(f"a {type(value).__name__} is not sent implicitly: {hint}")
     try:

@@ -43,7 +43,7 @@ def measure(data: bytes | memoryview, offset: int = 0) -> Extent:
             continue
         depth = max(depth, len(unread) - 1)
         unread[-1] -= 1
-        size, children = _read_head(data, offset)
+        size, children = read_head(data, offset)
         offset += size
         if children:
             unread.append(children)
@@ -54,7 +54,7 @@ def measure(data: bytes | memoryview, offset: int = 0) -> Extent:
 
 def split_array(data: bytes | memoryview) -> list[bytes | memoryview]:
     """Return the encoded elements of an array; raises Malformed."""
-    offset, count = _read_head(data, 0)
+    offset, count = read_head(data, 0)
     elements = []
     for _ in range(count):
         end = measure(data, offset).end
@@ -65,7 +65,7 @@ def split_array(data: bytes | memoryview) -> list[bytes | memoryview]:
     return elements
 
 
-def _read_head(data: bytes | memoryview, offset: int) -> tuple[int, int]:
+def read_head(data: bytes | memoryview, offset: int) -> tuple[int, int]:
     """Return the size of a value without its children, and their number. A map's keys count as children."""
     if offset >= len(data):
         raise Malformed("a value is truncated")

@@ -160,6 +160,16 @@ def _list_parts(annotation: Any) -> list[Any]:
     return parts
 
 
+def has_secrets(annotation: Any) -> bool:
+    """Whether an annotation has one of pydantic's secret types anywhere, also in a model or a stand-in."""
+    parts = [annotation]
+    for part in parts:  # The list grows meanwhile.
+        nested = _list_parts(part.original if isinstance(part, StandIn) else part)
+        nested += [field.annotation for field in getattr(part, "__pydantic_fields__", {}).values()]
+        parts += [each for each in nested if each not in parts]
+    return any(hasattr(part, "get_secret_value") for part in parts)
+
+
 def _alias_target(annotation: Any) -> Any:
     """Return what a `NewType` or a `type` statement stands for, or None for any other annotation."""
     if hasattr(annotation, "__value__"):

@@ -20,7 +20,6 @@ from .core.options import global_options, wants_json
 from .core.output import print_warning
 from .core.plugin_commands import apply_global_options, collect_commands, list_summaries
 from .core.repeats import warn_of_repeats
-from .core.session import DEFERRED_QUERIES_KEY
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -78,9 +77,6 @@ COMMANDS_BY_TASK: dict[str, dict[str, tuple[str, str]]] = {
 }
 COMMANDS = {name: entry for commands in COMMANDS_BY_TASK.values() for name, entry in commands.items()}
 
-REPLACEABLE_COMMANDS = frozenset({"queue", "run"})
-"""Names that were free in release 0.6.0 or 0.7.0, so a plugin's command of that name keeps precedence."""
-
 
 class _PipeClosed(Exception):
     """The reader of standard output closed the pipe."""
@@ -96,9 +92,6 @@ class Root(click.Group):
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        is_for_web_api = DEFERRED_QUERIES_KEY in ctx.meta  # A visitor must not be able to run a plugin's command.
-        if cmd_name in REPLACEABLE_COMMANDS and not is_for_web_api and cmd_name in self._plugin_commands():
-            return self._plugin_commands()[cmd_name]
         if cmd_name in COMMANDS:
             module = importlib.import_module(f".{COMMANDS[cmd_name][0]}", __package__)
             command = getattr(module, "command", None) or getattr(module, cmd_name)
@@ -198,11 +191,9 @@ class Root(click.Group):
 
 def _summaries_by_task() -> dict[str, dict[str, str]]:
     """Return the summary of each command that can be run, under its heading."""
-    reserved = COMMANDS.keys() - REPLACEABLE_COMMANDS
-    added = {name: summary for name, summary in list_summaries().items() if name not in reserved}
+    added = {name: summary for name, summary in list_summaries().items() if name not in COMMANDS}
     tasks = {
-        task: {name: summary for name, (_, summary) in commands.items() if name not in added}
-        for task, commands in COMMANDS_BY_TASK.items()
+        task: {name: summary for name, (_, summary) in commands.items()} for task, commands in COMMANDS_BY_TASK.items()
     }
     return tasks | {"From plugins": added} if added else tasks
 

@@ -22,6 +22,7 @@ from .loading.error_messages import as_yaml, validation_error
 from .loading.findings import quoted
 from .loading.fixes import Repair
 from .utilities.file_modes import source_of
+from .utilities.host_port import join_host_port, split_host_port
 
 DEFAULT_PORT = 7400
 DEFAULT_STATE_DIR = "/var/lib/covey"
@@ -34,7 +35,6 @@ ENROLMENT_RECORD = "dcm/configuration/enrolment.json"
 MAX_SERVERS = 5
 
 _HOST_NAME = re.compile(r"(?![0-9.]+\Z)(?=.{1,254}\Z)(?:[a-z0-9_][a-z0-9_-]{0,62}(?:\.|\Z))+")
-_SERVER_ENTRY = re.compile(r"(?:\[(?P<bracketed>[^]]+)\]|(?P<host>[^:]+))(?::(?P<port>[0-9]{1,9}))?")
 
 
 class Server(NamedTuple):
@@ -44,14 +44,15 @@ class Server(NamedTuple):
     port: int
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return join_host_port(self.host, self.port)
 
 
 def parse_server(text: str, default_port: int) -> Server:
     """Parse `HOST`, `HOST:PORT`, an IPv6 address or `[ADDRESS]:PORT`. Raises ValueError."""
-    match = _SERVER_ENTRY.fullmatch(text)
-    host = (match["bracketed"] or match["host"] if match else text).lower()
-    port = int(match["port"]) if match and match["port"] else default_port
+    try:
+        host, port = split_host_port(text.lower(), default_port)
+    except ValueError:
+        raise ValueError(f"{quoted(text)} is not a host name or an IP address, with an optional port") from None
     if not 1 <= port <= 65534:
         raise ValueError(f"the port of {quoted(text)} must be 1 to 65534")
     try:

@@ -10,16 +10,12 @@ import re
 import unicodedata
 from collections.abc import Iterable, Mapping
 
-from .capabilities import DcmCapability
 from .utilities.suggestions import closest_match, format_some
-
-LABELS_FEATURE = DcmCapability.LABELS.name
-"""The feature that a plugin must require before it stores a selector."""
 
 NO_NODE = "(selector)"
 """Is stored in `nodes` beside a selector.
 
-No node has this name, so a node without `DcmCapability.LABELS` selects none instead of all.
+No node has this name, so the list selects none, whereas an empty one would select all. Nodes of 0.9.0 rely on that.
 """
 
 MAX_LABELS = 32

@@ -554,7 +554,7 @@ def _first_missing_option(options: Any, model: type[BaseModel] | None, context: 
 def option_checks(
     kind: str, name: str, options: Any, options_of: OptionsOf, *, partial: bool = False, shared: bool = False
 ) -> Iterator[Any]:
-    """Yield what the loader must check in a plugin's options. `shared` ones are stored where every user can read them.
+    """Yield what the loader must check in a plugin's options. `shared` ones are stored in the registry.
 
     A model can add to that with the class methods `cross_field_checks` and `literal_secrets`, which take plain data.
     """
@@ -571,7 +571,7 @@ def option_checks(
             located = result._replace(path=(*path, *result.path))
             yield located._replace(partial=partial) if isinstance(result, Part) else located
     for secret in getattr(model, "literal_secrets", lambda _: ())(options) if shared else ():
-        message = f"{quoted(str(secret[-1]))} is sensitive, and every local user can read the cluster's settings"
+        message = f"{quoted(str(secret[-1]))} is sensitive, and every operator can read the cluster's settings"
         yield Problem((*path, *secret), "cluster.literal_secret", message, f"{SECRET_FILE_HINT} on each node")
 
 

@@ -43,7 +43,7 @@ COMPONENT_PACKAGES = (
 )  # fmt: skip
 """The packages in `components/`. Each may import only those before it."""
 FORMER_NAMES = Path("components/failover")
-"""The modules by which running processes of a release start failover's programs."""
+"""Where a guard that has outlived upgrades looks for its keeper."""
 MANAGEMENT = Path("components/management")
 BUILTIN_PLUGINS = Path("plugins/builtin")
 """The plugins that a third party could have written. They are outside the layers."""
@@ -228,8 +228,7 @@ def test_the_core_names_no_module_of_the_management_features() -> None:
     core = [path for path in SOURCES if top_level(path) != "cli" and not path.is_relative_to(MANAGEMENT)]
     naming = {path for path in core if "components.management" in (ROOT / path).read_text()}
     node_log = Path("components/dcm/storage/node_log.py")  # It only compares the names of loggers.
-    former_names = {FORMER_NAMES / "guard.py", FORMER_NAMES / "keeper.py"}
-    assert naming == {Path("plugins/management.py"), node_log, *former_names}
+    assert naming == {Path("plugins/management.py"), node_log, FORMER_NAMES / "keeper.py"}
 
 
 @pytest.mark.parametrize("name", ["backups", "failover"])

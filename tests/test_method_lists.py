@@ -12,6 +12,7 @@ import pytest
 from covey.bus import messages
 from covey.bus.machine import Message
 from covey.bus.rpc.component_context import ComponentMethods
+from covey.bus.server.read_methods import READ_METHODS, changes_nothing
 from covey.bus.transport import priorities
 from covey.components.daemon.hosting import middleware
 from covey.components.dcm.network.topology import CORE_SERVICES
@@ -75,6 +76,7 @@ def to_topics(methods_by_service: Mapping[str, Iterable[str]]) -> list[str]:
 LISTS = {
     "always routine": to_topics(routine._ALWAYS_ROUTINE_METHODS),
     "routine reads": to_topics(routine._READ_METHODS),
+    "reads": to_topics(READ_METHODS),
     "jobs": to_topics(routine._JOB_METHODS),
     "long polls": routine._LONG_POLLS,
     "urgent": [prefix for prefix in priorities._URGENT_PREFIXES if not prefix.endswith(".")],
@@ -102,6 +104,41 @@ def test_the_routine_long_polls_are_those_that_the_handlers_declare() -> None:
     declared = {topic for topic, handler in handlers.items() if handler.__covey_long_poll__}
     assert set(filter(routine.is_long_poll, handlers)) == declared | UNDECLARED_LONG_POLLS
     assert all(routine.is_routine_traffic(topic, "client-1@1#1") for topic in declared)
+
+
+CHANGING_METHODS = {
+    "bus": "cancel cut drop_retained heal tap_play",
+    "controller": "read",
+    "covey-queue": "exchange publish publish_all put put_all remove retry subscribe unsubscribe",
+    "dcm": """
+        address_define address_modify address_undefine called cluster_apply cluster_define cluster_modify
+        cluster_offline cluster_online cluster_resume cluster_rollback cluster_undefine component_wake definition_gone
+        enrol join_message moved_away network_define network_measure network_modify network_priority network_undefine
+        node_define node_forget node_modify node_move node_offline node_online node_prepare node_readmit node_replace
+        node_send node_tokens_cancel node_undefine plugin_block plugin_log_level plugin_restart plugin_unblock
+        registry_define_server registry_offline registry_online registry_quota registry_undefine_server reload
+        restart_begin restart_check subnet_define subnet_modify subnet_undefine verdict whereabouts
+    """,
+    "failover": "clear fence move pause pause_for_restart promote restart resume standby start stop undefine unstandby",
+    "groups": "await_vote broadcast expel join leave propose set_state vote",
+    "registry": """
+        accept_rollback define_server delete hand_over lease_grant lease_renew lease_revoke put server_offline
+        server_online txn undefine_server
+    """,
+    "resources": """
+        action_cancel condition_clear condition_define condition_silence condition_undefine condition_unsilence
+        content_stage define keep purge refresh response_test response_undefine rollout_retry run set undefine
+    """,
+}
+"""The methods for users that can change something, run something, or serve only such a method or another node."""
+
+
+def test_each_method_for_users_is_listed_as_either_reading_or_changing() -> None:
+    for service in list_services():
+        methods = {name for name, each in find_handlers(service).items() if each.__covey_role__ < covey.Role.COMPONENT}
+        reading = {name for name in methods if changes_nothing(service, f"{service}.{name}")}
+        assert reading == set(READ_METHODS.get(service, ()))
+        assert methods - reading == set(CHANGING_METHODS.get(service, "").split())
 
 
 def test_middleware_spares_each_method_that_every_component_calls() -> None:

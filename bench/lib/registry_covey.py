@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import pwd
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from typing import Any
@@ -37,16 +39,20 @@ def start_cluster(stack: ExitStack, servers: int, direct_links: bool = True, pyt
 
 
 class CoveyStore(Store):
-    """The benchmark keys in covey's registry."""
+    """The benchmark keys in covey's registry. With `user`, the process becomes that user."""
 
-    def __init__(self, state: str) -> None:
+    def __init__(self, state: str, user: str | None = None) -> None:
         self._state = state
+        self._user = user
 
     def connect(self) -> AbstractAsyncContextManager[Any]:
         return self._connected()
 
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[None]:
+        if self._user:
+            async with connect(self._state):  # This loads the modules while they are readable.
+                os.setuid(pwd.getpwnam(self._user).pw_uid)
         async with connect(self._state) as self._bus:
             yield
 
@@ -65,4 +71,4 @@ class CoveyStore(Store):
 
 
 if __name__ == "__main__":
-    serve_client(lambda options: CoveyStore(options["state"]))
+    serve_client(lambda options: CoveyStore(options["state"], options.get("user")))

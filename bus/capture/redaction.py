@@ -2,8 +2,11 @@
 
 Controllers hide sensitive attributes themselves, which leaves requests to them (maps with `cls` and `values` or
 `arguments`) and action results. Only fields declared as not sensitive are shown, so misspelt names and unknown classes
-are hidden too, as are the result fields that a response lists in `secret_fields`. Join tokens are found by
-pattern.
+are hidden too, as are the result fields that a response lists in `secret_fields`. Join tokens and PEM
+private keys are found by pattern.
+
+The secrets of programs are marked by their senders, as `secret_values.py` describes. A service on this node also
+declares its secret arguments, which covers the callers that send plain text.
 """
 
 from __future__ import annotations
@@ -15,18 +18,27 @@ from typing import Any
 import msgspec
 
 from ...config.utilities.known_secrets import REDACTED
+from ...config.utilities.secret_text import PRIVATE_KEY_START
 from ...errors import Malformed
 from .. import codec
+from ..secret_values import SECRET_HEADER, has_secret_header, hide_marked
 
 MAX_INSPECTED_BYTES = 1024 * 1024
 """Largest item that is inspected field by field. The broker is blocked meanwhile."""
 
+MAX_SECRET_METHODS = 10_000
+"""Methods whose secret arguments are remembered. The flight recorder has their calls even after a service has gone."""
+
+# A key's text is ASCII without dashes in a row, so a match ends at its last line, and within the string that has it.
+_PRIVATE_KEY = re.compile(PRIVATE_KEY_START.encode() + rb"[\t\n\r -,.-~]*(?:-[\t\n\r -,.-~]+)*(?=-----END )")
 _CHANGE_MARKER = b"cls"
 _RESULT_MARKER = b"result"
 _ACTION_TOPICS = ("resources.", "controller.")
 """Topics whose responses may hold the result of an action."""
 _CREDENTIAL_HEADERS = frozenset({"authorization", "cookie", "proxy-authorization", "x-api-key"})
 _INPUT_FIELDS = frozenset({"values", "arguments"})
+_JOB_HEADER_FIELDS = ("headers", "job_headers")
+_JOB_DATA_FIELDS = ("body", "result")
 
 
 class Redaction:
@@ -39,6 +51,13 @@ class Redaction:
         self.classes: list[dict[str, Any]] = []
         self._visible_by_class: dict[str, frozenset[str]] = {}
         self._visible_results: frozenset[str] = frozenset()
+        self._secret_arguments: dict[str, frozenset[str]] = {}
+
+    def hide_arguments(self, topic: str, names: Iterable[str]) -> None:
+        """Hide these arguments of a method from now on."""
+        self._secret_arguments[topic] = self._secret_arguments.pop(topic, frozenset()).union(names)
+        if len(self._secret_arguments) > MAX_SECRET_METHODS:
+            del self._secret_arguments[next(iter(self._secret_arguments))]
 
     def set_classes(self, classes: list[dict[str, Any]]) -> None:
         """Replace the class descriptions. A field is hidden if any variant of its class marks it sensitive."""
@@ -60,13 +79,15 @@ class Redaction:
             plain = bytes(codec.unpack_body(data, compressed))
         except Malformed:
             return data, compressed  # It cannot be decompressed, so it reveals nothing.
-        redacted = plain
+        redacted = _PRIVATE_KEY.sub(_padded_placeholder, hide_marked(plain))
         if self._secret:
-            # The replacement is padded to the token's length, so that the msgpack length prefix remains correct.
-            redacted = self._secret.sub(lambda match: REDACTED.encode().ljust(len(match[0]), b"."), redacted)
+            redacted = self._secret.sub(_padded_placeholder, redacted)
         # Map keys appear literally in msgpack, so a byte search spares most bodies from being decoded.
-        if _CHANGE_MARKER in redacted or (_RESULT_MARKER in redacted and topic.startswith(_ACTION_TOPICS)):
-            redacted = self._redact_item(redacted, topic.startswith(_ACTION_TOPICS))
+        is_action = topic.startswith(_ACTION_TOPICS)
+        has_sensitive_fields = _CHANGE_MARKER in redacted or (is_action and _RESULT_MARKER in redacted)
+        arguments = {name for name in self._find_secret_arguments(topic) if name.encode() in redacted}
+        if has_sensitive_fields or arguments or has_secret_header(redacted):
+            redacted = self._redact_item(redacted, is_action, arguments)
         return (data, compressed) if redacted == plain else (redacted, False)
 
     def redact_headers(self, headers: dict[str, str], topic: str) -> dict[str, str]:
@@ -81,12 +102,21 @@ class Redaction:
             return headers
         return {name: self._secret.sub(REDACTED.encode(), value.encode()).decode() for name, value in headers.items()}
 
-    def _redact_item(self, data: bytes, may_have_result: bool) -> bytes:
+    def _find_secret_arguments(self, topic: str) -> frozenset[str]:
+        """Return the secret arguments of a topic's method, whose name may be followed by a label."""
+        while topic and topic not in self._secret_arguments:
+            topic = topic.rpartition(".")[0]
+        return self._secret_arguments.get(topic, frozenset())
+
+    def _redact_item(self, data: bytes, may_have_result: bool, arguments: Collection[str] = ()) -> bytes:
         """Return an item without its sensitive fields. One that is large or cannot be decoded is hidden entirely."""
         if len(data) > MAX_INSPECTED_BYTES:
             return msgspec.msgpack.encode(REDACTED)
         try:
-            return codec.encode_item(self._redact_value(codec.decode_body(data), may_have_result))
+            value = self._redact_value(codec.decode_body(data), may_have_result)
+            if isinstance(value, dict):
+                value |= dict.fromkeys(value.keys() & arguments, REDACTED)
+            return codec.encode_item(value)
         except (Malformed, RecursionError):
             return msgspec.msgpack.encode(REDACTED)
 
@@ -95,6 +125,8 @@ class Redaction:
             return {name: self._redact_field(value, name, may_have_result) for name in value}
         if isinstance(value, list):
             return [self._redact_value(element, may_have_result) for element in value]
+        if isinstance(value, str | bytes) and has_secret_header(value):  # It is a job as its queue stores it.
+            return REDACTED if isinstance(value, str) else REDACTED.encode()
         if isinstance(value, bytes) and _CHANGE_MARKER in value:
             return self._redact_item(value, may_have_result)  # A component's message may contain another encoded one.
         return value
@@ -103,6 +135,8 @@ class Redaction:
         value, cls = mapping[name], mapping.get("cls")
         if name in _INPUT_FIELDS and cls is not None:
             return self._redact_inputs(cls, value)
+        if name in _JOB_DATA_FIELDS and value is not None and _is_secret_job(mapping):
+            return REDACTED
         if may_have_result and name == "result":
             return _redact_fields(value, self._visible_result_fields(mapping.get("secret_fields")))
         return self._redact_value(value, may_have_result)
@@ -114,6 +148,16 @@ class Redaction:
         return _redact_fields(
             values, self._visible_by_class.get(cls, frozenset()) if isinstance(cls, str) else frozenset()
         )
+
+
+def _padded_placeholder(match: re.Match[bytes]) -> bytes:
+    """Return a replacement of the same length, so that the msgpack length prefix remains correct."""
+    return REDACTED.encode().ljust(len(match[0]), b".")
+
+
+def _is_secret_job(mapping: dict[Any, Any]) -> bool:
+    candidates = map(mapping.get, _JOB_HEADER_FIELDS)
+    return any(isinstance(headers, dict) and SECRET_HEADER in headers for headers in candidates)
 
 
 def _redact_fields(values: Any, visible: frozenset[str]) -> Any:

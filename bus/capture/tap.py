@@ -2,7 +2,7 @@
 
 A tap is leased to one reader. Matching messages wait in a bounded buffer, and `matched = fetched + dropped +
 sampled_out + waiting` always holds; a slow reader only increases `dropped`. The payload, which is the body and the
-headers, requires the admin role and is redacted. Filters cannot refer to it, since any user can set and read them.
+headers, requires the admin role and is redacted. Filters cannot refer to it, since any operator can set and read them.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from collections import deque
 import msgspec
 
 from ...config.expressions.predicate import FieldType, compile_predicate
-from ...errors import Denied, NotFound, Overloaded, UsageError
+from ...errors import NotFound, Overloaded, UsageError
 from .. import codec
-from ..messages import Kind, Role
+from ..messages import Kind
 from .fetch_size import MAX_FETCH_BYTES, FetchSize
 from .flight_recorder import Replay
 from .record import CapturedMessage, Key, Record, TapCounters
@@ -37,8 +37,6 @@ RECORD_BYTES = 256
 
 MIN_BUFFER_BYTES = 1000
 MAX_BUFFER_BYTES = 1024**3
-MAX_READ_ONLY_BUFFER_BYTES = 64 * 1024**2
-"""Largest buffer for the read-only role."""
 
 MAX_TOTAL_BUFFER_BYTES = 2 * 1024**3
 """Limit on the sum of the requested buffers of one broker."""
@@ -55,8 +53,6 @@ MAX_RECORDS_PER_SECOND = 20_000
 """Records per second that one tap may capture, with a burst of one full buffer."""
 
 MAX_TAPS = 16
-MAX_TAPS_FOR_READ_ONLY = 8
-"""Number of attached taps at which the read-only role is rejected."""
 
 MAX_CACHED_MATCHES = 10_000
 """Size of a tap's cache of filter results."""
@@ -385,31 +381,21 @@ class Taps:
     def __bool__(self) -> bool:
         return bool(self._taps)
 
-    def attach(
-        self,
-        options: TapOptions,
-        now: float,
-        owner: str = "",
-        replay: Replay | None = None,
-        role: Role = Role.COMPONENT,
-    ) -> int:
+    def attach(self, options: TapOptions, now: float, owner: str = "", replay: Replay | None = None) -> int:
         """Add a tap on live traffic, or on `replay`, and return its number; raises BadExpression, Overloaded."""
         self.sweep(now)
-        limit = MAX_TAPS_FOR_READ_ONLY if role is Role.LOOK else MAX_TAPS
-        if len(self._taps) >= limit:
-            raise Overloaded(f"{limit} taps are already attached to this broker", "stop one of them")
-        self._check_buffer(options.buffer, role)
+        if len(self._taps) >= MAX_TAPS:
+            raise Overloaded(f"{MAX_TAPS} taps are already attached to this broker", "stop one of them")
+        self._check_buffer(options.buffer)
         number = next(self._numbers)
         self._taps[number] = Tap(options, now, owner, self.redact, replay)
         return number
 
-    def _check_buffer(self, size: int, role: Role) -> None:
+    def _check_buffer(self, size: int) -> None:
         if size and not MIN_BUFFER_BYTES <= size <= MAX_BUFFER_BYTES:
             raise UsageError(
                 f"invalid tap buffer size {size}", f"use {MIN_BUFFER_BYTES} bytes to {MAX_BUFFER_BYTES >> 30} GiB"
             )
-        if role is Role.LOOK and size > MAX_READ_ONLY_BUFFER_BYTES:
-            raise Denied(f"a tap buffer over {MAX_READ_ONLY_BUFFER_BYTES >> 20} MiB requires the operator role")
         if size + sum(tap.buffer for tap in self._taps.values()) > MAX_TOTAL_BUFFER_BYTES:
             message = f"the tap buffers of this broker would exceed {MAX_TOTAL_BUFFER_BYTES >> 30} GiB"
             raise Overloaded(message, "use a smaller buffer, or stop another tap")

@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+from ...config.utilities.host_port import endpoint, host_of
 from ...errors import CoveyError, Malformed, UsageError
 from .. import codec
 from ..counters import LinkLoad
@@ -31,7 +32,7 @@ from .authorization import Authorizer
 from .endpoints import LinkKey, count_malformed
 from .inbound import InboundLinks
 from .link_meter import Connected, LinkMeter
-from .outbound import Links, endpoint, parse_endpoint
+from .outbound import Links, parse_endpoint
 
 READY_SECONDS = 0.5
 """Seconds after the last received message for which a link is ready."""
@@ -67,7 +68,7 @@ class DirectLinks:
         on_change: Callable[[int, bool, str], None],
         on_refusal: Callable[[Refusal], None],
         report_counts: Callable[[dict[str, int]], None],
-        on_drained: Callable[[], None] = lambda: None,
+        on_drained: Callable[[], object] = lambda: None,
         port: int = 0,
     ) -> None:
         self.local_node = local_node
@@ -359,4 +360,4 @@ def _order_endpoints(peer: Peer, endpoints: Sequence[str]) -> tuple[str, ...]:
 
 
 def _parse_host(address: str) -> Any:
-    return ipaddress.ip_address(address.rpartition(":")[0].strip("[]"))
+    return ipaddress.ip_address(host_of(address))

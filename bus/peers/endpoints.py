@@ -11,7 +11,7 @@ import msgspec
 
 from ...errors import Malformed
 from .. import codec
-from ..messages import Envelope, Kind, NodeInfo, Role
+from ..messages import Envelope, Kind, NodeInfo, Role, Subscribe
 from ..transport.flow_control import WINDOW_BYTES, WINDOW_MESSAGES, Window
 
 
@@ -122,7 +122,8 @@ class LocalClient(Endpoint):
     """A local client. `pid` is 0 inside the broker's process.
 
     `pending` holds its requests in flight by id. `source` is its current wire name and `sources` all it has had.
-    `published` and `served` record whether it ever did so. A `read_only` client has given up its user's role.
+    `published` and `served` record whether it ever did so. A `read_only` client has the `role` look.
+    `reading_role` is its user's role, which it keeps for reading. `paused` has the subscriptions that wait for grants.
     `backlogs` is its last answer to `BACKLOG`. `cluster_id` is the cluster that it is bound to, if any.
     `last_message_at` is on the monotonic clock, and `server/responsiveness.py` defines `is_unresponsive`.
     `last_send_at` is when it was last given a user's one-way request for which it owes no receipt.
@@ -140,10 +141,12 @@ class LocalClient(Endpoint):
         "last_message_at",
         "last_send_at",
         "name",
+        "paused",
         "pending",
         "pid",
         "published",
         "read_only",
+        "reading_role",
         "reported_losses",
         "role",
         "served",
@@ -161,7 +164,8 @@ class LocalClient(Endpoint):
         self.name = name
         self.channel = b""
         self.cluster_id = self.label = ""
-        self.role = role
+        self.role = self.reading_role = role
+        self.paused: dict[tuple[int, str], Subscribe] = {}
         self.read_only = self.cancellable = self.is_draining = False
         self.is_unresponsive = False
         self.last_message_at = 0.0

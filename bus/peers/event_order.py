@@ -4,7 +4,7 @@ A *sequence* is a set of messages that must arrive in the order in which they we
 one. So are the events that match a subscription of the peer, with its confirmations and tallies, which count the events
 before them. A message can be in several sequences, and is *released* once it is the first of each.
 
-Each subscription therefore receives exactly what it would if nothing overtook, whichever release the peer runs.
+Each subscription therefore receives exactly what it would if nothing overtook.
 """
 
 from __future__ import annotations

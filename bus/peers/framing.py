@@ -1,7 +1,7 @@
 """How a session message (session frame, envelope, body) is laid out in ZeroMQ frames between nodes.
 
 A small message is one frame, because CURVE encrypts each frame separately. Under CURVE a large body is a length frame
-followed by pieces: release 0.1.0 accepts no larger frame. See docs/reference/wire.md.
+followed by pieces. See docs/reference/wire.md.
 """
 
 from __future__ import annotations

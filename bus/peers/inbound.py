@@ -82,7 +82,7 @@ class InboundLinks:
         on_down: Callable[[bytes, str], None],
         on_closed: Callable[[bytes], None] = lambda key: None,
         counters: Counter[str] | None = None,
-        on_drained: Callable[[], None] = lambda: None,
+        on_drained: Callable[[], object] = lambda: None,
         policy: AccessPolicy | None = None,
         limits: PortLimits = LIMITS,
         traffic: Traffic | None = None,

@@ -144,7 +144,7 @@ def _add_loss(load: LinkLoad, gained: TcpStatistics) -> None:
 
 def _add_queue(load: LinkLoad, sessions: Sequence[Connected], now: float) -> None:
     if not all(each.session.is_paced for each in sessions):
-        return  # Without `BusCapability.PACING`, messages wait inside libzmq, which does not report them.
+        return  # Without pacing, messages wait inside libzmq, which does not report them.
     load.queue_bytes = sum(each.session.backlog.bytes for each in sessions)
     load.queue_seconds = round(max(each.session.backlog.wait_seconds(now) for each in sessions), 3)
     load.congested = load.queue_seconds >= CONGESTED_WAIT_SECONDS

@@ -6,7 +6,7 @@ message, not that a client has read it. docs/reference/wire.md has the frames' l
 
 A session is *paced* if both sides support that. It then numbers and sends only as much as its `Pacer` allows, and cuts
 large messages into pieces. The rest waits in its `Backlog`, which decides the order. Acknowledgements make room, so
-the sender asks for them with extra heartbeats. A session with release 0.5.0 or older sends everything at once.
+the sender asks for them with extra heartbeats. An unpaced session, as on the join port, sends everything at once.
 
 A session is *slow*, which means that it has a longer heartbeat interval, while liveness vouches for the peer and
 nothing is unacknowledged. A path can fail in one direction, so the connecting side counts only responses as signs of
@@ -52,7 +52,7 @@ SLOW_PING = 10  # Like PING, but the sender uses the slow heartbeat interval unt
 PIECE = 11  # Like DATA, but a piece of a message follows. Only a paced session has these.
 
 PACING_OFFER = 1 << 63
-"""The dialer adds this to its attempt number. An acceptor agrees by removing it, and one before 0.6.0 repeats it."""
+"""The dialer adds this to its attempt number. An acceptor agrees by removing it, and declines by repeating it."""
 
 NUMBERED_TYPES = frozenset((DATA, PIECE))
 """The frame types that are followed by two more frames, and are resent until they are acknowledged."""

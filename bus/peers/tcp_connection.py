@@ -12,12 +12,12 @@ from typing import Any
 
 import zmq
 
+from ...config.utilities.host_port import host_of, split_host_port
 from ...errors import CoveyError
 from ..codec import MAX_BODY_BYTES
 from ..transport.dealer import Dealer, Failure
 from ..transport.descriptor import Descriptor
 from ..transport.sockets import TCP_OPTIONS, Context
-from ..transport.traffic import host_of
 from . import framing
 from .pacing import TcpPath
 
@@ -36,7 +36,7 @@ class TcpConnection:
         curve: dict[str, Any],
         on_message: Callable[[TcpConnection, list[Any]], None],
         on_state: Callable[[TcpConnection, str, bool], None],
-        on_drained: Callable[[], None],
+        on_drained: Callable[[], object],
     ) -> None:
         self.address = address
         self.host = host_of(address)
@@ -115,7 +115,7 @@ class TcpConnection:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 if self._source:
                     probe.bind((self._source, 0))
-                await asyncio.get_running_loop().sock_connect(probe, (self.host, int(self.address.rpartition(":")[2])))
+                await asyncio.get_running_loop().sock_connect(probe, split_host_port(self.address))
         except OSError as error:
             code = error.errno or code
         reason = os.strerror(code).lower()

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import logging
 
-from ...config.capabilities import BusCapability
-from ...errors import CoveyError, Refused, WrongCluster
+from ...errors import CoveyError, WrongCluster
 from ..messages import NodeInfo, suspension_error
 
 log = logging.getLogger(__name__)
@@ -30,11 +29,9 @@ class ClusterBinding:
         self._node = NodeInfo()
         self._last_member = NodeInfo()  # The node's last identity that had a cluster.
 
-    def bind(self, features: tuple[str, ...]) -> None:
+    def bind(self) -> None:
         """Bind to the node's present cluster. Raises WrongCluster if that is not the wanted one."""
         node = self._node
-        if BusCapability.BINDING.name not in features:
-            raise Refused("the daemon is too old to bind a connection to a cluster", "upgrade and restart it")
         if not node.cluster_id or self.wanted not in (node.cluster_id, node.cluster_name):
             raise WrongCluster(f"expected cluster {self.wanted}, but this node is in {node.describe_cluster()}")
         self.cluster_id = node.cluster_id

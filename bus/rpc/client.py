@@ -10,20 +10,21 @@ import asyncio
 import logging
 import math
 import os
+import sys
 import time
 import warnings
 import weakref
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from ...config.capabilities import BusCapability
 from ...config.fields.quantity_text import DurationLike, to_seconds
+from ...config.utilities.routine import POLL_PREFIX
 from ...errors import (
     ConnectionLost,
     CoveyError,
@@ -32,7 +33,6 @@ from ...errors import (
     NameTaken,
     NoDaemon,
     Overloaded,
-    Refused,
     Timeout,
     UsageError,
     not_run,
@@ -55,6 +55,7 @@ from ..messages import (
     WELCOME,
     Envelope,
     Hello,
+    HelloWithSecrets,
     Kind,
     NodeInfo,
     Subscribe,
@@ -102,6 +103,9 @@ RESUBSCRIBE_MARGIN_SECONDS = 0.1
 HELLO_RETRY_SECONDS = 2.0
 """Seconds before a refused reconnection is retried."""
 
+REJECTION_WAIT_SECONDS = 2.0
+"""Seconds for which a flushing or closing client waits to learn whether the broker denies its last events."""
+
 DEFAULT_DRAIN_SECONDS = 30.0
 
 NESTED_TIMEOUT_MARGIN_SECONDS = 0.05
@@ -135,18 +139,28 @@ def _disown_clients() -> None:
 os.register_at_fork(after_in_child=_disown_clients)
 
 
+class _Deferred:
+    """An awaitable that, unlike a coroutine, need not be awaited."""
+
+    def __init__(self, function: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self._function = function
+
+    def __await__(self) -> Generator[Any, None, None]:
+        return self._function().__await__()
+
+
 class Client:
     """A connection to the bus, created by `connect`. Use it only on the event loop that created it."""
 
     def __init__(self, endpoint: str, name: str = "", component: bool = False, read_only: bool = False) -> None:
         self.name = name
         self.read_only = False
-        """Whether the broker has confirmed that this connection is limited to the read-only role."""
+        """Whether the broker has confirmed that this connection can change nothing."""
         self.node = NodeInfo()
         self.welcomed = asyncio.Event()
         """Set whenever the broker reports this client's name and node. The waiter clears it."""
         self.on_rejected: Callable[[CoveyError], object] | None = None
-        """Called instead of logging when the broker rejects a published event."""
+        """Called with the broker's rejection of a published event, which is then neither logged nor raised."""
         self.binding = ClusterBinding()
         """The cluster that this client is bound to, if any. Replace it before `open`."""
         self.middleware = ()
@@ -163,10 +177,10 @@ class Client:
         self._read_messages = self._read_bytes = 0  # Counted from the first welcome on this connection.
         self._acked_messages = self._acked_bytes = 0
         self._reported_losses = (0, 0, 0)
+        self._denial: Denied | None = None  # The first denial of an event that has not been raised yet.
         self._is_registered = False
         self._is_reregistering = False  # The broker has forgotten this client, and its welcome is outstanding.
         self._proof = b""
-        self._features: tuple[str, ...] = ()  # Those of the broker.
         self._hello_retry: asyncio.TimerHandle | None = None
         self._last_message_at = 0.0  # The time of the last message from a broker that knew this client.
         self._closed = self._is_inherited = False
@@ -214,7 +228,7 @@ class Client:
                         # The broker is about to notice that this component's previous process is gone.
                         await asyncio.sleep(0.05)
                 if self.binding.wanted is not None:
-                    self.binding.bind(self._features)
+                    self.binding.bind()
                     await self._register()
                     self.binding.check_not_left()
         except TimeoutError:
@@ -245,7 +259,19 @@ class Client:
         self._reregister()
 
     async def close(self) -> None:
-        """Disconnect, ending all calls, services and subscriptions."""
+        """Disconnect, ending all calls, services and subscriptions.
+
+        Then raises Denied if the broker has denied an event since the last `flush`, unless an exception is being
+        handled.
+        """
+        try:
+            await self._wait_for_rejections()
+        finally:
+            await self._close()
+        if sys.exception() is None:
+            self._raise_denial()
+
+    async def _close(self) -> None:
         if self._closed:
             return
         self._closed = self._registrar.is_closed = True
@@ -388,8 +414,6 @@ class Client:
         Arguments and options are those of `call`, but `timeout` limits only the start. Leaving the block closes the
         generator. If the stream breaks, the iteration raises the error after the items that have arrived.
         """
-        if BusCapability.STREAMS.name not in self._features:
-            raise not_run(Refused("this node is too old for streams", "upgrade and restart its daemon"))
         topic = f"{service}.{verb}"
         message = self._describe_request("call", topic, self._destination(service, node), arguments, keywords)
         message.is_stream = True
@@ -450,9 +474,10 @@ class Client:
     ) -> None:
         """Publish an event on this node.
 
-        Requires the operator role; topics such as `registry.*` are reserved for components. Events are not
-        acknowledged: a rejection is logged and counted. Raises Overloaded if the broker is not reading. A publisher in
-        a tight loop should yield to the event loop regularly.
+        Requires the operator role or the topic in an application's `topics`; topics such as `registry.*` are reserved
+        for components. Events are not acknowledged: a rejection is logged and counted, and `flush` or `close` raises
+        Denied. Raises Overloaded if the broker is not reading. A publisher in a tight loop should yield to the event
+        loop regularly.
 
         With `durable`, first wait until the event is stored as a job in every queue that has subscribed to its topic.
         A queue that still has this topic's event `id` does not get it again. `give_up_after` and the errors are those
@@ -511,6 +536,9 @@ class Client:
         `node` is the name or number of the publishing node (default: this node), or "all" for every node, including
         those that are defined later. Retained events come first, marked `welcome`: the last one of each connected
         publisher, and of a disconnected one unless a newer event exists.
+
+        Requires the operator role, or an application whose `topics` cover the whole pattern. Otherwise, and once that
+        permission is withdrawn, the subscription raises Denied.
         """
         self._check_process()
         self.binding.check_not_left()
@@ -604,8 +632,6 @@ class Client:
         drain = read_drain(drain)
         service = Service(name, verbs, shared, concurrency, self._streams.run)
         service.middleware = self._incoming
-        if shared == "cluster" and BusCapability.WORKERS.name not in self._features:
-            log.warning("this node is too old to balance '%s' across nodes; it is shared on this node only", name)
         for method, argument in () if self._is_component else arguments_named(service, CALL_OPTIONS):
             warnings.warn(
                 f"argument '{argument}' of {name}.{method} is also an option of call() or send(); callers must pass it "
@@ -659,7 +685,7 @@ class Client:
         if quota is not None and not self._is_component and not quota.allow(time.monotonic(), ""):
             message = f"rate limit exceeded: more than {quota.rate:g} messages a second"
             raise Overloaded(message, "send only changes, or combine messages")
-        return encode_body(topic, value)
+        return encode_body(topic, value, allows_secrets=True)
 
     def _send_control(self, topic: str, body: bytes) -> None:
         if self._closed or self._disconnected:
@@ -669,8 +695,7 @@ class Client:
         self._outbox.add_control(topic, body)
 
     def _send_cancel(self, call_id: int) -> None:
-        can_cancel = BusCapability.CANCEL.name in self._features
-        if can_cancel and self._is_registered and not (self._closed or self._disconnected):
+        if self._is_registered and not (self._closed or self._disconnected):
             self._outbox.add_control(CANCEL, b"", (call_id,))
 
     def _send_hello(self, waiter: asyncio.Future[None] | None = None) -> None:
@@ -681,6 +706,9 @@ class Client:
             for each in services
             if each.shared
         }
+        # Analysing a component's methods would delay its start.
+        users_services = () if self._is_component else services
+        secrets = {topic: names for each in users_services for topic, names in each.secret_arguments.items()}
         hello = Hello(
             self._requested_name,
             self._is_component,
@@ -694,9 +722,10 @@ class Client:
             accepts=(SUBSCRIBING, TALLY, BACKLOG),
             cluster=self.binding.cluster_id or msgspec.UNSET,
             label=self.label or msgspec.UNSET,
+            read_only=self.wants_read_only or msgspec.UNSET,
         )
-        if self.wants_read_only:
-            hello = msgspec.structs.replace(hello, read_only=True)
+        if secrets:
+            hello = HelloWithSecrets(**msgspec.structs.asdict(hello), secrets=secrets)
         self._outbox.add_control(HELLO, msgspec.msgpack.encode(hello))
 
     async def _register(self) -> None:
@@ -712,9 +741,31 @@ class Client:
         else:
             self._loop.call_soon(act)
 
-    def flush(self) -> None:
-        """Send buffered messages now instead of in the next loop iteration. This does not wait for the broker."""
+    def flush(self) -> Awaitable[None]:
+        """Send buffered messages now, and raise Denied if the broker has denied an event since the last flush.
+
+        Await the result to give the broker up to 2 s to check the latest events too. A blocking connection always does.
+        """
         self._outbox.flush()
+        self._raise_denial()
+        return _Deferred(self._check_events)
+
+    async def _check_events(self) -> None:
+        await self._wait_for_rejections()
+        self._raise_denial()
+
+    async def _wait_for_rejections(self) -> None:
+        """Wait for a response of the broker, which follows its rejections of all earlier events."""
+        has_published = bool(self._sequences or self._outbox.event_batches)
+        if has_published and not (self._is_component or self._closed):
+            self._outbox.flush()
+            with housekeeping(), suppress(CoveyError):  # Events may always be lost with a slow or absent broker.
+                await self.call("bus", "ping", timeout=REJECTION_WAIT_SECONDS, cause=f"{POLL_PREFIX}flush")
+
+    def _raise_denial(self) -> None:
+        denial, self._denial = self._denial, None
+        if denial and not self._is_inherited:
+            raise denial
 
     def _on_drained(self) -> None:
         while self._after_drain:
@@ -812,17 +863,20 @@ class Client:
             self.on_rejected(error)
         else:
             log.warning("%s was refused: %s", envelope.topic, error)
+            # A program that has its grant must not fail later because its node was rejoining.
+            if isinstance(error, Denied) and not error.details.get("grants_unknown"):
+                self._denial = self._denial or error
 
     def _handle_control(self, envelope: Envelope, body: bytes | memoryview) -> None:
         """Handle a control message from the broker: a registration, a confirmation, or a request to register again."""
         if envelope.topic == WELCOME:
             welcome = _welcome_decoder.decode(body)
             self.name, self.node, self._proof = welcome.name, welcome.node, welcome.proof
-            self.read_only, self._features = bool(welcome.read_only), welcome.features or ()
+            self.read_only = bool(welcome.read_only)
             self._registrar.awaited = welcome.awaited or ()
             if isinstance(self._outbox.connection, IpcConnection):
                 self._outbox.connection.channel = welcome.channel or b""
-                if welcome.channel and not self._is_component:  # Components tolerate the loss of their messages.
+                if not self._is_component:  # Components tolerate the loss of their messages.
                     self._outbox.unconfirmed_sends.watch(self._outbox.connection)
             self._dispatcher.cluster_id = welcome.node.cluster_id
             self._streams.welcome = welcome
@@ -926,10 +980,10 @@ def read_drain(drain: DurationLike) -> float:
     return seconds
 
 
-def encode_body(topic: str, value: Any) -> bytes:
+def encode_body(topic: str, value: Any, allows_secrets: bool = False) -> bytes:
     """Return the bytes of a body; raises TooLarge, UsageError."""
     try:
-        return encode_item(value)
+        return codec.encode_with_secrets(value, topic) if allows_secrets else encode_item(value)
     except TypeError as error:
         raise UsageError(f"the message for '{topic}' cannot be sent: {error}") from None
 
@@ -961,8 +1015,7 @@ async def connect(
     """Connect to the daemon of a state directory (default: $COVEY_STATE or /var/lib/covey); raises NoDaemon.
 
     `name` is the client's name on the bus (default: assigned by the broker). `endpoint` is used inside a daemon.
-    With `read_only`, the connection has the read-only role whatever the user's; a daemon without
-    `BusCapability.READ_ONLY` raises Refused.
+    With `read_only`, the connection reads what its user may read, and changes nothing.
     """
     async with opened(Client(endpoint or find_endpoint(state), name, component, read_only)) as client:
         yield client
@@ -973,8 +1026,6 @@ async def opened(client: ClientT) -> AsyncIterator[ClientT]:
     """Keep a client open for the duration of the context."""
     await client.open()
     try:
-        if client.wants_read_only and not client.read_only:
-            raise Refused("the daemon is too old to make a connection read-only", "upgrade and restart it")
         yield client
     finally:
         await client.close()

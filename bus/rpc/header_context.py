@@ -1,7 +1,7 @@
 """The headers that the current task or thread gives to what it sends.
 
 *Explicit* headers are set with `covey.headers`. *Inherited* ones are those of the request that is being handled.
-Requests carry both kinds. Events carry only explicit ones, because every local user can read them.
+Requests carry both kinds. Events carry only explicit ones, because the publisher does not choose who reads them.
 
 *Housekeeping* is what covey sends of its own accord, such as renewals and polls. It has no headers and no middleware.
 """

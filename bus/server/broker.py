@@ -133,7 +133,8 @@ class Broker:
         """Close all sockets."""
         if self._sweeper:
             self._sweeper.cancel()
-            self._retained_files.close()
+            if self._retained_files.is_outdated:
+                self._retained_files.save()
         self.peers.close()
         self.router.exchange.record_held_sends_as_lost()
         self._lost_sends.close()

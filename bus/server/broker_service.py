@@ -25,7 +25,8 @@ from ..rpc.services.service import Request, Seconds, verb
 from ..rpc.timing.deadlines import clamp_wait
 from .broker import Broker, BrokerSettings
 from .events.fanout import check_topic
-from .grants import Grant
+from .grant_lookup import fetch_grant
+from .grants import OPEN_TOPICS, Grant
 from .interface import (
     BrokerStatus,
     ClientStatus,
@@ -50,31 +51,38 @@ MAX_VOUCH_SECONDS = 60.0
 class BrokerService:
     """The RPC methods of `bus`."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: Broker, bus: Client) -> None:
         self._broker = broker
+        self._bus = bus
         self._routes: dict[str, SubnetRoute] | None = None
         self._blocked_outbound: set[str] = set()
         self._blocked_inbound: set[str] = set()
 
-    @verb()
+    @verb(Role.LOOK)
     def status(self) -> BrokerStatus:
         """Return the clients, links, pending requests, and counters of refusals and losses."""
         return _build_status(self._broker)
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def subscriptions(self, *, topic: str = "") -> SubscriptionList:
         """Return the subscriptions of this node's clients, or those that match a topic."""
         return await list_subscriptions(self._broker, topic)
 
-    @verb()
-    def retained(self, *, topic: str) -> list[dict[str, Any]]:
+    @verb(Role.LOOK)
+    async def retained(self, request: Request, *, topic: str) -> list[dict[str, Any]]:
         """Return the last event of each source on a topic (or `name.*`), oldest first.
 
-        A plain SUB socket calls this to get the current state when it starts, and after a gap.
+        A plain SUB socket calls this to get the current state when it starts, and after a gap. It needs the same
+        permission as a subscription.
         """
+        check_topic(topic)
+        if request.role < Role.OPERATOR and topic not in OPEN_TOPICS:
+            grant = await fetch_grant(self._bus, request, reading=True)
+            if refusal := self._broker.router.grants.reading_refusal(grant, topic):
+                raise refusal
         retained = self._broker.router.fanout.retained
         events = []
-        for key, _ in retained.initial_events(Subscribe(check_topic(topic))):
+        for key, _ in retained.initial_events(Subscribe(topic)):
             event = retained.events[key]
             envelope = event.envelope
             with suppress(Malformed):
@@ -99,22 +107,26 @@ class BrokerService:
             if not router.directory.is_reserved_topic(event.envelope.topic):
                 router.fanout.retained.discard(key)
 
-    @verb()
-    def links(self, *, peer: int = 0) -> list[LinkLoad]:
-        """Return the round trip, loss, throughput, queue and topics of the links with a node, or with each one."""
-        return self._broker.peers.meter.loads(time.monotonic(), self._broker.router.directory.node.number, peer)
+    @verb(Role.LOOK)
+    def links(self, request: Request, *, peer: int = 0) -> list[LinkLoad]:
+        """Return the round trip, loss, throughput and queue of the links with a node, or with each one.
 
-    @verb()
+        An operator also gets their topics.
+        """
+        loads = self._broker.peers.meter.loads(time.monotonic(), self._broker.router.directory.node.number, peer)
+        return loads if request.role >= Role.OPERATOR else [msgspec.structs.replace(each, topics=[]) for each in loads]
+
+    @verb(Role.OPERATOR)
     def link_backlogs(self) -> list[LinkBacklog]:
         """Return the subscriptions of other nodes for which events wait on this one."""
         return list(list_link_backlogs(self._broker))
 
-    @verb()
+    @verb(Role.LOOK)
     def traffic(self) -> list[TrafficCounters]:
         """Return messages and bytes exchanged with other brokers since startup, by network and service."""
         return self._broker.peers.traffic.counters()
 
-    @verb()
+    @verb(Role.LOOK)
     def cancel(self, request: Request, *, id: int) -> None:
         """Cancel one of the caller's own requests. Brokers send this to the node that has the request."""
         self._broker.cancel(request.source, id)
@@ -218,7 +230,7 @@ class BrokerService:
         for name, increment in grown.items():
             add_to_counter(self._broker.router.counters, name, increment)
 
-    @verb()
+    @verb(Role.LOOK)
     def latencies(self, *, side: Side = "both") -> dict[str, LatencyHistogram]:
         """Return latency histograms by method since startup. `side` selects the requests made here or served here."""
         self._broker.capture.store_noted()
@@ -233,22 +245,22 @@ class BrokerService:
         """
         self._broker.taps.redact.set_classes(classes)
 
-    @verb()
+    @verb(Role.LOOK)
     def tap_names(self) -> dict[int, str]:
         """Return the names of the cluster's nodes by number. Like the other methods of taps, it is never captured."""
         return self._broker.router.directory.node_names.names
 
-    @verb()
+    @verb(Role.OPERATOR)
     def tap_status(self) -> BrokerStatus:
         """Like `status`, for a tap that names the clients."""
         return _build_status(self._broker)
 
-    @verb()
+    @verb(Role.OPERATOR)
     def tap_classes(self) -> list[dict[str, Any]]:
         """Return the resource classes that taps use to format values."""
         return self._broker.taps.redact.classes
 
-    @verb()
+    @verb(Role.OPERATOR)
     def tap_attach(
         self,
         request: Request,
@@ -284,7 +296,7 @@ class BrokerService:
         )
         number = self._broker.router.directory.node.number
         replay = self._broker.recorder.replay(last, number) if last > 0 else None
-        tap = self._broker.taps.attach(options, time.monotonic(), self._tap_owner(request), replay, request.role)
+        tap = self._broker.taps.attach(options, time.monotonic(), self._tap_owner(request), replay)
         if request.node not in (0, number):
             self._find_tap(request, tap).expect_remote_reader()
         if trace:  # The audit log names every trace in this form, whichever kind of id it has.
@@ -300,7 +312,7 @@ class BrokerService:
             return TapAttached(tap=tap, node=number, at=time.time(), reach=reach, periods=periods)
         return TapAttached(tap=tap, node=number, at=time.time(), periods=periods)
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def tap_next(self, request: Request, *, tap: int, wait: float = 1.0) -> TapBatch:
         """Return the records since the last fetch and the node's time, waiting up to `wait` seconds for the first."""
         attached = self._find_tap(request, tap)
@@ -319,7 +331,7 @@ class BrokerService:
         attached.is_admin = request.role >= Role.ADMIN
         return attached
 
-    @verb()
+    @verb(Role.OPERATOR)
     def tap_detach(self, request: Request, *, tap: int) -> TapBatch:
         """End a tap, and return its final counters and the remaining records that fit."""
         records = self._find_tap(request, tap).take_now(MAX_RECORDS_PER_FETCH)
@@ -327,7 +339,7 @@ class BrokerService:
         self._broker.announce_taps()
         return TapBatch(records=records, counters=counters, at=time.time())
 
-    @verb()
+    @verb(Role.OPERATOR)
     def tap_state(self, request: Request) -> TapState:
         """Return the context for a recording: node, peer names, classes, and up to 4 MiB of retained events."""
         _require_admin(request)
@@ -419,7 +431,7 @@ async def run_broker(settings: BrokerSettings) -> AsyncIterator[tuple[Broker, Cl
         await broker.start()
         async with (
             connect(name="bus", component=True, endpoint=broker.endpoint) as client,
-            client.serve("bus", BrokerService(broker)),
+            client.serve("bus", BrokerService(broker, client)),
         ):
             yield broker, client
     finally:

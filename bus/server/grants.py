@@ -14,11 +14,15 @@ import msgspec
 from ...errors import Denied
 from ..messages import Role, topic_matches
 from ..peers.endpoints import Endpoint, LocalClient
+from .read_methods import changes_nothing
 
 PatternField = Literal["locks", "services", "topics", "queues"]
 Field = Literal["keys", PatternField]
 
 UNKNOWN_GRANTS_HINT = "applications have no permissions until the node has joined; see `covey node show`"
+
+OPEN_TOPICS = frozenset({"liveness.clock"})
+"""The topics that every user may subscribe to. They have only status, and `TrustedClock` needs them."""
 
 
 class Grant(msgspec.Struct, frozen=True):
@@ -73,11 +77,17 @@ class Grants:
             return NO_GRANT
         return self.by_uid.get(uid, NO_GRANT)
 
-    def role_of_call(self, origin: Endpoint, destination: str) -> Role:
-        """Return the role of a request: operator if a grant covers its service, since methods need that by default."""
-        if not self.by_uid or not isinstance(origin, LocalClient):
+    def role_of_call(self, origin: Endpoint, destination: str, topic: str) -> Role:
+        """Return the role of a request: operator if a grant covers its service, since methods need that by default.
+
+        A read-only client has its user's role for a method that changes nothing.
+        """
+        if not isinstance(origin, LocalClient):
             return Role.LOOK
-        grant, service = self.of(origin.uid, origin.read_only), destination.partition("@")[0]
+        service = destination.partition("@")[0]
+        if origin.read_only:
+            return origin.reading_role if changes_nothing(service, topic) else Role.LOOK
+        grant = self.of(origin.uid, read_only=False)
         is_covered = matches_any((*grant.services, *grant.calls), service)
         return Role.OPERATOR if is_covered and not self._is_reserved(service) else Role.LOOK
 
@@ -98,6 +108,22 @@ class Grants:
         if not matches_any(grant.topics, topic):
             raise self._refusal(grant, f"publishing '{topic}'", "topics", topic)
 
+    def subscription_refusal(self, client: LocalClient, pattern: str) -> Denied | None:
+        """Return the error for a client that may not get all events of a topic or pattern."""
+        if client.reading_role >= Role.OPERATOR:
+            return None
+        return self.reading_refusal(self.of(client.uid, read_only=False), pattern)
+
+    def reading_refusal(self, grant: Grant, pattern: str) -> Denied | None:
+        """Return the error for a user without a role whose grant does not cover all of a topic or pattern."""
+        if pattern in OPEN_TOPICS:
+            return None
+        action = f"reading the events of '{pattern}'"
+        if pattern == "*" or self._is_reserved(pattern):  # No entry can list the topics of components.
+            hint = "list the user in `security.roles.operator` of the node file, or name an application's own topics"
+            return Denied(f"{action} needs the role operator, you have look", hint)
+        return None if matches_any(grant.topics, pattern) else self._refusal(grant, action, "topics", pattern)
+
     def _refusal(self, grant: Grant, action: str, field: Field, missing: str) -> Denied:
         error = grant.refusal(action, field, missing)
-        return Denied(error.message, UNKNOWN_GRANTS_HINT) if self.by_uid is None else error
+        return Denied(error.message, UNKNOWN_GRANTS_HINT, grants_unknown=True) if self.by_uid is None else error

@@ -42,7 +42,7 @@ class ClientStatus(Result, frozen=True):
     queue_bytes: int
     subscriptions: int
     events_dropped: int
-    unresponsive: Maybe[bool] = UNSET
+    unresponsive: bool
     label: Maybe[str] = UNSET
 
 
@@ -76,8 +76,8 @@ class BrokerStatus(Result, frozen=True, kw_only=True):
     node: NodeInfo
     security: Security
     parties: list[ClientStatus]
-    pools: Maybe[list[PoolStatus]] = UNSET
-    plain_subscribers: Maybe[int] = UNSET
+    pools: list[PoolStatus]
+    plain_subscribers: int
     links: list[LinkStatus]
     callers: list[int]
     sessions: list[SessionStatus]
@@ -119,24 +119,24 @@ class SubscriptionList(Result, frozen=True):
 
 
 class LinkBacklog(Result, frozen=True):
-    """The events that wait for the link to a node that has subscribed to `pattern`. None means unknown."""
+    """The events that wait for the link to a node that has subscribed to `pattern`."""
 
     node: int
     pattern: str
-    events: int | None
+    events: int
 
 
 class LatencyHistogram(Result, frozen=True):
     """The responses to one method. `steps` are pairs of a bucket and its count.
 
-    `recent_steps` has only the responses of the last 10 to 20 seconds. Up to 0.6.0, a broker does not send it.
-    `routine` counts the responses that were routine traffic. Up to 0.8.0, a broker does not send it.
+    `recent_steps` has only the responses of the last 10 to 20 seconds. A difference of two histograms has none.
+    `routine` counts the responses that were routine traffic. It is omitted for only one side.
     """
 
     errors: int
     unanswered: int
     steps: list[tuple[int, int]]
-    recent_steps: Maybe[list[tuple[int, int]]] = UNSET
+    recent_steps: list[tuple[int, int]] = []
     routine: Maybe[int] = UNSET
 
 
@@ -145,7 +145,6 @@ class TapAttached(Result, frozen=True):
 
     If messages of the `last` seconds were evicted, `reach` is the seconds that are complete. With `last`, `periods`
     has the recorded seconds for each kind of message, which the broker's start also limits.
-    Up to 0.6.0, a broker evicts all kinds alike and sends no `periods`.
     """
 
     tap: int

@@ -13,6 +13,7 @@ from ..messages import (
     BACKLOG,
     CANCEL,
     GOODBYE,
+    GRANTS_TOPIC,
     HELLO,
     SUBSCRIBE,
     Envelope,
@@ -64,7 +65,7 @@ class LocalSide:
         self._open_files = OpenFiles()
         self._open_files.raise_limit()
         self.sockets = LocalSockets(
-            directory, self._on_message, self._count_malformed, outlet.flush, self._on_client_gone
+            directory, self._on_message, self._count_malformed, outlet.flush, self._on_client_gone, self._admit_plain
         )
 
     @property
@@ -73,18 +74,24 @@ class LocalSide:
         return len(self.sockets.publisher.blocked)
 
     def set_roles(self, roles: Mapping[int, Role]) -> None:
-        """Apply new roles to all clients, and disconnect those that may no longer serve."""
+        """Apply new roles to all clients, end the subscriptions that they forbid, and disconnect who may not serve."""
         self._roles = roles
         for key, client in list(self._router.clients.items()):
-            if client.role != Role.COMPONENT and not client.read_only:
-                client.role = self._role_of(client.uid)
-                may_serve = client.role >= Role.OPERATOR or self._router.grants.may_keep_serving(client)
-                if not may_serve and isinstance(key, int):
-                    self.sockets.end(key)
+            if client.role is Role.COMPONENT:
+                continue
+            client.reading_role = self._role_of(client.uid)
+            client.role = Role.LOOK if client.read_only else client.reading_role
+            if client.role >= Role.OPERATOR or self._router.grants.may_keep_serving(client):
+                self._outlet.send(self._router.subscriptions.follow_permissions(client))
+            elif isinstance(key, int):
+                self.sockets.end(key)
+        self._links.keep_open(self._router.subscriptions.required_links())
+        self.sockets.publisher.disconnect_forbidden()
 
     def set_grants(self, grants: Mapping[int, Grant] | None) -> None:
         """Apply new permissions of applications, like `set_roles`."""
         self._router.grants.by_uid = grants
+        self._outlet.send(self._router.publishing.publish_own(GRANTS_TOPIC, {}))
         self.set_roles(self._roles)
 
     def ask_for_backlogs(self, clients: Iterable[LocalClient]) -> None:
@@ -159,21 +166,30 @@ class LocalSide:
         if credentials is None:
             return
         uid, pid = credentials
-        role = Role.COMPONENT if hello.component and uid == os.getuid() else self._role_of(uid)
-        if hello.read_only:
-            role = Role.LOOK
+        is_component = hello.component and uid == os.getuid() and not hello.read_only
+        role = Role.COMPONENT if is_component else self._role_of(uid)
         # A shortage never refuses a component, a registered client, or one in this process (pid 0), which needs no
         # descriptor.
-        is_new = role is not Role.COMPONENT and pid != 0 and key not in self._router.clients
+        is_new = not is_component and pid != 0 and key not in self._router.clients
         if is_new and (shortage := self._open_files.shortage(len(self._router.clients), self.sockets.reclaimable)):
             self._outlet.queued += self._router.connections.reject_hello(key, shortage)
             return
         self._outlet.queued += self._router.connections.hello(key, hello, role, uid, pid, self.sockets.channel(key))
         if key in self._router.clients:
-            self.sockets.admit(key, role is Role.COMPONENT)
+            self.sockets.admit(key, is_component)
+            for topic, names in hello.secrets.items():
+                if topic.rpartition(".")[0] in self._router.clients[key].services:
+                    self._capture.taps.redact.hide_arguments(topic, names)
 
     def _role_of(self, uid: int) -> Role:
         return Role.ADMIN if uid in (0, os.getuid()) else self._roles.get(uid, Role.LOOK)
+
+    def _admit_plain(self, uid: int) -> bool:
+        """Return whether a user may read `events.sock`, and count a refusal, of which a SUB socket cannot be told."""
+        is_admitted = self._role_of(uid) >= Role.OPERATOR
+        if not is_admitted:
+            self._router.counters["subscribe_refused"] += 1
+        return is_admitted
 
     def _on_client_gone(self, key: int) -> None:
         if client := self._router.clients.get(key):

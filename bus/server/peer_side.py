@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from ...config.utilities.host_port import endpoint
 from ...errors import Malformed, UsageError
 from .. import codec
 from ..messages import (
@@ -38,7 +39,7 @@ from ..peers.endpoints import (
 from ..peers.inbound import InboundLinks
 from ..peers.join_port import JoinPort
 from ..peers.link_meter import Connected, LinkMeter
-from ..peers.outbound import Links, endpoint, parse_endpoint
+from ..peers.outbound import Links, parse_endpoint
 from ..peers.session import Down
 from ..rpc.calls.lost_sends import LostSends
 from ..transport.keys import Keys, is_key

@@ -36,7 +36,7 @@ async def list_subscriptions(broker: Broker, topic: str) -> SubscriptionList:
 
 
 def list_link_backlogs(broker: Broker) -> Iterator[LinkBacklog]:
-    """Yield the subscriptions of other nodes whose backlog on this node is not known to be empty."""
+    """Yield the subscriptions of other nodes for which events wait on this node."""
     for key, connected in broker.peers.inbound.connected():
         peer = broker.router.inbound_peers.get(key)
         if peer is None:
@@ -47,9 +47,7 @@ def list_link_backlogs(broker: Broker) -> Iterator[LinkBacklog]:
                 for pattern in matching_patterns(message.envelope.topic):
                     waiting[pattern] += message.envelope.count
         for _, pattern in peer.subscriptions:
-            if not connected.session.is_paced:
-                yield LinkBacklog(peer.node.number, pattern, None)
-            elif waiting[pattern]:
+            if waiting[pattern]:
                 yield LinkBacklog(peer.node.number, pattern, waiting[pattern])
 
 

@@ -40,7 +40,7 @@ class _Queue:
 class Line:
     """One direction of a line. Messages for which `is_urgent` holds overtake the others of their link.
 
-    By default each link is first in, first out, like a session with a node of release 0.5.0.
+    By default each link is first in, first out, like an unpaced session.
     """
 
     def __init__(self, bytes_per_second: float, is_urgent: Callable[[Message], bool] = lambda message: False) -> None:

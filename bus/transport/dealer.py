@@ -58,7 +58,7 @@ class Dealer:
         *,
         on_ready: Callable[[], None],
         on_message: Callable[[list[Any]], None],
-        on_drained: Callable[[], None],
+        on_drained: Callable[[], object],
         on_failure: Callable[[Failure], None],
         max_frame: int = -1,
         **options: Any,

@@ -19,7 +19,7 @@ from typing import Any
 import zmq
 
 from .. import codec
-from ..messages import HELLO_WANTED, SYNC, Envelope, Kind
+from ..messages import SYNC, Envelope, Kind
 from ..threads import thread_policy
 from .dealer import NEVER_RECONNECT_MS, Dealer, Failure
 from .sockets import Context, LoopSocket, ipc_endpoint, new_context
@@ -44,7 +44,6 @@ CLOSE_TIMEOUT_SECONDS, SHORT_CLOSE_TIMEOUT_SECONDS = 10.0, 1.0
 """Seconds that `close` waits for the broker: in general, and if everything fits into `KERNEL_BUFFER_BYTES`."""
 
 SYNC_ENVELOPE = codec.encode_envelope(Envelope(Kind.CONTROL, topic=SYNC))
-_HELLO_WANTED_ENVELOPE = codec.encode_envelope(Envelope(Kind.CONTROL, topic=HELLO_WANTED))
 
 
 @functools.cache
@@ -164,7 +163,7 @@ class IpcConnection:
     def _reset(self) -> None:
         self._resources.close()
         self.channel = b""
-        """This connection's topic on the feed socket, from the broker's welcome. Release 0.1.0 has none."""
+        """This connection's topic on the feed socket, from the broker's welcome."""
         self._dealer = self._feed = None
         self._inbox: dict[int, tuple[bytes, Any]] = {}  # By position in the broker's sequence.
         self._unnumbered = self._handled = 0
@@ -220,8 +219,7 @@ class IpcConnection:
         else:
             self._unnumbered += 1
             self._inbox[self._unnumbered] = frames[0], frames[1]
-        # A broker without `BusCapability.SYNC` answers any message after a goodbye with `hello?`.
-        if self._closing and (self._confirmed_bytes == self.sent_bytes or frames[0] == _HELLO_WANTED_ENVELOPE):
+        if self._closing and self._confirmed_bytes == self.sent_bytes:
             self._finished.set()
 
     def _on_feed_message(self, frames: list[Any], _: zmq.Frame) -> None:

@@ -102,7 +102,7 @@ class Listener:
         on_open: Callable[[Incoming, socket.socket], None],
         on_message: Callable[[Incoming, list[Any]], None],
         on_close: Callable[[Incoming], None],
-        on_drained: Callable[[], None] = lambda: None,
+        on_drained: Callable[[], object] = lambda: None,
         max_queued: int = MAX_QUEUED_BYTES,
         **options: Any,
     ) -> None:

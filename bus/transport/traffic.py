@@ -138,11 +138,6 @@ def service_of(topic: str) -> str:
     return BULK if topic.endswith(BULK_TOPIC_SUFFIXES) else service if dot else ""
 
 
-def host_of(address: str) -> str:
-    """Return the host of `host:port`."""
-    return address.rpartition(":")[0].strip("[]")
-
-
 def is_loopback(host: str) -> bool:
     """Whether a host is a loopback address."""
     return host == "::1" or host.removeprefix("::ffff:").startswith("127.")

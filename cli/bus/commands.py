@@ -86,7 +86,7 @@ def subscriptions(topic: str, node: str, built_in: bool) -> int:
     A subscription covers the events that are published on its own node, unless it names another node or all. The
     backlog counts the events that a client has yet to read, including those that wait for a link on the publisher's
     node. It is unknown if the client does not answer within a second, as when its event loop is blocked, or does not
-    use this release's Python library.
+    use covey's Python library.
     """
     if "*" in topic:
         raise click.UsageError("TOPIC is the topic of an event, not a pattern")
@@ -114,11 +114,11 @@ def _render_status(status: BrokerStatus, node_names: NodeFormatter) -> list[Bloc
     sessions = [(_peer_label(session, node_names), *_link_cells(session)) for session in status.sessions]
     other_counters = {name: count for name, count in status.counters.items() if name not in status.losses}
     return [
-        Fields([(name, value) for name, value in totals.items() if value is not UNSET]),
+        Fields(list(totals.items())),
         *_fields("node", to_plain(status.node)),
         *_fields("security", to_plain(status.security)),
         *_records("clients", to_plain(status.parties)),
-        *([] if status.pools is UNSET else _records("pools", to_plain(status.pools))),
+        *_records("pools", to_plain(status.pools)),
         *_table("outbound links", ("peer", "address", *_LINK_HEADINGS), links),
         "",
         Fields([("inbound peers", [node_names.node(number) for number in status.callers])]),

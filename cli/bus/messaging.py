@@ -148,8 +148,8 @@ def publish(topic: str, value: str | None, as_json: bool, durable: bool, event_i
 
     VALUE is a string unless --json is given, with a warning if it looks like JSON; `-` reads it from standard input.
     Without VALUE the body is null.
-    The command returns once the broker has accepted the event, and requires the operator role.
-    Every local user can read an event and its headers.
+    The command returns once the broker has accepted the event, and requires the operator role or the topic in
+    an application's `topics`.
     """
     if "*" in topic:
         raise UsageError(f"cannot publish to the pattern {topic!r}", "name one topic, such as app.mode")
@@ -200,7 +200,8 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
     """Print the events of a topic, one per line.
 
     PATTERN is a topic, `name.*` for all topics below `name`, or `*`. Retained events come first. The command runs until
-    Ctrl-C, --count events, or an explicit --timeout (exit code 7).
+    Ctrl-C, --count events, or an explicit --timeout (exit code 7). It requires the operator role, or an application
+    whose `topics` cover PATTERN.
     """
     stream = Stream(settings())
 

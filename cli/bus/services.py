@@ -30,7 +30,7 @@ async def list_services(session: Session, node: str, seconds: float) -> list[dic
         status = statuses[number]
         names = {name for client in status.parties for name in client.services}
         total, recent = _by_service(measurement.total, names), _by_service(measurement.recent, names)
-        pools = {pool.service: pool for pool in status.pools or ()}
+        pools = {pool.service: pool for pool in status.pools}
         for name in names:
             clients = [client for client in status.parties if name in client.services]
             figures = Measurement(total[name], recent[name], measurement.seconds)
@@ -64,9 +64,7 @@ def _sharing_of(shares: list[_Share]) -> str | None:
     pools = [share.pool for share in shares if share.pool]
     if any(pool.balanced for pool in pools):
         return "cluster"
-    # A broker without `BusCapability.WORKERS` reports no pools.
-    has_several_workers = any(len(share.clients) > 1 for share in shares)
-    return "node" if pools or has_several_workers else None
+    return "node" if pools else None
 
 
 def _service_row(name: str, shares: list[_Share]) -> dict[str, Any]:
@@ -110,15 +108,10 @@ def _figures(shares: list[_Share]) -> dict[str, Any]:
 
 def _recent_histograms(requests: Measurement) -> Iterator[LatencyHistogram]:
     """Yield the recent latencies of each method that is not a long poll."""
-    from msgspec import UNSET, structs
+    from msgspec import structs
 
     for topic, histogram in requests.total.items():
-        if is_long_poll(topic):
-            continue
-        # `recent_steps` has the bucket counts of the last 10 to 20 s. A broker up to 0.6.0 does not send them.
-        if histogram.recent_steps is UNSET:
-            yield requests.recent[topic]  # The responses that were counted while this command measured.
-        else:
+        if not is_long_poll(topic):
             yield structs.replace(histogram, steps=histogram.recent_steps)
 
 

@@ -66,7 +66,7 @@ async def _add_link_backlogs(session: Session, rows: list[dict[str, Any]]) -> No
     publishers = {number for row in rows for number in _remote_publishers(row)}
     timeout = session.remaining_seconds * TIMEOUT_SHARE
     outcomes = await call_each(publishers, lambda node: session.broker(node=node, timeout=timeout).link_backlogs())
-    backlogs = without_errors(outcomes)  # The other nodes do not respond, or lack `BusCapability.PACING`.
+    backlogs = without_errors(outcomes)  # The other nodes do not respond.
     for row in rows:
         counts = [_count_waiting(row, backlogs.get(number)) for number in _remote_publishers(row)]
         known = sum(count or 0 for count in counts)

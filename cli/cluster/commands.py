@@ -11,7 +11,7 @@ import click
 from ...components.client.operations.hazards import check_safety, guarding
 from ...components.client.operations.operation import NOT_IN_CLUSTER_HINT
 from ...components.client.operations.waiting import poll_until
-from ...errors import CoveyError, NoVerb
+from ...errors import CoveyError
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import input_name, read_text
 from ..core.hazards import count_down, if_safe_option
@@ -90,10 +90,7 @@ def status() -> int:
 
 def _enrolment_obstacle(status: ClusterStatus) -> str:
     """Return what this node's enrolment is waiting for, or an empty string."""
-    if isinstance(status.enrolling, bool):
-        return status.reason if status.enrolling else ""
-    # Without `DcmCapability.ENROLLING`, only the wording of the reason tells.
-    return status.reason if status.reason.startswith("waiting for ") else ""
+    return status.reason if status.enrolling else ""
 
 
 def render_status(status: ClusterStatus) -> list[Block]:
@@ -132,11 +129,7 @@ def define(name: str, if_absent: bool, wait: bool | None) -> int:
     """
 
     async def request(session: Session) -> DefinedCluster:
-        dcm = session.dcm()
-        if if_absent:
-            defined = await dcm.cluster_define(name=name, if_absent=True)
-        else:
-            defined = await dcm.cluster_define(name=name)  # The daemon may lack `DcmCapability.DEFINE_IF_ABSENT`.
+        defined = await session.dcm().cluster_define(name=name, if_absent=if_absent)
         if should_wait(wait) and defined.created is not False:
             await _wait_for_own_state(session, "online")
         return defined
@@ -197,8 +190,6 @@ async def _find_abandoned_services(session: Session, numbers: list[int]) -> list
         try:
             for number in numbers:
                 hazards += (await session.dcm(timeout=USES_TIMEOUT_SECONDS).node_uses(number=number)).hazards
-        except NoVerb:  # The daemon lacks `DcmCapability.NODE_USES`.
-            return []
         except CoveyError as error:
             hazards.append(f"it is unknown whether a service would keep running: {error.message}")
     return hazards
@@ -258,7 +249,7 @@ def offline(if_safe: bool, wait: bool | None) -> int:
     """Stop the failover services where they run, and then take all nodes offline.
 
     The services start again about 10 s after the quorum has returned. Paused services and the daemons keep running.
-    Without a quorum, or with a node older than 0.6.0, the services are not stopped first, and a warning says so.
+    Without a quorum, the services are not stopped first, and a warning says so.
 
     Prints each node's result. Exits with code 1 if the request or the stop of a service failed on any node. It is safe
     to repeat, on any node.

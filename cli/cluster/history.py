@@ -47,15 +47,10 @@ owner_option = click.option("--owner", metavar="NAME", help="Limit this to the e
 def history(owner: str | None) -> int:
     """List the versions of the cluster's settings, oldest first.
 
-    Each change, by `covey cluster apply` or by a single command, makes a version. The last 100 are kept. The author is
-    unknown for settings stored before release 0.3.0. ROLLOUT shows how a change of declared resources has ended.
+    Each change, by `covey cluster apply` or by a single command, makes a version. The last 100 are kept. ROLLOUT shows
+    how a change of declared resources has ended.
     """
     from ...components.client.operations.questions import name_changes
-    from ...components.client.operations.settings_change import newer_options
-
-    async def request(session: Session) -> list[VersionSummary]:
-        with newer_options(owner=owner) as options:
-            return await session.dcm().cluster_history(**options)
 
     def render(data: list[VersionSummary]) -> list[Block]:
         columns = ["version", "at", "by", "command", "changes"]
@@ -73,7 +68,7 @@ def history(owner: str | None) -> int:
         empty = f"no retained version has a change of {owner}" if owner else "the settings have never been changed"
         return [Table(columns, rows, empty)]
 
-    return run_query(request, render, timeout=TIMEOUT_SECONDS)
+    return run_query(lambda session: session.dcm().cluster_history(owner=owner), render, timeout=TIMEOUT_SECONDS)
 
 
 @standalone_command("diff", examples=["covey cluster diff 3", "covey cluster diff 3 5"])
@@ -85,11 +80,10 @@ def diff(old: int, new: int | None, owner: str | None) -> int:
 
     With one VERSION, show what has changed since then.
     """
-    from ...components.client.operations.settings_change import newer_options, take_warnings
+    from ...components.client.operations.settings_change import take_warnings
 
     async def request(session: Session) -> VersionDiff:
-        with newer_options(owner=owner) as options:
-            return take_warnings(session, await session.dcm().cluster_diff(old=old, new=new, **options))
+        return take_warnings(session, await session.dcm().cluster_diff(old=old, new=new, owner=owner))
 
     def render(data: VersionDiff) -> Iterator[Block]:
         yield from render_changes(data.changes) if data.changes else ["no differences"]

@@ -26,7 +26,7 @@ undefine_option = click.option(
 
 
 def render_node_changes(data: Applied | Resumed) -> Iterator[Block]:
-    """Render what the nodes will do. Before 0.3.0, a result has no such field."""
+    """Render what the nodes will do."""
     if changes := data.node_changes:
         rows = [
             (", ".join(row.nodes), row.name, f"{row.cls} {row.key}".strip(), _action(row), _note(row))

@@ -40,12 +40,10 @@ def command(plan: bool, if_reversible: bool, yes: bool) -> int:
         from msgspec import UNSET
         from msgspec.structs import replace
 
-        from ...components.client.operations.settings_change import newer_options
         from ..queue.calls import warn_of_restored_jobs
 
         confirmed = shown[0].digest if shown else None
-        with newer_options(if_reversible=if_reversible or None) as options:
-            result = await session.dcm().cluster_resume(plan=plan, confirmed=confirmed, **options)
+        result = await session.dcm().cluster_resume(plan=plan, confirmed=confirmed, if_reversible=if_reversible)
         if not shown:
             session.warnings += result.warnings or ()
         if plan and result.hold is not None:

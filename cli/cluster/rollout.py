@@ -87,7 +87,7 @@ def _has_only_foreign_failures(applied: Applied, rollout: RolloutStatus) -> bool
     from ...components.client.operations.rollouts import list_own_declarations
 
     names = list_own_declarations(applied)
-    if names is None or not rollout.failures or not names.isdisjoint(rollout.unfinished or ()):
+    if not rollout.failures or not names.isdisjoint(rollout.unfinished or ()):
         return False
     return all(each.owner != (applied.owner or None) for each in rollout.failures)
 

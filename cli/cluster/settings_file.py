@@ -130,12 +130,10 @@ def _format_value(value: Any) -> str:
 
 def dump_file(version: int | None, owner: str | None, directory: Path | None) -> int:
     """Print the cluster's settings, or a version of them, as a file. Its contents go into `directory`, if given."""
-    from ...components.client.operations.settings_change import newer_options
     from .sources import expand_dump
 
     async def request(session: Session) -> dict[str, Any]:
-        with newer_options(version=version, owner=owner) as options:
-            data = await session.dcm().cluster_dump(**options)
+        data = await session.dcm().cluster_dump(version=version, owner=owner)
         return await expand_dump(session, data, directory)
 
     return run_query(request, lambda data: [as_yaml(data)], timeout=TIMEOUT_SECONDS)

@@ -7,15 +7,15 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
-from ...components.client.operations.sources import fetch_classes
+from ...components.client.operations.sources import fetch_classes, name_in_dump
 from ...components.interfaces.declarations import (
     RESOURCES_SECTION,
     attribute_type,
     list_places,
 )
 from ...config.utilities.atomic_files import write_atomic
+from ...config.utilities.file_modes import make_output_private
 from ...controllers.schema.content import (
     as_text,
     is_content_reference,
@@ -46,8 +46,7 @@ async def expand_dump(session: Session, data: dict[str, Any], directory: Path | 
             unexpanded.append(place)
             continue
         if directory is not None:
-            stem = "@".join(quote(part, safe="") for part in (place.name, place.node) if part)
-            files[path := directory / f"{stem}.{quote(place.attribute, safe='')}"] = content
+            files[path := directory / name_in_dump(place)] = content
             place.holder[place.attribute] = {"source": _path_from_output(path)}
             continue
         text = as_text(content)
@@ -58,6 +57,7 @@ async def expand_dump(session: Session, data: dict[str, Any], directory: Path | 
             place.holder[place.attribute] = text
             remaining -= size
     _write_files(files)
+    make_output_private()
     if unexpanded:
         reason = "their classes or contents are unavailable" if directory else "pass --files DIR to get them too"
         subject = f"{unexpanded[0].name} and {len(unexpanded) - 1} more" if unexpanded[1:] else unexpanded[0].name
@@ -73,13 +73,16 @@ def _path_from_output(path: Path) -> str:
 
 
 def _write_files(files: Mapping[Path, bytes]) -> None:
-    """Create the files. None is written if one would replace something else, such as an edited source."""
+    """Create private files. None is written if one would replace something else, such as an edited source."""
     try:
         new = {path: data for path, data in files.items() if not (path.is_file() and path.read_bytes() == data)}
         if taken := [path for path in new if os.path.lexists(path)]:
             raise Refused(f"{taken[0]} exists with another content", "remove it, or choose another directory")
         for path, data in new.items():
-            path.parent.mkdir(parents=True, exist_ok=True)
-            write_atomic(path, data, replace=False)
+            path.parent.mkdir(0o700, parents=True, exist_ok=True)
+            write_atomic(path, data, mode=0o600, replace=False)
+        for path in files.keys() - new.keys():
+            if path.stat().st_mode & 0o077:
+                path.chmod(0o600)
     except OSError as error:
         raise Failed(f"cannot write {error.filename or 'the sources'}: {error.strerror}") from None

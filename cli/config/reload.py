@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 import click
 
 from ...components.client.operations.hazards import IDLE_STATES, predict_labels, relabelling
-from ...errors import CoveyError, Denied, InvalidFile, NotOnline, NoVerb, Refused
+from ...errors import CoveyError, Denied, InvalidFile, NotOnline, Refused
 from ..core.command_types import standalone_command
 from ..core.hazards import if_safe_option
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
-from ..plugin.options import RESTART_TIMEOUT_SECONDS, force_argument, force_option
+from ..plugin.options import RESTART_TIMEOUT_SECONDS, force_option
 
 if TYPE_CHECKING:
     from ...components.interfaces.plugins import Reload, SettingChange
@@ -73,7 +73,7 @@ def command(plan: bool, force: bool, if_safe: bool) -> int:
         labels = None if plan else await _read_new_labels(session)
         announcing = nullcontext() if labels is None else relabelling(session, if_safe, labels)
         async with announcing, session.extending_timeout_for_stops(None):
-            result = await session.dcm().reload(plan=plan, **force_argument(force))
+            result = await session.dcm().reload(plan=plan, force=force)
         session.warnings += result.warnings or ()
         if plan and result.labels is not msgspec.UNSET:
             hazards, others = await predict_labels(session, result.labels)
@@ -110,9 +110,7 @@ async def _mark_failover_services(session: Session, result: Reload) -> Reload:
     except CoveyError as error:
         if isinstance(error, NotOnline) and (await session.dcm().cluster_status()).node_state in IDLE_STATES:
             return result
-        # NoVerb means that this node lacks `FailoverCapability.DEPENDENTS`.
-        reason = "this node runs an older release" if isinstance(error, NoVerb) else error.message
-        session.warnings.append(f"it is unknown whether a failover service needs a restart: {reason}")
+        session.warnings.append(f"it is unknown whether a failover service needs a restart: {error.message}")
         return result
     by_setting: dict[str, list[str]] = {}
     by_plugin: dict[tuple[str, str], list[str]] = {}

@@ -11,7 +11,7 @@ import click
 
 from ...components.client.operations.hazards import announcing_pending_fencings, guarding
 from ...components.client.operations.operation import Operation
-from ...errors import BadArguments, LeasesUnavailable, NoQuorum, NoService, NotOnline, NoVerb, Timeout
+from ...errors import NoQuorum, NoService, NotOnline, Timeout
 from ..cluster.confirmation import create_change, run_confirmed
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import input_name, read_text
@@ -54,11 +54,7 @@ async def _call(session: Session, request: Callable[[FailoverMethods], Awaitable
         return await request(call_failover(session))
     except NoService:
         await session.registry().status()  # explains a node that is offline
-    try:
-        await session.dcm().component_wake(name="failover", wait=session.remaining_seconds * 0.9)
-    except NoVerb:  # This node lacks `DcmCapability.WAKE`.
-        hint = "upgrade it, or run the command on an upgraded node"
-        raise LeasesUnavailable("this node runs an older release without leases and failover", hint) from None
+    await session.dcm().component_wake(name="failover", wait=session.remaining_seconds * 0.9)
     try:
         return await request(call_failover(session))
     except NoService:
@@ -252,7 +248,7 @@ async def _last_known(session: Session, error: NoQuorum, name: str | None = None
     from ...components.management.failover.interface import call_failover
 
     services = []
-    with suppress(NoService, NoVerb):  # Failover is not running, or lacks `FailoverCapability.LAST_KNOWN`.
+    with suppress(NoService):  # Failover is not running.
         services = [each for each in await call_failover(session).last_known() if name in (None, each.name)]
     status = await session.dcm().cluster_status()
     registry = status.registry
@@ -281,10 +277,7 @@ def _exit_code(services: list[Service]) -> int:
 def move(name: str, to: str, force: bool, wait: bool) -> int:
     """Stop a service and start it on another node."""
     goal = f"{name} has moved to {to}"
-    if force:
-        return _run_waiting(lambda failover: failover.move(name=name, to=to, wait=wait, force=True), goal)
-    # A node of 0.6.0 lacks the argument `force`.
-    return _run_waiting(lambda failover: failover.move(name=name, to=to, wait=wait), goal)
+    return _run_waiting(lambda failover: failover.move(name=name, to=to, wait=wait, force=force), goal)
 
 
 @command.subcommand("stop", examples=["covey failover stop web"])
@@ -407,16 +400,8 @@ def resume(name: str | None, force: bool, wait: bool) -> int:
 
     async def request(session: Session) -> list[Service]:
         async with announcing_pending_fencings(session):
-            try:
-                goal = f"{name or 'each service'} runs"
-                return await _call_and_wait(session, lambda each: each.resume(name=name, force=force, wait=wait), goal)
-            except BadArguments:  # This node lacks `FailoverCapability.RESUME_OUTCOMES`.
-                if wait:
-                    session.warnings.append("this node's release does not report the outcome; see `covey failover ls`")
-            if force:
-                return await _call(session, lambda failover: failover.resume(name=name, force=True))
-            # A node before 0.3.0 lacks the argument `force`.
-            return await _call(session, lambda failover: failover.resume(name=name))
+            goal = f"{name or 'each service'} runs"
+            return await _call_and_wait(session, lambda each: each.resume(name=name, force=force, wait=wait), goal)
 
     return run_query(request, _table, timeout=WAIT_TIMEOUT_SECONDS)
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from ...bus.rpc.timing.retry_delay import RetryDelay
+from ...config.utilities.polling import Poll
 from ...errors import (
     Busy,
     CompareFailed,
@@ -98,14 +99,13 @@ async def define_nodes(
 async def _wait_for_spare_cpu() -> None:
     """Wait for the host to catch up. A join leaves work for many nodes, whose links time out if that piles up."""
     limit = MAX_RUNNABLE_PER_CPU * (os.cpu_count() or 1)
-    with suppress(TimeoutError):
-        async with asyncio.timeout(CPU_WAIT_SECONDS):
-            while _runnable_threads() > limit:  # noqa: ASYNC110 - The kernel has no event for this.
-                await asyncio.sleep(0.1)
+    async for _ in Poll(0.1, timeout=CPU_WAIT_SECONDS):
+        if _runnable_threads() <= limit:
+            return
 
 
 def _runnable_threads() -> int:
-    """Return the number of threads on this host that run or wait for a CPU."""
+    """Return the number of threads on this host that run or wait for a CPU, which psutil does not report."""
     return int(Path("/proc/loadavg").read_text().split()[3].partition("/")[0])
 
 

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from ...components.dcm.storage.layout import Layout
-from ...errors import CoveyError
+from ...config.utilities.polling import Poll
+from ...errors import CoveyError, Timeout
 from ..core.options import Settings
 from ..core.session import open_session
 from .layout import MAX_NODES, Lab, Node, write_node_file
@@ -102,15 +103,14 @@ async def _check_identity(daemon: Daemon, seconds: float) -> dict[str, Any]:
     deadline = asyncio.get_running_loop().time() + seconds
     await wait_until_responding(daemon, deadline)
     async with open_session(Settings(state=str(daemon.node.state)), seconds) as session:
-        while True:
+        async for poll in Poll(0.1, timeout=deadline - asyncio.get_running_loop().time()):
             with suppress(CoveyError):
                 status = await session.dcm(timeout=2.0).cluster_status()
-                expired = asyncio.get_running_loop().time() > deadline
-                if status.node_state in DECIDED_STATES or expired:
+                if status.node_state in DECIDED_STATES or not poll.seconds_left:
                     verdict = await session.dcm(timeout=5.0).node_verdict()
                     reason = status.reason or verdict.reason
                     return {"machine": daemon.node.name, "state": status.node_state, "reason": reason}
-            await asyncio.sleep(0.1)
+    raise Timeout(f"{daemon.node.name} has stopped responding", f"see {daemon.node.log}")
 
 
 def clone_of(lab: Lab) -> Node:

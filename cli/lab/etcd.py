@@ -6,9 +6,10 @@ import http.client
 import json
 import os
 import shutil
-import time
 from collections.abc import Sequence
+from itertools import dropwhile
 
+from ...config.utilities.polling import Poll
 from ...errors import LabFailed, Refused
 from .layout import Member, dir_argument
 from .processes import Daemon, find_daemon, log_start, log_tail, write_pid_file
@@ -77,13 +78,15 @@ def is_healthy(member: Member) -> bool:
 
 def wait_healthy(members: Sequence[Member], seconds: float) -> None:
     """Wait until these members are healthy. Raises LabFailed with the end of the log of one that is not."""
-    deadline = time.monotonic() + seconds
-    for member in members:
-        while not is_healthy(member):
-            stopped = [peer for peer in members if find_daemon(peer) is None]
-            if stopped or time.monotonic() > deadline:
-                failed, problem = (stopped[0], "exited") if stopped else (member, "is not healthy")
-                raise LabFailed(
-                    f"{failed.name} {problem}; last log lines:\n{log_tail(failed.log, 5)}", f"see {failed.log}"
-                )
-            time.sleep(0.05)
+    waiting = list(members)
+    for _ in Poll(0.05, timeout=seconds):
+        waiting = list(dropwhile(is_healthy, waiting))
+        if not waiting:
+            return
+        if stopped := [member for member in members if find_daemon(member) is None]:
+            raise _failure(stopped[0], "exited")
+    raise _failure(waiting[0], "is not healthy")
+
+
+def _failure(member: Member, problem: str) -> LabFailed:
+    return LabFailed(f"{member.name} {problem}; last log lines:\n{log_tail(member.log, 5)}", f"see {member.log}")

@@ -12,6 +12,7 @@ from ...components.dcm.storage.layout import Layout
 from ...components.dcm.storage.lock import lock_holder
 from ...components.interfaces.health import ClusterStatus
 from ...components.interfaces.registry import RegistryStatus
+from ...config.utilities.polling import Poll
 from ...errors import LabFailed, NoDaemon, Refused, Timeout
 from ..cluster.readiness import poll_until_ready
 from ..core.options import Settings
@@ -102,7 +103,7 @@ def ensure_started(node: Node, report: Report, started: list[Daemon]) -> Daemon:
 async def wait_until_responding(daemon: Daemon, deadline: float) -> None:
     """Wait until a daemon responds; raises LabFailed with the tail of its log if it exits."""
     node = daemon.node
-    while True:
+    async for _ in Poll(0.05, timeout=_seconds_until(deadline)):
         try:
             async with open_session(Settings(state=str(node.state)), _seconds_until(deadline)) as session:
                 await session.bus.wait_for_service("dcm", timeout=_seconds_until(deadline))
@@ -116,13 +117,12 @@ async def wait_until_responding(daemon: Daemon, deadline: float) -> None:
                     f"{node.name} {outcome} during startup; last log lines:\n{log_tail(node.log)}",
                     f"check the log {node.log} and the configuration {node.file}",
                 ) from None
-            if _seconds_until(deadline) <= 0:
-                raise Timeout(
-                    f"{node.name} is running but not responding: {error.message}; last log lines:\n"
-                    + log_tail(node.log),
-                    "it may still be starting; use --timeout to wait longer",
-                ) from None
-        await asyncio.sleep(0.05)
+            reason = error.message
+    else:
+        raise Timeout(
+            f"{node.name} is running but not responding: {reason}; last log lines:\n{log_tail(node.log)}",
+            "it may still be starting; use --timeout to wait longer",
+        )
     holder_pid = lock_holder(Layout(node.state).lock)
     if holder_pid.isdecimal() and int(holder_pid) != daemon.pid:  # A concurrent command started it first.
         if daemon.child is not None:  # Ours waits for the directory's lock, and would take it when the other stops.

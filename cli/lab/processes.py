@@ -16,7 +16,10 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from typing import IO, NamedTuple
 
+import psutil
+
 from ...components.daemon.process.fork_server import ForkedProcess, ForkServer
+from ...config.utilities.polling import Poll
 from ...config.utilities.procfs import read_host_boot_id
 from ...errors import LabFailed, Refused
 from .layout import Node, dir_argument
@@ -27,13 +30,12 @@ CHILD_EXIT_TIMEOUT_SECONDS = 5.0
 
 
 class Process(NamedTuple):
-    """A process; its start time distinguishes it from a later one with the same pid."""
+    """A process as it was listed. Its `handle` distinguishes it from a later one with the same pid."""
 
     pid: int
     parent: int
     session: int
-    started: int
-    state: str
+    handle: psutil.Process
 
 
 @dataclass
@@ -61,6 +63,7 @@ def start(node: Node) -> Daemon:
     command = ["covey", "node", "start", str(node.file)]
     environment = {name: value for name, value in os.environ.items() if name != "COVEY_STATE"}
     try:
+        node.log.touch(0o600)
         with node.log.open("ab") as log:
             log_start(log, command)
             child = fork_server().start(command, environment, log, log, node.directory, partial(write_pid_file, node))
@@ -79,15 +82,11 @@ def lower_priority(daemon: Daemon, nice: int) -> None:
     """
     with suppress(OSError):
         os.setpriority(os.PRIO_PGRP, daemon.pid, max(nice, os.getpriority(os.PRIO_PROCESS, daemon.pid)))
-    for _ in range(50):
-        try:
-            Path(f"/proc/{daemon.pid}/autogroup").write_text(str(nice))
-        except BlockingIOError:
-            time.sleep(0.1)
-            continue
-        except OSError:
-            pass  # This kernel does not schedule by session, or the daemon has exited.
-        return
+    with suppress(OSError):  # This kernel does not schedule by session, or the daemon has exited.
+        for _ in Poll(0.1, timeout=5):
+            with suppress(BlockingIOError):
+                Path(f"/proc/{daemon.pid}/autogroup").write_text(str(nice))
+                return
 
 
 def log_start(log: IO[bytes], command: list[str]) -> None:
@@ -97,8 +96,7 @@ def log_start(log: IO[bytes], command: list[str]) -> None:
 
 
 def write_pid_file(node: Node, pid: int) -> None:
-    process = read_process(pid)
-    record = {"pid": pid, "started": process.started if process else 0, "boot": read_host_boot_id()}
+    record = {"pid": pid, "started": read_start_ticks(pid) or 0, "boot": read_host_boot_id()}
     node.pid_file.write_text(json.dumps(record) + "\n")
 
 
@@ -121,10 +119,11 @@ def find_daemon(node: Node) -> Daemon | None:
         pid, started, boot = int(record["pid"]), int(record["started"]), record["boot"]
     except (OSError, ValueError, TypeError, KeyError):
         return None
-    process = read_process(pid)
-    if boot != read_host_boot_id() or process is None or process.started != started or process.state in "ZX":
-        return None
-    return Daemon(node, pid)
+    if boot == read_host_boot_id() and started == read_start_ticks(pid):
+        with suppress(psutil.NoSuchProcess):
+            if _is_alive(psutil.Process(pid)):
+                return Daemon(node, pid)
+    return None
 
 
 def kill(daemon: Daemon) -> int:
@@ -163,10 +162,8 @@ def stop_all(daemons: list[Daemon], seconds: float) -> list[Daemon]:
     deadline = time.monotonic() + seconds
     while remaining and time.monotonic() <= deadline:
         time.sleep(0.02 + 0.001 * len(remaining))
-        before, remaining = (
-            len(remaining),
-            [(daemon, family) for daemon, family in remaining if any(map(_is_alive, family))],
-        )
+        before = len(remaining)
+        remaining = [(daemon, family) for daemon, family in remaining if any(_is_alive(each.handle) for each in family)]
         if len(remaining) < before:
             deadline = time.monotonic() + seconds
     return [daemon for daemon, _ in remaining]
@@ -174,13 +171,12 @@ def stop_all(daemons: list[Daemon], seconds: float) -> list[Daemon]:
 
 def wait_for_exit(daemon: Daemon, family: list[Process], seconds: float) -> list[Process]:
     """Wait for processes to exit and return those still running."""
-    deadline = time.monotonic() + seconds
-    while True:
+    for _ in Poll(0.02, timeout=seconds):
         daemon.wait_exit_code()
-        remaining = [process for process in family if _is_alive(process)]
-        if not remaining or time.monotonic() > deadline:
-            return remaining
-        time.sleep(0.02)
+        family = [process for process in family if _is_alive(process.handle)]
+        if not family:
+            break
+    return family
 
 
 def daemon_processes(pid: int, processes: list[Process] | None = None) -> list[Process]:
@@ -195,21 +191,27 @@ def daemon_processes(pid: int, processes: list[Process] | None = None) -> list[P
     return list(family.values())
 
 
-def read_process(pid: int) -> Process | None:
-    """Read one process from /proc; None when there is none."""
+def read_start_ticks(pid: int) -> int | None:
+    """Return when a process started, in clock ticks since the boot, or None if there is none.
+
+    psutil converts this to the wall clock, so two commands would disagree about it after that clock has been set.
+    """
     try:
-        text = Path(f"/proc/{pid}/stat").read_text()
-    except (OSError, UnicodeDecodeError):
+        stat = Path(f"/proc/{pid}/stat").read_bytes()
+    except OSError:
         return None
     # The name in parentheses may contain anything, so count fields from the last one.
-    fields = text.rpartition(")")[2].split()
-    return Process(pid, int(fields[1]), int(fields[3]), int(fields[19]), fields[0])
+    return int(stat.rpartition(b")")[2].split()[19])
 
 
 def all_processes() -> list[Process]:
     """Return all processes on this host."""
-    pids = [int(path.name) for path in Path("/proc").iterdir() if path.name.isdecimal()]
-    return [process for pid in pids if (process := read_process(pid)) is not None]
+    processes = []
+    for pid in psutil.pids():
+        with suppress(psutil.Error, OSError):  # It has exited meanwhile, or is hidden from this user.
+            handle = psutil.Process(pid)
+            processes.append(Process(pid, handle.ppid(), os.getsid(pid), handle))
+    return processes
 
 
 def log_tail(path: Path, lines: int = 20) -> str:
@@ -221,6 +223,8 @@ def log_tail(path: Path, lines: int = 20) -> str:
     return "\n".join(f"    {line}" for line in recent[-lines:]) or "    (nothing)"
 
 
-def _is_alive(process: Process) -> bool:
-    now = read_process(process.pid)
-    return now is not None and now.started == process.started and now.state not in "ZX"
+def _is_alive(process: psutil.Process) -> bool:
+    try:
+        return process.is_running() and process.status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+    except psutil.NoSuchProcess:
+        return False

@@ -17,6 +17,7 @@ from ...config.fields.quantities import Duration
 from ...config.fields.strict_model import StrictModel
 from ...config.loading.error_locator import Problem
 from ...config.loading.loader import load
+from ...config.utilities.polling import Poll
 from ...errors import LabFailed
 from .layout import MAX_NODES, Lab
 
@@ -64,10 +65,11 @@ def run_scenario(lab: Lab, scenario: Scenario, report: Callable[[str], None]) ->
     results = []
     for number, step in enumerate(scenario.steps, 1):
         start = time.monotonic()
-        while failure := _try_step(lab, step):
-            if time.monotonic() - start >= step.within:
-                raise LabFailed(f"step {number}, `{step.do}`: {failure}", f"node logs are in {lab.directory}")
-            time.sleep(RETRY_INTERVAL_SECONDS)
+        for _ in Poll(RETRY_INTERVAL_SECONDS, timeout=step.within):
+            if not (failure := _try_step(lab, step)):
+                break
+        else:
+            raise LabFailed(f"step {number}, `{step.do}`: {failure}", f"node logs are in {lab.directory}")
         seconds = round(time.monotonic() - start, 3)
         results.append({"do": step.do, "seconds": seconds})
         report(f"{seconds:5.1f} s  {step.do}")

@@ -9,8 +9,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
-from msgspec import UNSET
-
 from ...bus.counters import FORGOTTEN_SERVICES, LinkLoad
 from ...components.client.link_loads import fetch_own_loads
 from ...components.client.queue_start import are_queues_unused
@@ -19,7 +17,7 @@ from ...components.interfaces.health import ClusterStatus
 from ...components.interfaces.queue import call_queue
 from ...components.interfaces.registry import failures_tolerated_now
 from ...components.interfaces.rollouts import ROLLOUT_STATES
-from ...errors import CoveyError, NoService, NoVerb
+from ...errors import CoveyError, NoService
 from ...plugins import management
 from ..core.options import Settings
 from ..core.session import Session, open_session
@@ -278,8 +276,7 @@ class _Scrape:
                 raise
 
     async def _collect_rollout(self, samples: Samples) -> None:
-        with suppress(NoVerb):  # The daemon lacks `ResourcesCapability.ROLLOUTS`.
-            samples.add_states("covey_rollout_state", ROLLOUT_STATES, (await self._resources.rollout_status()).state)
+        samples.add_states("covey_rollout_state", ROLLOUT_STATES, (await self._resources.rollout_status()).state)
 
     async def _collect_alerts(self, samples: Samples) -> None:
         for row in await self._resources.condition_ls(built_in=True):
@@ -287,10 +284,8 @@ class _Scrape:
                 samples.add("covey_alerts", len(alerts), row.name, row.severity or "warning", state)
             samples.add("covey_condition_evaluable", row.evaluable, row.name)
             samples.add("covey_notifications_pending", row.pending, row.name)
-            if row.failing is UNSET:  # The daemon lacks `ResourcesCapability.FAILING_RESPONSES`.
-                continue
             failing = Counter(dict.fromkeys(row.responses or (), 0))
-            for entry in row.failing:
+            for entry in row.failing or ():
                 failing[entry.response] += entry.alerts
             for response, count in failing.items():
                 samples.add("covey_notifications_failing", count, row.name, response)

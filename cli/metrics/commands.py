@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from ...config.utilities.host_port import split_host_port
 from ...errors import CoveyError, UsageError
 from ..core.command_types import standalone_command
 from ..core.options import settings
@@ -72,11 +73,14 @@ def command(
         return 0
     if once:
         return print_local_result(_parse_families(render()), lambda _: [])
-    host, _, port = listen.rpartition(":")
-    if not host or not port.isdecimal() or int(port) > 65535:
+    try:
+        host, port = split_host_port(listen)
+    except ValueError:
+        host, port = "", 0
+    if not host:
         raise UsageError(f"{listen!r} is not ADDRESS:PORT", "for example 127.0.0.1:9464")
     try:
-        server = MetricsServer(host.strip("[]"), int(port), render, request_role)
+        server = MetricsServer(host, port, render, request_role)
     except OSError as error:
         raise CoveyError(
             f"cannot listen on {listen}: {error.strerror or error}", "choose another address with --listen"

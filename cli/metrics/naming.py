@@ -8,7 +8,8 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from ...config.fields.unit_conversion import conversion_factor
-from ...controllers.schema.classes import NUMERIC, ClassDescription, Field
+from ...controllers.schema.classes import ClassDescription, Field
+from ...controllers.schema.metric_values import is_exported
 from .series import Metric
 
 _UNITS = {
@@ -117,28 +118,21 @@ class _ClassNamer:
         return ClassMetrics(description, labels, readable, unknown, self._export_fields(attributes, "", keys))
 
     def _export_fields(self, fields: Iterable[Field], prefix: str, labels: tuple[str, ...]) -> tuple[Exported, ...]:
-        ordered = sorted(fields, key=lambda field: field.name)
-        exported = (self._export(field, prefix + field.name, field.summary, labels) for field in ordered)
-        return tuple(each for each in exported if each is not None)
+        ordered = sorted(filter(is_exported, fields), key=lambda field: field.name)
+        return tuple(self._export(field, prefix + field.name, field.summary, labels) for field in ordered)
 
-    def _export(self, field: Field, path: str, summary: str, labels: tuple[str, ...]) -> Exported | None:
-        """Return None for a value that is sensitive or has no numeric form."""
-        if field.sensitive or (field.many and not field.enum):
-            return None
+    def _export(self, field: Field, path: str, summary: str, labels: tuple[str, ...]) -> Exported:
         if field.values is not None:
             label = _label_name("entry", labels)
             entry = self._export(field.values, path, summary, (*labels, label))
-            return entry and Exported(field, path, label=label, parts=(entry,))
+            return Exported(field, path, label=label, parts=(entry,))
         if field.fields:
-            parts = self._export_fields(field.fields, f"{path}.", labels)
-            return Exported(field, path, parts=parts) if parts else None
+            return Exported(field, path, parts=self._export_fields(field.fields, f"{path}.", labels))
         origin = f"{self._description.name}.{path}"
         if field.enum:
             label = _label_name(path.rpartition(".")[2], labels)
             metric = Metric(self._reserve(path), f"{summary} ({origin})".lstrip(), (*labels, label))
             return Exported(field, path, metric, label=label)
-        if field.type not in (*NUMERIC, "bool", "duration", "timestamp"):
-            return None
         unit, factor = base_unit("s" if field.type in ("duration", "timestamp") else field.unit)
         if field.type == "timestamp" or (field.unit and not unit):
             origin += f", in {field.unit or 'Unix time'}"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET
-
 from ...components.interfaces.queue import STATES, Stats
 from .series import Samples
 
@@ -22,6 +20,5 @@ def add_queues(samples: Samples, stats: Stats) -> None:
             samples.add("covey_queue_jobs", getattr(queue, state), queue.name, state)
         samples.add("covey_queue_oldest_age_seconds", queue.oldest_seconds, queue.name)
         samples.add("covey_queue_workers", queue.workers, queue.name)
-        if queue.completed_total is not UNSET and queue.failed_total is not UNSET:  # 0.7.0 does not count them.
-            samples.add("covey_queue_jobs_completed", queue.completed_total, queue.name)
-            samples.add("covey_queue_jobs_failed", queue.failed_total, queue.name)
+        samples.add("covey_queue_jobs_completed", queue.completed_total, queue.name)
+        samples.add("covey_queue_jobs_failed", queue.failed_total, queue.name)

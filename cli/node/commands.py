@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,7 +15,7 @@ from ...components.client.operations.hazards import guarding
 from ...components.client.operations.node_numbers import node_number
 from ...components.client.operations.waiting import poll_until
 from ...config.utilities.display_units import format_duration
-from ...errors import BadArguments, CoveyError, IdentityClone, from_wire
+from ...errors import CoveyError, IdentityClone, from_wire
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import NamedPath
 from ..core.hazards import if_safe_option
@@ -329,15 +330,15 @@ def define(
     if token == "-":
         token = sys.stdin.buffer.readline().decode(errors="replace")
 
-    async def request(session: Session, **options: bool) -> DefinedNode:
+    async def request(session: Session, replace: bool = True) -> DefinedNode:
         import msgspec
 
         from ...components.client.operations.node_states import wait_for_state
 
-        # A daemon of release 0.1.0 knows neither option, so they are sent only if they matter.
-        options |= {"if_absent": True} if if_absent else {}
         dcm = session.dcm()
-        node = await dcm.node_define(address=address, name=name, number=number, id=node_id, token=token, **options)
+        node = await dcm.node_define(
+            address=address, name=name, number=number, id=node_id, token=token, if_absent=if_absent, replace=replace
+        )
         session.warnings += [f"[{finding.code}] {finding.message}: {finding.hint}" for finding in node.findings or ()]
         (location,) = await dcm.cluster_places(numbers=[node.number])
         local = session.bus.node
@@ -362,10 +363,6 @@ def define(
             confirmed = error.details["replaces"]
             print_note(f"{error.message}\n  hint: {error.hint}")
             confirm(f"Erase the definition of {confirmed} and define this host in its place?", yes)
-        except BadArguments as error:  # A daemon of release 0.1.0 cannot check first.
-            if "replace" not in error.message:
-                raise
-            break
     return run_query(request, _render_defined, timeout=30)
 
 
@@ -394,11 +391,10 @@ def modify(
 
     async def request(session: Session) -> NodeDefinition:
         number = await node_number(session, node)
-        change = partial(session.dcm().node_modify, number=number, name=name, addresses=list(addresses) or None)
-        if not force:  # The daemon may lack `DcmCapability.FORCED_NODE_CHANGES`.
-            return await change(port=port)
-        async with guarding(session, if_safe, "services", [number] if name else []):
-            return await change(port=port, force=True)
+        async with guarding(session, if_safe, "services", [number] if name else []) if force else nullcontext():
+            return await session.dcm().node_modify(
+                number=number, name=name, addresses=list(addresses) or None, port=port, force=force
+            )
 
     return run_query(request, _render_definition)
 

@@ -7,13 +7,10 @@ import asyncio
 from msgspec.structs import asdict
 
 from ...components.interfaces.health import NodeStatus
-from ...errors import CoveyError, NoVerb
+from ...errors import CoveyError
 from ..core.session import Session
 
 TIMEOUT_SECONDS = 1.0
-
-EARLIER_RELEASE = "before 0.3.0"
-"""Stands for both releases that have no method `dcm.version`."""
 
 
 class ListedNode(NodeStatus, frozen=True):
@@ -32,8 +29,6 @@ async def add_versions(session: Session, nodes: list[NodeStatus]) -> list[Listed
             return None
         try:
             return await session.dcm(node=number, timeout=timeout).version()
-        except NoVerb:  # The node lacks `DcmCapability.FEATURES`.
-            return EARLIER_RELEASE
         except CoveyError:
             return None
 

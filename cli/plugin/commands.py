@@ -9,7 +9,7 @@ import click
 
 from ...components.client.operations.hazards import guarding
 from ...components.client.operations.node_numbers import node_number
-from ...errors import CoveyError, NoService, NoVerb
+from ...errors import CoveyError, NoService
 from ..core.command_types import CommandGroup
 from ..core.hazards import if_safe_option
 from ..core.log_lines import render_log
@@ -18,7 +18,7 @@ from ..core.output import Block, Fields, Table, fields_of
 from ..core.session import Session, run_query
 from . import authoring
 from .dev import dev
-from .options import RESTART_TIMEOUT_SECONDS, force_argument, force_option
+from .options import RESTART_TIMEOUT_SECONDS, force_option
 from .purge import purge
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ def restart(name: str, force: bool, if_safe: bool) -> int:
         import msgspec
 
         async with _guarding(session, name, if_safe), session.extending_timeout_for_stops(None):
-            result = await session.dcm().plugin_restart(name=name, **force_argument(force))
+            result = await session.dcm().plugin_restart(name=name, force=force)
         session.warnings += result.warnings or ()
         return msgspec.structs.replace(result, warnings=msgspec.UNSET)
 
@@ -161,7 +161,7 @@ def block(name: str, reason: str, force: bool, if_safe: bool) -> int:
 
     async def request(session: Session) -> PluginRow:
         async with _guarding(session, name, if_safe), session.extending_timeout_for_stops(None):
-            return await session.dcm().plugin_block(name=name, reason=reason, **force_argument(force))
+            return await session.dcm().plugin_block(name=name, reason=reason, force=force)
 
     return run_query(request, lambda data: [f"{name} is blocked: {data.reason}"], timeout=RESTART_TIMEOUT_SECONDS)
 
@@ -172,7 +172,7 @@ def block(name: str, reason: str, force: bool, if_safe: bool) -> int:
 def unblock(name: str, force: bool) -> int:
     """Allow a blocked controller or component to run again."""
     return run_query(
-        lambda session: session.dcm().plugin_unblock(name=name, **force_argument(force)),
+        lambda session: session.dcm().plugin_unblock(name=name, force=force),
         lambda data: [f"{name} is unblocked"],
         timeout=RESTART_TIMEOUT_SECONDS,
     )
@@ -188,7 +188,7 @@ async def _find_actor(session: Session, controller: str) -> Maybe[ActorStatus]:
 
     try:
         actors = await session.resources(timeout=ACTOR_TIMEOUT_SECONDS).actors()
-    except (NoService, NoVerb):  # The node is in no cluster, or lacks `ResourcesCapability.ACTORS`.
+    except NoService:  # The node is in no cluster.
         return UNSET
     except CoveyError as error:
         session.warnings.append(f"the actor is not shown: {error.message}")

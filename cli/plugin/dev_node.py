@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import socket
@@ -14,6 +13,7 @@ from pathlib import Path
 
 from ...bus.rpc.client import Client, connect
 from ...components.interfaces.dcm import call_dcm
+from ...config.utilities.polling import Poll
 from ...controllers.kit.temporary_install import install_for_test
 from ...errors import CoveyError, NoDaemon
 from ...plugins.debugger import BREAKPOINT_HOOK
@@ -68,8 +68,7 @@ class DevNode:
         return file
 
     async def _wait_online(self) -> None:
-        deadline = asyncio.get_running_loop().time() + START_TIMEOUT_SECONDS
-        while asyncio.get_running_loop().time() < deadline:
+        async for _ in Poll(0.1, timeout=START_TIMEOUT_SECONDS):
             self.check()
             with suppress(NoDaemon):
                 async with connect(self.state) as bus:
@@ -79,14 +78,13 @@ class DevNode:
                         return
                     if state == "undefined":
                         await call_dcm(bus, timeout=START_TIMEOUT_SECONDS).cluster_define(name="dev")
-            await asyncio.sleep(0.1)
         raise CoveyError(f"the node did not come online within {START_TIMEOUT_SECONDS:g} s")
 
 
 def _start(file: Path, debug: bool) -> subprocess.Popen[bytes]:
     """Start a daemon that dies with this process, and that Ctrl-C does not reach."""
     program = (
-        "from covey.cli import run; from covey.config.host.parent_death import die_with_parent; "
+        "from covey.cli import run; from covey.config.host.prctl import die_with_parent; "
         f"die_with_parent({os.getpid()}) and run()"
     )
     command = [sys.executable, "-B", "-P", "-c", program, "node", "start", str(file)]

@@ -8,8 +8,3 @@ RESTART_TIMEOUT_SECONDS = 75.0
 """Default timeout, in seconds. It covers waiting for actions, stopping the plugin and starting it again."""
 
 force_option = click.option("--force", is_flag=True, help="Cancel running actions instead of waiting for them.")
-
-
-def force_argument(force: bool) -> dict[str, bool]:
-    """Return the RPC argument for --force only if it is set, as it needs `DcmCapability.FORCED_PLUGIN_CHANGES`."""
-    return {"force": True} if force else {}

@@ -14,7 +14,6 @@ from ...bus.messages import topic_matches
 from ...bus.rpc.header_context import explicit_headers
 from ...bus.rpc.timing.retry_delay import RetryDelay
 from ...components.client.queue_start import are_queues_unused, start_queues
-from ...components.client.queues.calls import require_events
 from ...components.client.queues.events import EventProducer
 from ...components.interfaces.queue import (
     MAX_JOBS_PER_CALL,
@@ -30,7 +29,6 @@ from ...components.interfaces.queue import (
 )
 from ...config.utilities.display_units import format_quantity
 from ...errors import (
-    BadArguments,
     ChangedMeanwhile,
     ConnectionLost,
     CoveyError,
@@ -38,7 +36,6 @@ from ...errors import (
     NoQuorum,
     NoService,
     QueuesDown,
-    Refused,
 )
 from ..core.node_names import COMPLETION_TIMEOUT_SECONDS
 from ..core.options import Settings
@@ -115,16 +112,8 @@ async def list_jobs(
     session: Session, queue: str, state: State | None, limit: int, *, newest_first: bool = False, failing: bool = False
 ) -> JobList:
     """Return the first jobs, and warn if there are more."""
-    options = {name: True for name, is_set in (("newest_first", newest_first), ("failing", failing)) if is_set}
-    call = call_queue(session).jobs(queue=queue, state=state, limit=limit, **options)
-    try:
-        listing = await _result_if_queues_used(session, call)
-    except BadArguments:
-        if not options:
-            raise
-        # One of the two nodes lacks `DcmCapability.QUEUE_FORMAT_2`, or for `failing` runs 0.8.0 or earlier.
-        flag = "--failing" if failing else "--newest"
-        raise Refused(f"{flag} needs this node and the registry's primary upgraded", "omit it") from None
+    call = call_queue(session).jobs(queue=queue, state=state, limit=limit, newest_first=newest_first, failing=failing)
+    listing = await _result_if_queues_used(session, call)
     if listing is None:
         return JobList(jobs=[], total=0)
     if 0 < len(listing.jobs) < listing.total:
@@ -205,7 +194,7 @@ async def add_subscription(session: Session, queue: str, topic: str) -> Subscrip
 
 async def remove_subscriptions(session: Session, queue: str, topic: str | None) -> SubscriptionChange:
     """End one subscription of a queue, or else all. Warn if there was none."""
-    call = require_events(call_queue(session).unsubscribe(queue=queue, topic=topic))
+    call = call_queue(session).unsubscribe(queue=queue, topic=topic)
     removed = await _result_if_queues_used(session, call) or []
     if not removed:
         session.warnings.append(f"the queue {queue} has no such subscription; see `covey queue ls`")

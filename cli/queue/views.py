@@ -30,7 +30,7 @@ def render_queues(queues: list[QueueStats]) -> list[Block]:
     def row(queue: QueueStats) -> tuple[object, ...]:
         counts = (queue.ready, queue.delayed, queue.running, queue.failed, queue.done)
         oldest = format_duration(round(queue.oldest_seconds, 1)) if queue.ready else None
-        failing = [queue.failing or 0] if has_failing else []
+        failing = [queue.failing] if has_failing else []
         topics = [one_line(" ".join(queue.topics or ())) or None] if has_topics else []
         return queue.name, *counts, *failing, oldest, queue.workers, format_quantity(queue.bytes, "By"), *topics
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...errors import CoveyError, TooLarge
+from ...config.utilities.file_modes import make_output_private
+from ...errors import CoveyError, Denied, KeyNotFound, TooLarge
 from ..core.command_types import standalone_command
 from ..core.file_arguments import FileName
 from ..core.options import settings
@@ -92,6 +94,7 @@ def export(file: str | None, prefix: str) -> int:
             message = f"this export exceeds the import limit of {LIMITS.bytes >> 20} MiB"
             print_warning(f"{message}; export in parts with --prefix, or use `covey registry backup`")
         if file is None:
+            make_output_private()
             write_exactly(contents)
             return
         _write_new(Path(file), contents)
@@ -164,9 +167,7 @@ def import_(file: str, dry_run: bool) -> int:
     imported = read_export(file)
 
     async def request(session: Session) -> Any:
-        current: dict[str, Any] = {}
-        for prefix in _common_prefix(imported):
-            current |= (await read_all(session, prefix))[0]
+        current = await _read_current(session, imported)
         changes = {
             key: value
             for key, value in imported.items()
@@ -197,13 +198,26 @@ def import_(file: str, dry_run: bool) -> int:
     return run_query(request, render, timeout=TRANSFER_TIMEOUT_SECONDS)
 
 
-def _common_prefix(keys: dict[str, Any]) -> list[str]:
-    """Return the keys' common prefix up to a slash, as a list that is empty if there are no keys."""
+async def _read_current(session: Session, keys: dict[str, Any]) -> dict[str, Any]:
+    """Return the permanent values of these keys, and perhaps of others."""
     if not keys:
-        return []
+        return {}
+    with suppress(Denied):  # An application may have each of the keys, but not their common prefix.
+        return (await read_all(session, _common_prefix(keys)))[0]
+    values = {}
+    for key in keys:
+        with suppress(KeyNotFound):
+            found = await session.registry().get(key=key)
+            if not found.lease:
+                values[key] = found.value
+    return values
+
+
+def _common_prefix(keys: dict[str, Any]) -> str:
+    """Return the keys' common prefix up to a slash."""
     lowest, highest = min(keys), max(keys)  # All keys share the prefix of these two.
     shared = next((index for index, (a, b) in enumerate(zip(lowest, highest, strict=False)) if a != b), len(lowest))
-    return [lowest[: lowest.rindex("/", 0, shared) + 1]]
+    return lowest[: lowest.rindex("/", 0, shared) + 1]
 
 
 def _equal_as_json(first: Any, second: Any) -> bool:

@@ -12,7 +12,7 @@ import click
 
 from ...components.client.operations.waiting import TRANSIENT_ERRORS
 from ...config.utilities.suggestions import closest_match
-from ...errors import BadArguments, Compacted, CoveyError, KeyNotFound, LeasesUnavailable, UsageError
+from ...errors import Compacted, CoveyError, KeyNotFound, UsageError
 from ..core.command_types import CommandGroup
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Stream, Table, format_cell, to_json, to_plain, truncate, write_exactly
@@ -98,7 +98,7 @@ def render_registry_status(summary: RegistrySummary) -> list[Block]:
     etcd = summary.etcd or None
     problem = etcd and etcd.problem
     pairs: list[tuple[str, object]] = [
-        ("engine", (full and full.engine) or None),
+        ("engine", full and full.engine),
         ("etcd", etcd and f"{etcd.endpoint}, keys under {etcd.prefix}"),
         ("phase", summary.phase),
         ("writable", summary.writable),
@@ -121,8 +121,6 @@ def render_registry_status(summary: RegistrySummary) -> list[Block]:
             blocks.append(f"disk full: node {name} cannot write until space is freed: {server.disk_full}")
         if server.number in slow_disks:
             blocks.append(f"slow disk: a write on node {name} takes {slow_disks[server.number] * 1000:,.0f} ms")
-        if server.outdated:
-            blocks.append(f"outdated: node {name} receives no data until it runs a release with leases")
     if problem:
         blocks.append(f"etcd: {problem.hint}")
     for damage in full.damaged if full else ():
@@ -266,17 +264,11 @@ def put(key: str, value: str, as_json: bool, if_revision: int | None, ttl: float
     """
     if ttl is not None and lease is not None:
         raise UsageError("--ttl and --lease cannot be combined", "a lease has its own time to live")
-    expiry: dict[str, Any] = {name: option for name, option in (("ttl", ttl), ("lease", lease)) if option is not None}
     text = _read_standard_input() if value == "-" else value
     body = _parse_json(text) if as_json else text
 
     async def request(session: Session) -> WriteResult:
-        try:
-            return await session.registry().put(key=key, value=body, if_revision=if_revision, **expiry)
-        except BadArguments as error:
-            if expiry and "unknown field" in error.message:  # Release 0.1.0 has no error code for this.
-                raise LeasesUnavailable("this node runs an older release without leases", "upgrade it") from None
-            raise
+        return await session.registry().put(key=key, value=body, if_revision=if_revision, ttl=ttl, lease=lease)
 
     return run_query(request, _render_write, code=_write_exit_code)
 

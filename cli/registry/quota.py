@@ -38,8 +38,6 @@ def quota(size: str | None) -> int:
         if quota_bytes is not None:
             await session.dcm().registry_quota(quota_bytes=quota_bytes)
         usage = usage_of(await session.registry().status())
-        if quota_bytes is not None and usage["quota_bytes"] is None:
-            session.warnings.append("the quota is stored, and applies once the primary registry server is upgraded")
         if usage["size_bytes"] and usage["quota_bytes"] and usage["size_bytes"] >= usage["quota_bytes"]:
             session.warnings.append("the registry is full: writes that add data fail")
         return usage
@@ -60,7 +58,7 @@ def _parse_size(text: str) -> int:
 
 
 def usage_of(status: RegistrySummary) -> Usage:
-    """Return the size and the quota in a registry status. A node without `RegistryCapability.QUOTA` reports neither."""
+    """Return the size and the quota in a registry status. Both are absent if no server has responded."""
     size = status.size_bytes if isinstance(status.size_bytes, int) else None
     return Usage(size_bytes=size, quota_bytes=status.quota_bytes or None)
 

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...components.client.operations.waiting import TRANSIENT_ERRORS
-from ...config.capabilities import ResourcesCapability
-from ...errors import Busy, CoveyError, InvalidFile, NoQuorum, NoVerb, Refused, UsageError
+from ...config.utilities.file_modes import make_output_private
+from ...errors import Busy, CoveyError, InvalidFile, NoQuorum, Refused, UsageError
 from ..core.command_types import standalone_command
 from ..core.file_arguments import FileName, read_input
 from ..core.options import Settings, settings
@@ -60,8 +60,6 @@ SURVIVING_SERVER_HINT = (
     "covey on a surviving server and run `covey registry force` there. To go back to the backup, stop covey on the "
     "old servers first, or pass --force. If the cluster has already been restored there, just start this node"
 )
-
-FEATURES_TIMEOUT_SECONDS = 3.0
 
 hold_option = click.option(
     "--hold", is_flag=True, help="Change no declared resource and start no service until `covey cluster resume`."
@@ -137,6 +135,7 @@ def _backup_to_standard_output(consistency: Consistency) -> int:
         raise UsageError(f"the backup and -o {settings().output} cannot share standard output", "pass a file name")
     record = run_in_session(partial(_download_snapshot, consistency=consistency), timeout=TRANSFER_TIMEOUT_SECONDS)
     label, line = files.make_header(record, timestamp(), "the backup", consistency)
+    make_output_private()
     write_bytes(line)
     write_bytes(record)
     print_note(f"backed up {label.keys} keys of {label.cluster_name} at revision {label.revision}")
@@ -177,9 +176,7 @@ async def _begin_backup(session: Session, consistency: Consistency) -> BackupTra
     deadline = asyncio.get_running_loop().time() + ELECTION_WAIT_SECONDS
     while True:
         try:
-            registry = session.registry(node=node)
-            # The node may lack `RegistryCapability.STALE_BACKUPS`.
-            return await (registry.backup(consistency="stale") if consistency == "stale" else registry.backup())
+            return await session.registry(node=node).backup(consistency=consistency)
         except RETRIED_ERRORS as error:
             node = error.details.get("primary") or None
             if asyncio.get_running_loop().time() > deadline:
@@ -270,12 +267,12 @@ def restore(file: str, node_file: str, number: int | None, check: bool, force: b
     _check_old_servers(config, host, plan, force=force, dry_run=check)
     if check:
         check_install(section, plan.replica.cluster.id)
-        _warn_about_hold(loaded, plan, hold)
+        _warn_without_hold(loaded, hold)
         return print_local_result(data | {"hold": hold}, lambda data: [*_render_plan(data), "nothing was changed"])
     hold = _confirm_restore(data, hold, yes)
     if not yes:  # An old server may have started while the prompt was waiting.
         _check_old_servers(config, host, plan, force=force, dry_run=False)
-    _warn_about_hold(loaded, plan, hold)
+    _warn_without_hold(loaded, hold)
     command = f"registry restore{' --hold' * hold} (backup of {loaded.header.taken_at})"
     record = Restore(timestamp(), f"{_user_name()}@{host.name}", command)
     writes = restore_backup.record_restore(loaded, record, hold=hold)
@@ -300,14 +297,12 @@ def _confirm_restore(data: dict[str, Any], hold: bool, yes: bool) -> bool:
     return bool(answer.startswith("h"))
 
 
-def _warn_about_hold(backup: Any, plan: Any, hold: bool) -> None:
-    """Name the hazards of a restore without a hold, or the nodes that may ignore one."""
+def _warn_without_hold(backup: Any, hold: bool) -> None:
+    """Name the hazards of a restore without a hold."""
     from ...components.dcm.recovery import restore_backup
 
     if not hold and restore_backup.has_anything_to_hold(backup):
         print_warning(f"without --hold, {HAZARDS}")
-    if hold and (older := restore_backup.find_nodes_without_hold(backup, plan)):
-        print_warning(f"an older release ignores the hold; upgrade these nodes before they start: {', '.join(older)}")
 
 
 def _user_name() -> str:
@@ -351,8 +346,6 @@ def adopt(which: str | None, node_file: str, number: int | None, check: bool, ho
     stored = read_stored(section, choose_cluster(stored_clusters(section), wanted), timestamp())
     host, plan = _plan_recovery(config, stored, number, dry_run=check)
     data = _plan_summary(plan, config, node_file) | {"hold": hold}
-    if hold:
-        _warn_about_hold(stored, plan, hold)
     if check:
         return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
     confirm(f"{_describe_restore(data)} Adopt it here?", yes)
@@ -638,36 +631,14 @@ def accept_rollback(hold: bool, yes: bool) -> int:
         from ...components.interfaces.hold import Hold
 
         if hold:
-            await _require_hold_support(session)
             return await session.registry().accept_rollback(hold=Hold(timestamp()))
         session.warnings.append(f"without --hold, {HAZARDS.replace('backup', 'snapshot')}")
-        return await session.registry().accept_rollback()  # The node may lack `RegistryCapability.ROLLBACK_HOLD`.
+        return await session.registry().accept_rollback()
 
     def render(result: RollbackResult) -> list[Block]:
         return [f"the registry continues in generation {result.generation}, from revision {result.revision}"]
 
     return run_query(request, render, timeout=30)
-
-
-async def _require_hold_support(session: Session) -> None:
-    """Ask the nodes themselves, because the features that they have stored cannot be read now."""
-    import asyncio
-
-    async def check(number: int, name: str) -> None:
-        try:
-            features = await session.dcm(node=number, timeout=FEATURES_TIMEOUT_SECONDS).features()
-        except NoVerb:  # The node lacks `DcmCapability.FEATURES`.
-            features = []
-        except CoveyError:
-            session.warnings.append(f"{name} does not respond; if it runs an older release, it ignores the hold")
-            return
-        if ResourcesCapability.ROLLOUTS.name not in features:
-            raise Refused(
-                f"{name} runs an older release, which ignores a hold", "upgrade or stop it; nothing was changed"
-            )
-
-    nodes = (await session.dcm().local()).nodes.values()
-    await asyncio.gather(*(check(node["number"], node["name"]) for node in nodes))
 
 
 COMMANDS = [backup, restore, adopt, force, accept_rollback]

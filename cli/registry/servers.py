@@ -41,7 +41,7 @@ STOPPED = Goal(
 
 
 def server_name(server: ServerStatus) -> str:
-    """Return a server's node name, or its number if a node before 0.4.0 has reported it."""
+    """Return a server's node name, or its number if the name is unknown."""
     return server.name or str(server.number)
 
 

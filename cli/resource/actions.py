@@ -10,7 +10,7 @@ import click
 
 from ...components.client.operations.node_numbers import node_number
 from ...config.utilities.display_units import format_quantity
-from ...errors import CoveyError, NotFound, NoVerb, from_wire
+from ...errors import CoveyError, NotFound, from_wire
 from ..core.command_types import standalone_command
 from ..core.node_names import NODE, require_node
 from ..core.output import Block, Fields, Table, format_cell, print_note, truncate
@@ -23,9 +23,6 @@ if TYPE_CHECKING:
 
 MAX_ACTION_SECONDS = 86400.0 + 60.0
 """Seconds: the longest deadline that a class can declare is a day."""
-
-DEFAULT_DEADLINE_SECONDS = 30.0
-"""Default action deadline in seconds."""
 
 LONG_POLL_SECONDS = 20.0
 """Seconds per long poll for progress."""
@@ -74,10 +71,7 @@ class ProgressFollower:
         return run
 
     async def follow_submission(self) -> None:
-        """Follow a run that is being submitted.
-
-        Errors are ignored, since a node may lack `ResourcesCapability.ACTION_RUNS`.
-        """
+        """Follow a run that is being submitted. Errors are ignored, since the submission reports the outcome."""
         import asyncio
 
         with suppress(CoveyError):
@@ -93,12 +87,7 @@ async def timeout_for(session: Session, cls: str, key: str, action: str, of_node
     if session.settings.timeout is not None:
         return session.settings.timeout
     resources = session.resources(timeout=RESPONSE_MARGIN_SECONDS)
-    try:
-        deadline = await resources.deadline(cls=cls, key=key, action=action, of_node=of_node)
-    except NoVerb:  # The daemon lacks `ResourcesCapability.DEADLINES`.
-        declared = (await resources.class_(cls=cls)).action(action)
-        deadline = declared.deadline if declared else DEFAULT_DEADLINE_SECONDS
-    return deadline + RESPONSE_MARGIN_SECONDS
+    return await resources.deadline(cls=cls, key=key, action=action, of_node=of_node) + RESPONSE_MARGIN_SECONDS
 
 
 async def run_attached(session: Session, submit: Callable[[str], Awaitable[ActionOutcome]]) -> ActionOutcome:

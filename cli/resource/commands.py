@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...components.client.operations.node_numbers import node_number
-from ...errors import CoveyError, NoVerb, UsageError
+from ...errors import CoveyError, UsageError
 from ..core.command_types import CommandGroup
 from ..core.header_option import header_option
 from ..core.node_names import NODE, require_node
@@ -78,10 +78,8 @@ async def _read_timeout(session: Session, fresh: bool, cls: str, of_node: int | 
     """Return the timeout of a query. Without --timeout, a fresh one gets as long as its reads may take."""
     if not fresh or session.settings.timeout is not None:
         return session.remaining_seconds
-    with suppress(NoVerb):  # The daemon lacks `ResourcesCapability.DEADLINES`.
-        resources = session.resources(timeout=QUERY_TIMEOUT_SECONDS)
-        return QUERY_TIMEOUT_SECONDS + await resources.deadline(cls=cls, key=key, of_node=of_node)
-    return QUERY_TIMEOUT_SECONDS
+    resources = session.resources(timeout=QUERY_TIMEOUT_SECONDS)
+    return QUERY_TIMEOUT_SECONDS + await resources.deadline(cls=cls, key=key, of_node=of_node)
 
 
 QUERY_TIMEOUT_SECONDS = 10.0
@@ -103,10 +101,8 @@ def describe(name: str, node: str | None) -> int:
     async def request(session: Session) -> dict[str, Any]:
         from ...controllers.schema.classes import to_wire
 
-        if node:
-            details = await session.resources().class_(cls=name, of_node=await node_number(session, node))
-        else:  # A daemon without `ResourcesCapability.CLASS_VERSIONS` rejects `of_node`.
-            details = await session.resources().class_(cls=name)
+        number = await node_number(session, node) if node else None
+        details = await session.resources().class_(cls=name, of_node=number)
         return to_wire(details) | {"node_names": list((await fetch_names(session, details.nodes)).values())}
 
     return run_query(request, class_text)
@@ -320,9 +316,7 @@ def undefine(name: str, key: str, node: str | None, yes: bool, force: bool) -> i
     confirm_subject(f"Remove {name} {key}?", yes, locate, lambda found: f"It is on node {found[1]}.")
 
     async def remove(resources: ResourcesMethods, number: int | None) -> Row:
-        from ...components.interfaces.resources import only_if_forced
-
-        return await resources.undefine(cls=name, key=key, of_node=number, **only_if_forced(force))
+        return await resources.undefine(cls=name, key=key, of_node=number, force=force)
 
     def render(data: Row) -> list[Block]:
         return [f"{name} {format_cell(data.key)} on node {data.node_name}: removed"]
@@ -387,18 +381,22 @@ def run_action(
     arguments = read_assignments(**assignments)
 
     async def request(session: Session) -> ActionOutcome:
-        from ...components.interfaces.resources import only_if_forced
-
         number = await node_number(session, node) if node else None
 
-        async def submit(resources: ResourcesMethods, **options: Any) -> ActionOutcome:
-            options.update(only_if_forced(force))
+        async def submit(resources: ResourcesMethods) -> ActionOutcome:
             return await resources.run(
-                cls=name, key=key, action=action, of_node=number, arguments=arguments, as_text=True, **options
+                cls=name,
+                key=key,
+                action=action,
+                of_node=number,
+                arguments=arguments,
+                as_text=True,
+                detach=detach,
+                force=force,
             )
 
         if detach:
-            outcome = await submit(session.resources(), detach=True)
+            outcome = await submit(session.resources())
             session.warnings += outcome.warnings or ()
         else:
             timeout = await actions.timeout_for(session, name, key, action, number)

@@ -114,9 +114,7 @@ def ls(built_in: bool) -> int:
     """
 
     async def request(session: Session) -> list[ConditionSummary]:
-        resources = session.resources()
-        # A daemon without `ResourcesCapability.BUILT_IN_CONDITIONS` rejects `built_in`.
-        rows = await (resources.condition_ls(built_in=True) if built_in else resources.condition_ls())
+        rows = await session.resources().condition_ls(built_in=built_in)
         alerts = [alert for row in rows for alert in (*row.fired, *(row.gone or ()))]
         failing = [entry for row in rows for entry in row.failing or ()]
         await add_names(session, [*alerts, *failing], [problem for row in rows for problem in row.problems or ()])

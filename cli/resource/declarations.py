@@ -31,7 +31,7 @@ class Declarations:
         resources = session.resources()
         for variant, row in {_variant(row): row for row in rows}.items():
             with suppress(CoveyError):
-                # A row without a version is from a daemon that lacks `ResourcesCapability.CLASS_VERSIONS`.
+                # A row has a version only if the class differs between the nodes.
                 call = resources.class_(cls=cls, of_node=row.node) if row.class_version else resources.class_(cls=cls)
                 self._variants[variant] = {attribute.name: attribute for attribute in (await call).attributes}
 

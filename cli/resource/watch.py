@@ -10,7 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from ...bus.rpc.timing.wakeups import wait_for_event
-from ...errors import BadExpression, CoveyError
+from ...errors import BadExpression, CoveyError, Denied
 from ..core.output import Stream, fields_of, format_cell, timestamp
 from ..core.session import Session
 from .named_nodes import fetch_names
@@ -45,11 +45,8 @@ class Watch:
     async def run(self) -> int:
         """Print changes until `count` is reached; raises if the request is invalid or no node responds."""
         resources = self.session.resources()
-        # These calls validate the request. `of_node` needs `ResourcesCapability.CLASS_VERSIONS`.
-        if self.of_node is None:
-            await resources.watch(cls=self.cls, select=self.select, wait=0.0)
-        else:
-            await resources.watch(cls=self.cls, select=self.select, wait=0.0, of_node=self.of_node)
+        # This call validates the request.
+        await resources.watch(cls=self.cls, select=self.select, wait=0.0, of_node=self.of_node)
         for warning in (await resources.classes()).warnings:
             if self.cls in warning.split():
                 self.stream.print_status(f"-- {warning} --")
@@ -72,10 +69,7 @@ class Watch:
         """Return the nodes that have the class, or `known` if the lookup fails."""
         resources = self.session.resources(timeout=LONG_POLL_SECONDS)
         try:
-            if self.of_node is None:
-                details = await resources.class_(cls=self.cls)
-            else:
-                details = await resources.class_(cls=self.cls, of_node=self.of_node)
+            details = await resources.class_(cls=self.cls, of_node=self.of_node)
             if details.cluster_scoped:  # The connected node relays the changes of whichever node acts.
                 return [self.session.bus.node.number]
             if self.of_node is None:
@@ -100,6 +94,10 @@ class Watch:
             except BadExpression as error:
                 first_line = error.message.partition("\n")[0]
                 self.stream.print_status(f"-- skipping node {name}, whose {self.cls} class differs: {first_line} --")
+                return
+            except Denied as error:  # The role was withdrawn.
+                self.error = error
+                self.ended.set()
                 return
             except CoveyError as error:
                 if not failing:

@@ -22,13 +22,13 @@ from ...components.management.diagnostics.doctor.probes import stopped_node_find
 from ...components.management.diagnostics.support.node_report import NodeReport, describe_failure, read_node
 from ...components.management.diagnostics.support.settings import cluster_file_paths, node_file_paths, redact_settings
 from ...components.management.failover.interface import call_failover
-from ...errors import Denied, NoService, NotFound, NoVerb, WrongCluster
+from ...errors import Denied, NoService, NotFound, WrongCluster
 from ..config.daemon_view import as_daemon
 from ..core.options import Settings
 from ..core.output import to_plain
 from ..core.session import Session
 from ..diagnostics.version import installed_versions
-from ..web.connections import Connections
+from ..web.connection import Connection
 from ..web.queries import run_command
 from . import traffic
 from .archive import Bundle, encode_json
@@ -72,17 +72,17 @@ SUBSTITUTES = {
     "audit-log.json": ("log/audit", {"last": "1000"}),
     "boot-log.json": ("node/boot-log", {}),
 }
-"""The commands that replace parts of a node's report for a release before 0.3.0, or for a user who is not an admin."""
+"""The commands that replace parts of a node's report if that is unavailable, as for a user who is not an admin."""
 
 
 class _Caller:
     """Makes each call in a session of its own, which limits its duration."""
 
-    def __init__(self, connections: Connections) -> None:
-        self._connections = connections
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
 
     async def call(self, service: str, verb: str, /, *arguments: Any, **keywords: Any) -> Any:
-        session = await self._connections.session(True, CALL_TIMEOUT_SECONDS)
+        session = await self._connection.session(CALL_TIMEOUT_SECONDS)
         return await session.call(service, verb, *arguments, **keywords)
 
 
@@ -94,8 +94,8 @@ class Collector:
         self._settings = settings
         self._root = root
         self._node_file = node_file
-        self._connections = Connections(settings)
-        self._bus = _Caller(self._connections)
+        self._connection = Connection(settings)
+        self._bus = _Caller(self._connection)
         self._timeout = settings.timeout_or(DEFAULT_TIMEOUT_SECONDS)
         self._probe_timeout = min(PROBE_TIMEOUT_SECONDS, self._timeout / 3)
         self._deadline = 0.0
@@ -113,7 +113,7 @@ class Collector:
         bundle.add("version.json", installed_versions())
         try:
             async with asyncio.timeout(self._probe_timeout):
-                session = await self._connections.session(True, self._timeout)
+                session = await self._connection.session(self._timeout)
         except WrongCluster:
             raise
         except Exception as error:
@@ -123,7 +123,7 @@ class Collector:
         else:
             await self._collect_from_daemon(session)
         finally:
-            await self._connections.close()
+            await self._connection.close()
         if not self._has_own_report:
             await self._collect_from_files()
         if "cluster/cluster-file.json" not in bundle:
@@ -170,12 +170,7 @@ class Collector:
             )
 
     async def _collect_report(self, directory: str, target: int | None) -> None:
-        async def fetch() -> SupportReport:
-            try:
-                return await call_dcm(self._bus, node=target).support_report(output=self._bundle.includes_output)
-            except NoVerb:  # The node lacks `DcmCapability.SUPPORT_REPORT`.
-                raise NoVerb("the node runs an older release, which does not provide it") from None
-
+        fetch = partial(call_dcm(self._bus, node=target).support_report, output=self._bundle.includes_output)
         # These are read from every node, because the cluster's status and the logs of other nodes may quote them.
         partial_name = f"{directory}config-partial.json"
         settings, report = await asyncio.gather(
@@ -261,10 +256,7 @@ class Collector:
 
     async def _cluster_file(self) -> Any:
         dcm = call_dcm(self._bus)
-        try:
-            components = await dcm.contributions()
-        except NoVerb:  # The daemon lacks `DcmCapability.CONTRIBUTIONS`.
-            components = []
+        components = await dcm.contributions()
         return redact_settings(await dcm.cluster_dump(), cluster_file_paths(components), self._bundle.redactor)
 
     async def _component_settings(self, target: int | None) -> Any:
@@ -279,7 +271,7 @@ class Collector:
     async def _query(self, path: str, node: int | None = None, **parameters: str) -> Any:
         """Return what a command prints with `-o json`."""
         parameters |= {} if node is None else {"node": str(node)}
-        return await run_command(self._connections, True, self._root, path, parameters)
+        return await run_command(self._connection, self._root, path, parameters)
 
     async def _add(self, name: str, fetch: Callable[[], Awaitable[Any]]) -> None:
         if (content := await self._attempt(name, fetch)) is not None:

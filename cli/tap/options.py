@@ -136,7 +136,6 @@ _OPTIONS = [
     click.option("--destination", multiple=True, metavar="PATTERN", help="The recipient or queue, e.g. stock@n2."),
     click.option("--slower", type=DURATION, metavar="TIME", help="Only calls that took longer than TIME."),
     click.option("--trace", metavar="ID", help="A trace and its jobs, from all nodes. ID ends each line."),
-    click.option("--story", "trace", hidden=True),  # The name of --trace before 0.3.0.
     click.option("--since", type=MomentType(), help="Start at 15:27, an ISO time or an age such as 10m."),
     click.option("--until", type=MomentType(), help="End at such a time."),
     click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N lines."),

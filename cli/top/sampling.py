@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...components.client.operations.waiting import polling
 from ...config.utilities.routine import is_long_poll
-from ...errors import CoveyError
+from ...errors import CoveyError, Denied
 from ..bus.links import fetch_named_loads
-from ..core.output import fields_of, timestamp
+from ..core.output import fields_of, print_note, timestamp
 from ..core.session import Session
 from ..tap.latency import latency_rows
 from ..tap.sources.brokers import Histograms, subtract_histograms
@@ -26,7 +25,8 @@ REQUEST_TIMEOUT_SECONDS = 5.0
 NODE_FIELDS = ("number", "name", "state", "health", "other_cluster")
 
 Sample = dict[str, Any]
-"""One sample, in the format of `top` in `core/schemas.yaml`. One for tables may also have `queues` and `routine`."""
+"""One sample, in the format of `top` in `core/schemas.yaml`. One for tables may also have `queues`, `routine` and
+`denied`."""
 
 SampleSource = Callable[[], Awaitable[Sample | None]]
 """Returns the next sample, or None at the end."""
@@ -52,6 +52,7 @@ class LiveSampler:
         self._histograms: Histograms = {}
         self._readings: dict[str, Reading] = {}
         self._sampled_at = 0.0
+        self._denial = ""  # Why the resources are not shown.
 
     async def sample(self) -> Sample:
         """Take a sample; raises CoveyError if the node is unreachable."""
@@ -79,6 +80,7 @@ class LiveSampler:
         }
         if self._samples_queues:
             sample["queues"] = await sample_queues(self._session, self._timeout, has_quorum=status.quorate)
+            sample["denied"] = self._denial
         if self._hides_routine:
             gained = subtract_histograms(histograms, self._histograms)
             routine = {topic for topic in gained if self._is_hidden(topic, gained[topic])}
@@ -99,11 +101,18 @@ class LiveSampler:
         """Return this node's resources, changed ones first."""
         number, resources = self._session.bus.node.number, self._session.resources(timeout=self._timeout)
         rows: dict[str, Reading] = {}
-        with suppress(CoveyError):  # An offline node has no resources to show.
+        try:
             for summary in (await resources.classes()).items:
                 if number in summary.nodes and not summary.scope:  # Listing `Finding` would run `doctor`.
                     listing = await resources.ls(cls=summary.cls, of_node=number)
                     rows |= {row.id: Reading(row.cls, row.key, row.attributes) for row in listing.items}
+            self._denial = ""
+        except Denied as error:
+            if not (self._denial or self._samples_queues):  # A table has the note itself.
+                print_note(f"resources are not shown: {error}")
+            self._denial = f"resources are not shown: {error.message}"
+        except CoveyError:
+            pass  # An offline node has no resources to show.
         before, self._readings = self._readings, rows
         return mark_changes(rows, before)
 

@@ -97,9 +97,10 @@ def _render_links(sample: Sample) -> list[Block]:
 
 
 def routine_notes(sample: Sample) -> list[str]:
-    """Return a note on the hidden requests, if there are any."""
+    """Return the notes on the hidden requests and resources, if there are any."""
     rate = sum(row["rate"] for row in sample.get("routine", ()))
-    return [f"{rate:.1f} routine req/s hidden (see --routine)"] if rate else []
+    notes = [f"{rate:.1f} routine req/s hidden (see --routine)"] if rate else []
+    return [*notes, sample["denied"]] if sample.get("denied") else notes
 
 
 def request_rows(services: list[dict[str, Any]]) -> list[tuple[str, ...]]:

@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ...config.utilities.file_modes import read_only_mount_hint
+from ...config.utilities.host_port import join_host_port, split_host_port
 from ...errors import InvalidFile, UsageError
 
 DEFAULT_PORT = 7480
 
-_AUTHORITY = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]*))(?::([0-9]{1,5}))?")
+_HOST = re.compile(r"[0-9a-f:.]+|[a-z0-9._-]*")
 _TOKEN = re.compile(r"[\w.~+/=-]{16,512}", re.ASCII)
 
 
@@ -26,7 +27,7 @@ class Address(NamedTuple):
     port: int
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return join_host_port(self.host, self.port)
 
     def url(self, tls: bool) -> str:
         """Return the URL to open. It has this host's name in place of a wildcard address."""
@@ -37,10 +38,20 @@ class Address(NamedTuple):
 
 def parse_address(text: str) -> Address:
     """Parse `HOST:PORT`, `HOST`, `PORT` (on loopback) or `:PORT` (on all addresses); raises UsageError."""
-    match = _AUTHORITY.fullmatch(f"127.0.0.1:{text}" if text.isdecimal() else text.lower())
-    if not text or match is None or int(match[3] or 0) > 65535:
-        raise UsageError(f"invalid address {text!r}", "use HOST:PORT, such as 127.0.0.1:7480 or [::1]:7480")
-    return Address(match[1] or match[2] or "0.0.0.0", int(match[3] or DEFAULT_PORT))
+    if text and (address := _split_authority(f"127.0.0.1:{text}" if text.isdecimal() else text)):
+        return Address(address.host or "0.0.0.0", address.port)
+    raise UsageError(f"invalid address {text!r}", "use HOST:PORT, such as 127.0.0.1:7480 or [::1]:7480")
+
+
+def _split_authority(text: str) -> Address | None:
+    """Parse `HOST[:PORT]` as in a URL, or return None if it is invalid."""
+    try:
+        host, port = split_host_port(text.lower(), DEFAULT_PORT)
+    except ValueError:
+        return None
+    if ":" in host and not text.startswith("["):  # `::1:7480` may or may not end in a port.
+        return None
+    return Address(host, port) if _HOST.fullmatch(host) else None
 
 
 def read_token(path: Path) -> str:
@@ -59,8 +70,7 @@ def read_token(path: Path) -> str:
 class Access:
     """Decides on a request by its Host header and token.
 
-    The Host check defeats DNS rebinding, where a foreign site points its own name at this address. Visitors
-    without the token are admitted only on loopback, and only if no other name is allowed.
+    The Host check defeats DNS rebinding, where a foreign site points its own name at this address.
     """
 
     def __init__(self, address: Address, token: str, hosts: Iterable[str] = ()) -> None:
@@ -68,8 +78,6 @@ class Access:
         self.token = token
         self.loopback = _is_loopback(address.host)
         self._names = {_allowed_name(name) for name in hosts}
-        # A proxy passes on whatever Host header a visitor sends, so that header cannot prove that one is local.
-        self.admits_guests = self.loopback and not self._names
         if not self.loopback:
             self._names |= {address.host, socket.gethostname().lower(), socket.gethostname().lower().split(".")[0]}
 
@@ -90,8 +98,8 @@ def _allowed_name(text: str) -> str:
 
 
 def _host(header: str) -> str:
-    match = _AUTHORITY.fullmatch(header.lower())
-    return (match[1] or match[2]).removesuffix(".") if match else ""
+    address = _split_authority(header)
+    return address.host.removesuffix(".") if address else ""
 
 
 def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

@@ -16,28 +16,25 @@ from ..core.node_names import require_node
 from ..core.session import Session
 from . import traffic
 from .configuration import describe_version
-from .connections import Connections
+from .connection import Connection
 from .paging import browse, whole_number
 from .queries import COMMANDS, run_command
 from .responses import Slots, event_stream, json_response
 from .status import STATUS_INTERVAL_SECONDS, Status
 
-TRUSTED = web.RequestKey("trusted", bool)
-"""Whether a request has the token."""
-
 MAX_QUERIES = 32
 MAX_PAGES = 64
 MAX_TAPS = 4
-"""Concurrent taps and trace searches. A broker accepts only eight taps from read-only users."""
+"""Concurrent taps and trace searches."""
 
 
 class LiveApi:
     """The API of a running cluster."""
 
-    def __init__(self, connections: Connections, root: click.Group) -> None:
-        self._connections = connections
+    def __init__(self, connection: Connection, root: click.Group) -> None:
+        self._connection = connection
         self._root = root
-        self._status = Status(connections)
+        self._status = Status(connection)
         self._queries = Slots("requests", MAX_QUERIES)
         self._pages = Slots("pages", MAX_PAGES)
         self._tap_slots = Slots("taps", MAX_TAPS)
@@ -64,12 +61,12 @@ class LiveApi:
 
     async def _index(self, request: web.Request) -> web.Response:
         paths = [f"/api/{noun}/{verb}".rstrip("/") for noun, verbs in COMMANDS.items() for verb in verbs]
-        return json_response({"recording": None, "trusted": request[TRUSTED], "commands": paths})
+        return json_response({"recording": None, "commands": paths})
 
     async def _command(self, request: web.Request) -> web.Response:
-        path, trusted = request.match_info["command"].rstrip("/"), request[TRUSTED]
-        with self._queries.take(trusted):
-            return json_response(await run_command(self._connections, trusted, self._root, path, _query(request)))
+        path = request.match_info["command"].rstrip("/")
+        with self._queries.take():
+            return json_response(await run_command(self._connection, self._root, path, _query(request)))
 
     async def _browse(self, request: web.Request) -> web.Response:
         parameters = {"prefix": "/", "after": "", "consistency": "linear"} | _query(request)
@@ -81,12 +78,12 @@ class LiveApi:
             page = await browse(session, parameters["prefix"], parameters["after"], consistency)
             return session.envelope("web.browse").wrap(page)
 
-        return await self._run(request, self._queries, 10.0, work)
+        return await self._run(self._queries, 10.0, work)
 
     async def _changes(self, request: web.Request) -> web.Response:
         if not (version := whole_number(_query(request), "version", 0)):
             raise UsageError("the parameter 'version' is required", "/api/cluster/history lists the versions")
-        return await self._run(request, self._queries, 60.0, lambda session: describe_version(session, version))
+        return await self._run(self._queries, 60.0, lambda session: describe_version(session, version))
 
     async def _declaration(self, request: web.Request) -> web.Response:
         parameters = _query(request)
@@ -99,25 +96,20 @@ class LiveApi:
             found = await session.resources(node=node).declaration(cls=parameters["class"], resource=parameters["id"])
             return session.envelope("web.declaration").wrap(found)
 
-        return await self._run(request, self._queries, 10.0, work)
+        return await self._run(self._queries, 10.0, work)
 
     async def _trace(self, request: web.Request) -> web.Response:
-        cause, trusted = _cause(request), request[TRUSTED]
-        return await self._run(
-            request, self._tap_slots, 60.0, lambda session: traffic.live_trace(session, cause, trusted)
-        )
+        cause = _cause(request)
+        return await self._run(self._tap_slots, 60.0, lambda session: traffic.live_trace(session, cause))
 
     async def _recent(self, request: web.Request) -> web.Response:
-        search, node, trusted = _search(request), request.query.get("node"), request[TRUSTED]
-        return await self._run(
-            request, self._tap_slots, 60.0, lambda session: traffic.recent(session, search, node, trusted)
-        )
+        search = _search(request)
+        node = request.query.get("node")
+        return await self._run(self._tap_slots, 60.0, lambda session: traffic.recent(session, search, node))
 
-    async def _run(
-        self, request: web.Request, slots: Slots, timeout: float, work: Callable[[Session], Awaitable[Any]]
-    ) -> web.Response:
-        with slots.take(request[TRUSTED]):
-            return json_response(await self._connections.run(request[TRUSTED], timeout, work))
+    async def _run(self, slots: Slots, timeout: float, work: Callable[[Session], Awaitable[Any]]) -> web.Response:
+        with slots.take():
+            return json_response(await self._connection.run(timeout, work))
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
         async def produce(send: traffic.Send) -> None:
@@ -125,15 +117,15 @@ class LiveApi:
                 await send("status", await self._status.current())
                 await asyncio.sleep(STATUS_INTERVAL_SECONDS)
 
-        with self._pages.take(request[TRUSTED]):
+        with self._pages.take():
             return await event_stream(request, produce)
 
     async def _tap(self, request: web.Request) -> web.StreamResponse:
-        view, arguments = _search(request).prepare(request[TRUSTED])
-        view.is_hidden_trace = self._connections.is_own_trace
+        view, arguments = _search(request).prepare()
+        view.is_hidden_trace = self._connection.is_own_trace
         node = request.query.get("node")
-        with self._tap_slots.take(request[TRUSTED]):
-            session = await self._connections.session(request[TRUSTED], 10.0)
+        with self._tap_slots.take():
+            session = await self._connection.session(10.0)
             return await event_stream(request, lambda send: traffic.follow(session, view, arguments, node, send))
 
 
@@ -158,28 +150,28 @@ class RecordingApi:
         return json_response({"status": "ok"})
 
     async def _index(self, request: web.Request) -> web.Response:
-        return json_response({"recording": self._recording.path.name, "trusted": request[TRUSTED], "commands": []})
+        return json_response({"recording": self._recording.path.name, "commands": []})
 
     async def _command(self, request: web.Request) -> web.Response:
         raise NotFound("this console shows a recording, not a cluster", "use /api/recording or /api/trace")
 
     async def _page(self, request: web.Request) -> web.Response:
         offset = whole_number(_query(request), "offset", 0)
-        with self._readers.take(request[TRUSTED]):
-            page = await self._recording.page(_search(request), offset, request[TRUSTED])
+        with self._readers.take():
+            page = await self._recording.page(_search(request), offset)
         return json_response({"data": page, "warnings": page.pop("warnings")})
 
     async def _trace(self, request: web.Request) -> web.Response:
-        with self._readers.take(request[TRUSTED]):
-            return json_response(await self._recording.trace(_cause(request), request[TRUSTED]))
+        with self._readers.take():
+            return json_response(await self._recording.trace(_cause(request)))
 
 
 def _query(request: web.Request) -> dict[str, str]:
-    """Return the query parameters without the token; raises UsageError for a repeated one."""
+    """Return the query parameters; raises UsageError for a repeated one."""
     for name in request.query:
         if len(request.query.getall(name)) > 1:
             raise UsageError(f"the parameter {name!r} is given more than once")
-    return {name: value for name, value in request.query.items() if name != "token"}
+    return dict(request.query)
 
 
 def _search(request: web.Request) -> traffic.Search:

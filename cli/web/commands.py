@@ -34,7 +34,7 @@ _FILE = NamedPath(dir_okay=False, path_type=Path)
     "--allow-host",
     multiple=True,
     metavar="NAME",
-    help="Also accept this Host header, and always require the token. Can be repeated.",
+    help="Also accept this Host header. Can be repeated.",
 )
 @click.option("--token-file", type=_FILE, metavar="FILE", help="Read the token from FILE instead of generating one.")
 @click.option("--tls-cert", type=_FILE, metavar="FILE", help="Serve HTTPS with this PEM certificate chain.")
@@ -49,12 +49,10 @@ def command(
 ) -> int:
     """Serve a live, read-only web console for the cluster, until Ctrl-C.
 
-    Prints a URL with an access token. With the token, a visitor sees what you may see. Without it, a visitor on the
-    loopback interface has the read-only role, which excludes logs and message bodies. With another address or with
-    --allow-host, every visitor needs it.
+    Prints a URL with an access token. Every visitor needs the token, and then sees what you may see.
 
-    /api/NOUN/VERB returns the JSON of read-only commands, and /healthz responds with 200 while the node is online and
-    has quorum. With FILE, the console shows a `covey tap` recording and needs no running node.
+    /api/NOUN/VERB returns the JSON of read-only commands, and /healthz, which needs no token, responds with 200 while
+    the node is online and has quorum. With FILE, the console shows a `covey tap` recording and needs no running node.
 
     A renewed certificate is used from the next connection on.
 
@@ -80,7 +78,8 @@ def command(
 
     def ready(bound: Address) -> None:
         url = bound.url(tls is not None)
-        link = url if token_file else f"{url}?token={access.token}"
+        # A browser does not send the fragment, so the token stays out of a proxy's log.
+        link = url if token_file else f"{url}#token={access.token}"
         line = {"url": link, "listen": str(bound), "token": None if token_file else access.token}
         stream.line(line, f"covey console: {link}")
         stream.print_status("press Ctrl-C to stop")

@@ -13,7 +13,7 @@ from ...errors import NotFound, UsageError
 from ..core.options import GlobalOption, Settings
 from ..core.output import fields_of
 from ..core.session import DEFERRED_QUERIES_KEY, Query, Session
-from .connections import Connections
+from .connection import Connection
 from .paging import Paging
 
 COMMANDS = {
@@ -67,7 +67,7 @@ class _RemoteSession(Session):
 
 
 async def run_command(
-    connections: Connections, trusted: bool, root: click.Group, path: str, query_parameters: Mapping[str, str]
+    connection: Connection, root: click.Group, path: str, query_parameters: Mapping[str, str]
 ) -> dict[str, Any]:
     """Return the JSON envelope of the command at `path`, such as `node/ls`."""
     parameters = dict(query_parameters)
@@ -84,7 +84,7 @@ async def run_command(
             "total": len(data)
         }
 
-    return await connections.run(trusted, min(query.timeout, MAX_TIMEOUT_SECONDS), work)
+    return await connection.run(min(query.timeout, MAX_TIMEOUT_SECONDS), work)
 
 
 def prepare(root: click.Group, path: str, parameters: Mapping[str, str]) -> Query:

@@ -56,20 +56,20 @@ async def event_stream(request: web.Request, produce: Callable[[Send], Awaitable
 
 
 class Slots:
-    """Limits concurrent requests. Visitors with the token have their own share, so others cannot lock them out."""
+    """Limits concurrent requests."""
 
     def __init__(self, noun: str, limit: int) -> None:
         self._noun = noun
         self._limit = limit
-        self._taken = {False: 0, True: 0}
+        self._taken = 0
 
     @contextmanager
-    def take(self, trusted: bool) -> Iterator[None]:
+    def take(self) -> Iterator[None]:
         """Hold a slot; raises Overloaded."""
-        if self._taken[trusted] >= self._limit:
+        if self._taken >= self._limit:
             raise Overloaded(f"the console is already serving {self._limit} {self._noun}", "close a tab, or retry")
-        self._taken[trusted] += 1
+        self._taken += 1
         try:
             yield
         finally:
-            self._taken[trusted] -= 1
+            self._taken -= 1

@@ -20,9 +20,9 @@ from ...errors import CoveyError, Denied, NotFound
 from ..core.options import Settings
 from ..core.output import print_warning
 from .access import Access, Address
-from .api import TRUSTED, LiveApi, RecordingApi
+from .api import LiveApi, RecordingApi
 from .certificate import Certificate
-from .connections import Connections
+from .connection import Connection
 from .responses import error_response
 from .traffic import Recording
 
@@ -59,13 +59,13 @@ async def serve(
     assert isinstance(root, click.Group)
     if sighup_reloads():
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, tls.reload if tls else lambda: None)
-    connections = Connections(settings)
-    api = RecordingApi(Recording(recording)) if recording else LiveApi(connections, root)
+    connection = Connection(settings)
+    api = RecordingApi(Recording(recording)) if recording else LiveApi(connection, root)
     runner = web.AppRunner(application(access, api.routes()), access_log=None, shutdown_timeout=SHUTDOWN_SECONDS)
     await runner.setup()
     try:
         if recording is None:
-            await connections.session(False, 10.0)
+            await connection.session(10.0)
         await _listen(runner, access.address, tls.context if tls else None)
         stop = asyncio.Event()
         for number in (signal.SIGINT, signal.SIGTERM):
@@ -76,7 +76,7 @@ async def serve(
         await stop.wait()
     finally:
         await runner.cleanup()
-        await connections.close()
+        await connection.close()
 
 
 async def _listen(runner: web.AppRunner, address: Address, tls: ssl.SSLContext | None) -> None:
@@ -133,13 +133,13 @@ class _OpenRequests:
 def _offered_tokens(request: web.Request) -> list[str]:
     scheme, _, credentials = request.headers.get("Authorization", "").partition(" ")
     bearer = credentials if scheme.lower() == "bearer" else ""
-    return [request.headers.get(TOKEN_HEADER, ""), bearer, request.query.get("token", "")]
+    return [request.headers.get(TOKEN_HEADER, ""), bearer]
 
 
 def _challenge(request: web.Request, response: web.StreamResponse) -> web.StreamResponse:
     """Ask for the token. A browser that has logged in to a proxy gets no 401, which would end that login."""
     logged_in = request.headers.get("Authorization", "").lower().startswith("basic ")
-    if not (logged_in and (request.path == "/" or "X-Requested-With" in request.headers)):
+    if not (logged_in and "X-Requested-With" in request.headers):
         response.set_status(401)
     response.headers["WWW-Authenticate"] = 'Bearer realm="covey"'
     return response
@@ -151,21 +151,17 @@ def _guard(access: Access) -> Middleware:
         host = request.headers.get("Host")
         if not (access.accepts(host) if host is not None else request.path == "/healthz"):
             return error_response(Denied("this Host header is not allowed", "add the name with --allow-host"))
-        offered = _offered_tokens(request)
-        request[TRUSTED] = any(map(access.is_token, offered))
-        proxied = "Forwarded" in request.headers or "X-Forwarded-For" in request.headers
-        locked = not request[TRUSTED] and (any(offered) or proxied or not access.admits_guests)
+        # The page and its static files hold no data. A browser needs them to send the token.
         public = request.path in ("/", "/healthz") or request.match_info.get("name") is not None
         if not public and request.headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin"):
             return error_response(Denied("other sites cannot use this API"))
-        if locked and not public:
-            denied = Denied("the token is missing or wrong", "open the URL that `covey web` printed")
+        if not public and not any(map(access.is_token, _offered_tokens(request))):
+            hint = "open the URL that `covey web` printed, or send the header `Authorization: Bearer TOKEN`"
+            denied = Denied("the token is missing or wrong", hint)
             return _challenge(request, error_response(denied))
         try:
-            response = await handler(request)
+            return await handler(request)
         except CoveyError as denied:
             return error_response(denied)
-        # The page has no data and asks for the token.
-        return _challenge(request, response) if locked and request.path == "/" else response
 
     return guard

@@ -10,7 +10,7 @@ from ...components.interfaces.health import ClusterStatus
 from ...errors import CoveyError
 from ..core.output import describe_error
 from ..core.session import Session
-from .connections import Connections
+from .connection import Connection
 
 STATUS_INTERVAL_SECONDS = 1.0
 """Seconds for which a status is reused."""
@@ -40,8 +40,8 @@ def stale_reason(status: ClusterStatus) -> str | None:
 class Status:
     """Fetches the status on demand, at most once per interval."""
 
-    def __init__(self, connections: Connections) -> None:
-        self._connections = connections
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
         self._lock = asyncio.Lock()
         self._valid_until = 0.0
         self._last: dict[str, Any] = {}
@@ -51,7 +51,7 @@ class Status:
         async with self._lock:
             if time.monotonic() >= self._valid_until:
                 try:
-                    self._last = await self._connections.run(False, TIMEOUT_SECONDS, self._fetch)
+                    self._last = await self._connection.run(TIMEOUT_SECONDS, self._fetch)
                 except CoveyError as error:
                     self._last = {"stale": f"the daemon is unavailable: {error.message}", "status": None}
                 self._valid_until = time.monotonic() + STATUS_INTERVAL_SECONDS

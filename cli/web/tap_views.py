@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from ...bus.capture.record import Record
 from ...bus.codec import unpack_body
-from ...config.expressions.expression import quote
 from ...errors import Malformed
 from ..core.options import Settings
 from ..core.output import Stream, to_json, truncate
@@ -54,15 +53,10 @@ class _Collector(Stream):
 
 
 class BatchView(BriefView):
-    """Counts every entry of the brief view, but keeps only one batch: the newest, or those from `offset` on.
+    """Counts every entry of the brief view, but keeps only one batch: the newest, or those from `offset` on."""
 
-    Jobs and the messages of errors are in bodies, so they need a `trusted` visitor.
-    """
-
-    def __init__(self, filter: str, trusted: bool, offset: int | None = None, payload: bool = False) -> None:
+    def __init__(self, filter: str, offset: int | None = None, payload: bool = False) -> None:
         super().__init__(_Collector(), payload, filter=filter)
-        self.prefers_bodies = trusted
-        self.explains_missing_jobs = trusted  # The page tells a guest.
         self.is_hidden_trace: Callable[[str], bool] = lambda cause: False
         self._offset = offset
         self._map = CallMap(self.processes, RATE_WINDOW_SECONDS if offset is None else None)
@@ -117,9 +111,11 @@ class MessagesView(BatchView):
     """Keeps single messages in place of the entries, which only feed the call map."""
 
     filters_calls = False
+    prefers_bodies = False
 
     def __init__(self, payload: bool, offset: int | None = None) -> None:
-        super().__init__("", False, offset, payload)
+        super().__init__("", offset, payload)
+        self.explains_missing_jobs = False
 
     def take(self, record: Record) -> None:
         request = self._open_requests.take(record)
@@ -151,7 +147,7 @@ class MessagesView(BatchView):
 
 
 def _without_body(record: Record) -> Record:
-    """Return a message with at most an error's code. A recording has all bodies, whatever the visitor may see."""
+    """Return a message with at most an error's code."""
     error = record.read_error()
     return replace(record, body=None, error=record.error or (error and {**error, "message": "", "hint": ""}))
 
@@ -165,22 +161,15 @@ def _unpacked_size(record: Record) -> int:
 
 
 class StepsView(TraceView):
-    """Collects the steps of one trace. For a `trusted` visitor, they have the errors and bodies, if available."""
+    """Collects the steps of one trace, with the errors and bodies that are available."""
 
-    def __init__(self, trusted: bool, trace: str = "") -> None:
+    def __init__(self, trace: str = "") -> None:
         self._collector = _Collector()
-        super().__init__(self._collector, trusted, trace=trace)
-        self.prefers_bodies = trusted
+        super().__init__(self._collector, True, trace=trace)
         self._remaining_bytes = MAX_BATCH_BYTES
         self._warnings: list[str] = []
         self.arguments = trace_arguments(trace)
         """The tap arguments that select the trace."""
-        if "trace" in self.arguments and not trusted:  # Like bodies, headers are read only with the access token.
-            self.warn("finding an OpenTelemetry trace needs the URL with the token")
-            self.arguments = {"filter": f"cause == {quote(trace)}"}
-
-    def take(self, record: Record) -> None:
-        super().take(record if self.prefers_bodies else replace(record, body=None))
 
     def account_for(self, record: Record) -> tuple[dict[str, Any], str]:
         size = _unpacked_size(record)

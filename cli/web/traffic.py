@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ...config.expressions.expression import parse
-from ...errors import CoveyError, Denied
+from ...errors import CoveyError
 from ..core.session import Session
 from ..tap.commands import WHOLE_HISTORY_SECONDS
 from ..tap.filtering import filters
@@ -33,10 +32,10 @@ class Search:
     hides_routine: bool = False
     brief: bool = False
 
-    def prepare(self, trusted: bool, offset: int | None = None) -> tuple[BatchView, dict[str, Any]]:
+    def prepare(self, offset: int | None = None) -> tuple[BatchView, dict[str, Any]]:
         """Return a view and the tap arguments for it; raises BadExpression."""
         expression = filters.to_expression(self.filter)
-        view = BatchView(expression, trusted, offset) if self.brief else MessagesView(self.payload, offset)
+        view = BatchView(expression, offset) if self.brief else MessagesView(self.payload, offset)
         view.hides_routine = self.hides_routine and not filters.names_traffic(expression)
         for hint in filters.filter_hints(self.filter):
             view.warn(f"hint: {hint}")
@@ -59,16 +58,16 @@ async def follow(session: Session, view: BatchView, arguments: dict[str, Any], n
         raise error
 
 
-async def live_trace(session: Session, cause: str, trusted: bool) -> dict[str, Any]:
+async def live_trace(session: Session, cause: str) -> dict[str, Any]:
     """Search the flight recorders of all nodes for a trace."""
-    view = StepsView(trusted, cause)
+    view = StepsView(cause)
     await _read_recorders(session, view, view.arguments, "all")
     return view.trace()
 
 
-async def recent(session: Session, search: Search, node: str | None, trusted: bool) -> dict[str, Any]:
+async def recent(session: Session, search: Search, node: str | None) -> dict[str, Any]:
     """Return the newest matches in the flight recorders as `data`, and `warnings`."""
-    view, arguments = search.prepare(trusted)
+    view, arguments = search.prepare()
     await _read_recorders(session, view, arguments, node)
     batch = view.batch()
     return {"data": batch, "warnings": batch.pop("warnings")}
@@ -90,17 +89,15 @@ class Recording:
         self.path = path
         next(recordings.read_messages(str(path)))
 
-    async def page(self, search: Search, offset: int, trusted: bool) -> dict[str, Any]:
-        """Return one page of the matches. No broker is there to enforce a role, so it is done here."""
-        view, arguments = search.prepare(trusted, offset)
-        if not trusted and (search.payload or (search.filter and filters.reads_payload(parse(arguments["filter"])))):
-            raise Denied("seeing headers or message bodies needs the token", "open the URL that `covey web` printed")
+    async def page(self, search: Search, offset: int) -> dict[str, Any]:
+        """Return one page of the matches."""
+        view, arguments = search.prepare(offset)
         await self._read(arguments, view)
         return view.batch()
 
-    async def trace(self, cause: str, trusted: bool) -> dict[str, Any]:
+    async def trace(self, cause: str) -> dict[str, Any]:
         """Return the steps of a trace."""
-        view = StepsView(trusted, cause)
+        view = StepsView(cause)
         await self._read(view.arguments, view)
         return view.trace()
 

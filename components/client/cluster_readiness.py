@@ -14,7 +14,7 @@ import msgspec
 
 from ...bus.rpc.client import Client
 from ...bus.rpc.timing.retry_delay import RetryDelay
-from ...errors import CoveyError, NoVerb, Timeout
+from ...errors import CoveyError, Timeout
 from ..interfaces.dcm import DcmMethods, call_dcm
 from ..interfaces.failover import MEMBERS, SERVICES, STATES, Definition, MemberSummary, ServiceRecords, State
 from ..interfaces.health import ClusterStatus, NodeStatus
@@ -32,9 +32,6 @@ MAX_CONCURRENT_NODES = 16
 """Nodes that are queried at a time. The rest of a large cluster is left alone until these have nothing to wait for."""
 
 MAX_DESCRIBED_OBSTACLES = 5
-
-ALL_CONTROLLERS_REPORTED_STEP = 24
-"""The step of the boot log at which every controller has stored its first discovery."""
 
 
 class Obstacle(NamedTuple):
@@ -147,33 +144,10 @@ class _Survey:
 
     async def check_plugins(self, node: NodeStatus) -> list[Obstacle]:
         """Its components must run, and its controllers must have stored their resources."""
-        try:
-            rows = await self._dcm(node).readiness()
-        except NoVerb:  # The node lacks `DcmCapability.READINESS`.
-            obstacles = await self._check_plugins_of_older_release(node)
-        else:
-            obstacles = [Obstacle(node.name, row.reason, row.failed) for row in rows]
+        obstacles = [Obstacle(node.name, row.reason, row.failed) for row in await self._dcm(node).readiness()]
         if only_failures(obstacles):
             listing = await self._resources(node).classes()
             self._classes[node.number] = _classes_by_node(listing).get(node.number, set())
-        return obstacles
-
-    async def _check_plugins_of_older_release(self, node: NodeStatus) -> list[Obstacle]:
-        """Up to version 0.3.0, only the boot log shows that discoveries are stored, and only those of the join."""
-        name = node.name
-        obstacles = [
-            Obstacle(name, f"plugin {plugin.name} failed: {plugin.reason}", failed=True)
-            for plugin in await self._dcm(node).plugins()
-            if plugin.state in ("failed", "incompatible") and plugin.group != "covey"
-        ]
-        obstacles += [
-            Obstacle(name, f"controller {controller.name} is {controller.state}")
-            for controller in await self._resources(node).controllers()
-            if controller.state in ("starting", "discovering")
-        ]
-        steps = await self._dcm(node).node_boot_log()
-        if not any(step.step == ALL_CONTROLLERS_REPORTED_STEP and step.how != "waiting" for step in steps):
-            obstacles.append(Obstacle(name, "its controllers have not all stored their first discovery"))
         return obstacles
 
     async def check_classes(self, node: NodeStatus) -> list[Obstacle]:
@@ -224,7 +198,7 @@ def _failover_problems(services: Sequence[ServiceRecords], node: str) -> Iterato
 
 
 async def _read_services(bus: Client) -> list[ServiceRecords]:
-    """Read the failover services from the registry, where every release reports them in the same way."""
+    """Read the failover services from the registry, which works whether or not their component runs."""
 
     async def read(prefix: str) -> dict[str, Any]:
         return {entry.key.removeprefix(prefix): entry.value for entry in await read_prefix(bus, prefix)}

@@ -95,7 +95,11 @@ class Connection(Client):
         await super().open()
 
     async def close(self) -> None:
-        """Disconnect, ending all calls, services and subscriptions. Leases and locks still held are lost."""
+        """Disconnect, ending all calls, services and subscriptions. Leases and locks still held are lost.
+
+        Then raises Denied if the broker has denied an event since the last `flush`, unless an exception is being
+        handled.
+        """
         for renewal in list(self._renewals):
             renewal.skip_revoke = True
             renewal.stop(ConnectionLost("the connection was closed"))
@@ -270,8 +274,8 @@ async def connect(
 ) -> AsyncIterator[Connection]:
     """Connect to the daemon of a state directory (default: $COVEY_STATE or /var/lib/covey); raises NoDaemon.
 
-    `name` is the client's name on the bus. By default the broker assigns one. With `read_only`, the connection has
-    the read-only role whatever the user's; a daemon of release 0.1.0 raises Refused.
+    `name` is the client's name on the bus. By default the broker assigns one. With `read_only`, the connection reads
+    what its user may read, and changes nothing.
 
     `cluster` is a name or an id. The connection then works only while the node is in that cluster, and otherwise raises
     WrongCluster. Without it, the connection follows the node into another cluster, and logs a warning.

@@ -11,6 +11,7 @@ from ...bus.rpc import component_context
 from ...errors import CoveyError, UsageError
 from ..interfaces.dcm import call_dcm
 from .connection import Connection
+from .grant_cache import GrantCache
 
 MAX_STOP_EXTENSION_SECONDS = 24 * 3600.0
 
@@ -27,6 +28,8 @@ class ComponentContext(component_context.ComponentContext):
 
     `await ready(*functions)` reports declared functions as ready, `await need(function)` waits for another component's
     function, and `await run_blocking(function, *arguments)` runs blocking code on a thread.
+
+    `await grants.fetch(request)` is `fetch_grant` for `reading`, from a cache while a task runs `grants.follow()`.
     """
 
     bus: Connection
@@ -41,6 +44,7 @@ class ComponentContext(component_context.ComponentContext):
     ) -> None:
         super().__init__(name, bus, local, kept)
         self.options: Any = options
+        self.grants = GrantCache(bus)
 
     async def run_on_primary(
         self,

@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
 from ...bus.rpc.client import Client
-from ...errors import CoveyError, KeyNotFound, NoVerb, Refused
+from ...errors import CoveyError, KeyNotFound, Refused
 from ..interfaces.dcm import call_dcm
-from ..interfaces.failover import FailoverCapability
 from ..interfaces.liveness import call_liveness
 from ..interfaces.registry import call_registry
 from .registry.listing import read_prefix
 
 FEATURES_PREFIX = "/features/"
 """Each node stores its features here under its number, for the times when it does not respond."""
-
-UNLISTED_FEATURES = (FailoverCapability.ENFORCED_STOPS.name,)
-"""Release 0.3.0, the first that lists its features, has these too."""
 
 QUERY_TIMEOUT_SECONDS = 3.0
 
@@ -34,6 +30,12 @@ async def advertise_features(bus: Client, node: int, definition_id: str, feature
     await registry.put(key=key, value=value)
 
 
+async def read_advertised_features(bus: Client) -> dict[str, list[str]]:
+    """Return the features that the nodes have last stored, by the id of their definition."""
+    entries = await read_prefix(bus, FEATURES_PREFIX)
+    return {entry.value["definition_id"]: entry.value["features"] for entry in entries}
+
+
 async def require_feature(
     bus: Client, feature: str, subject: str, *, component: str = "", known: Mapping[str, bool] | None = None
 ) -> None:
@@ -46,8 +48,7 @@ async def require_feature(
     nodes = list((await call_dcm(bus).local()).nodes.values())
     view = (await call_liveness(bus).status()).view
     online = {member.number for member in view.members} if view else set()
-    entries = await read_prefix(bus, FEATURES_PREFIX)
-    advertised = {entry.value["definition_id"]: entry.value["features"] for entry in entries}
+    advertised = await read_advertised_features(bus)
 
     async def qualifies(node: Mapping[str, Any]) -> bool | None:
         if known and node["name"] in known:
@@ -57,9 +58,9 @@ async def require_feature(
             with suppress(CoveyError):
                 return await _query_node(bus, node["number"], feature, component)
         features = advertised.get(node["definition_id"])
-        if features is None or not _includes(features, feature):
+        if features is None or feature not in features:
             features = await _query_in_other_cluster(bus, node["number"]) or features
-        return None if features is None else _includes(features, feature)
+        return None if features is None else feature in features
 
     for node, is_qualified in zip(nodes, await asyncio.gather(*map(qualifies, nodes)), strict=True):
         if is_qualified is None:
@@ -70,21 +71,11 @@ async def require_feature(
             raise Refused(message, "upgrade it")
 
 
-async def has_feature(bus: Client, feature: str) -> bool:
-    """Return whether every defined node is known to have a feature."""
-    try:
-        await require_feature(bus, feature, feature)
-    except Refused:
-        return False
-    return True
-
-
 async def _query_node(bus: Client, node: int, feature: str, component: str) -> bool:
     """Return whether a node has a feature, or is exempt. Raises CoveyError only if its features are unknown."""
     dcm = call_dcm(bus, node=node, timeout=QUERY_TIMEOUT_SECONDS)
-    with suppress(NoVerb):  # The node lacks `DcmCapability.FEATURES`.
-        if _includes(await dcm.features(), feature):
-            return True
+    if feature in await dcm.features():
+        return True
     if component:
         with suppress(CoveyError):
             return not any(plugin.name == component and plugin.state != "blocked" for plugin in await dcm.plugins())
@@ -99,7 +90,3 @@ async def _query_in_other_cluster(bus: Client, node: int) -> list[str]:
             (place,) = await dcm.cluster_places(numbers=[node])
             return place.features or []
     return []
-
-
-def _includes(features: Collection[str], feature: str) -> bool:
-    return feature in features or feature in UNLISTED_FEATURES

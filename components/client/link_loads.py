@@ -55,7 +55,7 @@ async def _fetch(caller: Caller, owner: str, node: int | None, peer: int = 0) ->
     """Call a service that has the same method `links` as the broker."""
     try:
         return await call_broker(caller, service=owner, node=node, timeout=TIMEOUT_SECONDS).links(peer=peer)
-    except CoveyError:  # The service is not running, does not respond, or lacks `BusCapability.PACING`.
+    except CoveyError:  # The service is not running, or does not respond.
         return None
 
 

@@ -16,7 +16,7 @@ from ...bus.rpc.component_context import Local
 from ...bus.rpc.header_context import housekeeping
 from ...bus.rpc.services.service import current_cause
 from ...config.labels import key_problem, matches, value_problem
-from ...errors import NotDefined, Refused, Timeout, UsageError
+from ...errors import NotDefined, Timeout, UsageError
 from ..interfaces.dcm import call_dcm
 
 if TYPE_CHECKING:
@@ -82,11 +82,4 @@ def _select_nodes(local: Local, selector: Mapping[str, str]) -> dict[str, int]:
     """Return the numbers of the matching nodes by name, in ascending order."""
     if not local.cluster_id:
         raise NotDefined("this node is in no cluster", "see `covey node show`")
-    numbers = {}
-    for number, node in sorted(local.nodes.items()):
-        if selector and "labels" not in node:  # The daemon lacks `DcmCapability.LABELS`.
-            message = f"selecting by labels needs all nodes upgraded, and {local.node_name} runs an older release"
-            raise Refused(message, "upgrade it")
-        if matches(selector, node.get("labels", {})):
-            numbers[node["name"]] = number
-    return numbers
+    return {node["name"]: number for number, node in sorted(local.nodes.items()) if matches(selector, node["labels"])}

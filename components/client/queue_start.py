@@ -5,8 +5,7 @@ from __future__ import annotations
 from ...bus.rpc.client import Client
 from ...bus.rpc.header_context import housekeeping
 from ...bus.rpc.typed.interface import Caller
-from ...config.capabilities import DcmCapability
-from ...errors import NoQuorum, NoVerb, QueuesDown, Refused
+from ...errors import NoQuorum, QueuesDown, Refused
 from ..interfaces.dcm import call_dcm
 from ..interfaces.queue import PREFIX, SERVICE, explain_plugin_fault
 from ..interfaces.registry import call_registry
@@ -23,20 +22,10 @@ async def start_queues(bus: Client) -> None:
     """
     dcm = call_dcm(bus, timeout=2 * START_WAIT_SECONDS)
     with housekeeping(), polling(bus):  # These calls skip the program's headers and middleware.
-        if not await _release_has_queues(bus):
-            raise Refused(f"a queue needs all nodes upgraded, and {bus.node.name} runs an older release", "upgrade it")
         states = [plugin.state for plugin in await dcm.plugins() if plugin.name == SERVICE]
         if fault := explain_plugin_fault(states, bus.node.name):
             raise QueuesDown(*fault) if "failed" in states else Refused(*fault)
         await dcm.component_wake(name=SERVICE, wait=START_WAIT_SECONDS)
-
-
-async def _release_has_queues(bus: Client) -> bool:
-    """Return whether the caller's node runs a version of covey that supports queues."""
-    try:
-        return DcmCapability.QUEUES.name in await call_dcm(bus, timeout=2 * START_WAIT_SECONDS).features()
-    except NoVerb:  # The daemon lacks `DcmCapability.FEATURES`.
-        return False
 
 
 async def are_queues_unused(bus: Caller) -> bool:

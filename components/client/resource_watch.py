@@ -63,6 +63,8 @@ class _NodeWatch:
                 changes = self.replace(await self._list())
             else:
                 changes = [change for event in response.events for change in self._apply(event)]
+        except Denied:  # The role was withdrawn.
+            raise
         except CoveyError as error:
             self._bus.binding.check_not_left()
             log.debug("cannot watch %s on node %d: %s", self._cls, self._node, error)

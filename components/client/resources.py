@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
 from ...controllers.schema.key_notation import format_named_key, value_text
 from ...controllers.schema.queries import Row
-from ...errors import NoVerb, UnknownNode
+from ...errors import UnknownNode
 from ..interfaces.dcm import call_dcm
-from ..interfaces.resources import ResourcesMethods, call_resources, change_timeout, only_if_forced
+from ..interfaces.resources import ResourcesMethods, call_resources, change_timeout
 from .resource_results import ActionResult, ResourceList, ResourceRow
 
 if TYPE_CHECKING:
@@ -97,7 +96,7 @@ class Resources:
     ) -> ResourceRow:
         """Remove a resource and return its last state. One that a failover service manages needs `force`."""
         number, resources = await self._node_number(node), await self._for_change(cls, timeout)
-        row = await resources.undefine(cls=cls, of_node=number, key=_format_key(key), **only_if_forced(force))
+        row = await resources.undefine(cls=cls, of_node=number, key=_format_key(key), force=force)
         return _to_resource_row(row)
 
     async def run(
@@ -115,7 +114,7 @@ class Resources:
         number, text = await self._node_number(node), _format_key(key)
         resources = call_resources(self._bus, timeout=await self._timeout(timeout, True, cls, number, text, action))
         outcome = await resources.run(
-            cls=cls, of_node=number, key=text, action=action, arguments=dict(arguments or {}), **only_if_forced(force)
+            cls=cls, of_node=number, key=text, action=action, arguments=dict(arguments or {}), force=force
         )
         return ActionResult(outcome.id, outcome.node, outcome.result or {}, tuple(outcome.warnings or ()))
 
@@ -151,11 +150,10 @@ class Resources:
         """Return `timeout`, or by default one that covers the deadline of an action or of a fresh read."""
         if timeout is not None:
             return timeout
-        if calls_controller:
-            with suppress(NoVerb):  # The daemon lacks `ResourcesCapability.DEADLINES`.
-                deadline = await call_resources(self._bus).deadline(cls=cls, of_node=node, key=key, action=action)
-                return DEFAULT_TIMEOUT_SECONDS + deadline
-        return DEFAULT_TIMEOUT_SECONDS
+        if not calls_controller:
+            return DEFAULT_TIMEOUT_SECONDS
+        deadline = await call_resources(self._bus).deadline(cls=cls, of_node=node, key=key, action=action)
+        return DEFAULT_TIMEOUT_SECONDS + deadline
 
 
 def _format_key(key: Key) -> str:

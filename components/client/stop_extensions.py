@@ -24,7 +24,7 @@ async def follow_stop_extensions(
     async def poll(node: int | None) -> None:
         while True:
             await asyncio.sleep(interval)
-            with suppress(CoveyError):  # The node is unreachable, or lacks `DcmCapability.STOP_EXTENSIONS`.
+            with suppress(CoveyError):  # The node is unreachable.
                 remaining = await call_dcm(bus, node=node, timeout=interval).stop_extensions()
                 if remaining:
                     postpone_limit(limit, max(remaining.values()) + seconds)

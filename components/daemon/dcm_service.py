@@ -23,6 +23,7 @@ from ..dcm.enrolment.sponsor import SponsorHandlers
 from ..dcm.identity.sources import installed_sources
 from ..dcm.lifecycle.adapter_monitor import AdapterMonitor
 from ..dcm.lifecycle.driver import Daemon
+from ..dcm.lifecycle.outdated_nodes import OutdatedNodes
 from ..dcm.lifecycle.relocator import Relocator
 from ..dcm.lifecycle.rpc_context import RpcContext
 from ..dcm.lifecycle.watcher import Watcher
@@ -103,6 +104,8 @@ async def main(
     daemon.is_retired = lambda process: process not in order and process not in plugins.processes()
     controllers = ControllerProcesses(local_node, daemon, plugins)
     watcher = Watcher(local_node, daemon)
+    outdated_nodes = OutdatedNodes(local_node, daemon)
+    daemon.check_view = outdated_nodes.check_view
     mover = Mover(local_node, daemon)
     section = getattr(config, "cluster", None)
     relocator = Relocator(local_node, daemon, watcher, section.endpoints(local_node.port) if section else ())
@@ -152,6 +155,7 @@ async def main(
             host.run(),
             definer.run(),
             watcher.run(),
+            outdated_nodes.run(),
             StrandedHostRecorder(local_node).follow_refusals(),
             local_node.clock.follow(),
             status.absences.run(),

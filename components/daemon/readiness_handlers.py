@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 
-from ...bus.rpc.services.service import verb
+from ...bus.messages import Role
+from ...bus.rpc.services.service import Request, verb
 from ..dcm.lifecycle.rpc_context import RpcContext
 from ..dcm.plugins.status import COMPONENTS, CONTROLLERS, PluginList
 from ..interfaces.plugins import PluginObstacle, PluginRow
 from ..interfaces.resources import call_resources
+from ..interfaces.withheld import WITHHELD, may_see_data
 from .hosting.host import ComponentHost
 
 FAILED_STATES = ("failed", "incompatible")
@@ -27,19 +29,22 @@ class ReadinessHandlers:
         self.pending_settings: Callable[[], Awaitable[str]] | None = None
         """Returns why the node does not run the cluster's controller settings yet, if it does not."""
 
-    @verb()
-    async def readiness(self) -> list[PluginObstacle]:
+    @verb(Role.LOOK)
+    async def readiness(self, request: Request) -> list[PluginObstacle]:
         """Return an obstacle for each controller or plugin component that should run here and is not ready."""
         self._rpc.require_online("check its readiness")
         if await self._is_forming():
             return [PluginObstacle("not all hosts of its `cluster.servers` have joined")]
         if self.pending_settings and (reason := await self.pending_settings()):
+            reason = reason if may_see_data(request) else WITHHELD
             return [PluginObstacle(f"the cluster's controller settings are not applied yet: {reason}")]
         await self._host.wake_needed()
         discoveries = await call_resources(self._rpc.local_node.bus).discover(wait=0)
         outcomes = {discovery.name: discovery.state for discovery in discoveries}
         rows = self._plugins.list_rows(self._rpc.daemon.crashed, self._rpc.daemon.machine.running)
         rows = [row for row in rows if row.state not in ("blocked", "shadowed") and not row.idle]
+        if not may_see_data(request):
+            rows = [row.without_reason() for row in rows]
         return [*_controller_obstacles(rows, outcomes), *self._component_obstacles(rows)]
 
     def _component_obstacles(self, rows: list[PluginRow]) -> Iterator[PluginObstacle]:

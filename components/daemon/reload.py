@@ -19,13 +19,11 @@ from msgspec.structs import replace
 
 from ...bus.messages import Role
 from ...bus.rpc.services.service import Request, verb
-from ...config.capabilities import DcmCapability
 from ...errors import CoveyError, InvalidFile, Refused
 from ...plugins import discovery
 from ...plugins.discovery import Candidate
 from ...plugins.manager import PluginManager
 from ...plugins.middleware import Offer
-from ..client.features import require_feature
 from ..dcm.lifecycle.rpc_context import RpcContext
 from ..dcm.node import config_file
 from ..dcm.node.cluster_controllers import ControllerEntries, with_cluster_controllers
@@ -249,13 +247,6 @@ class ReloadHandlers:
                 for each in result.changed
             ]
             return replace(result, changed=changed, warnings=warnings)
-        if result.labels and self._daemon.machine.state == "online":
-            try:
-                await require_feature(self._local_node.bus, DcmCapability.LABELS.name, "using labels in a cluster file")
-            except Refused as refusal:
-                warnings.append(refusal.message)
-            except CoveyError as error:
-                log.info("cannot check whether all nodes support labels: %s", error)
         return replace(result, warnings=warnings)
 
     async def _check_options(self, config: Any, changes: _Changes, installed: list[Candidate]) -> None:

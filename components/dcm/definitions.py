@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Literal
 
 import msgspec
 
+from ...config.utilities.host_port import join_host_port, split_host_port
 from ...errors import NotFound, UsageError
 from ..interfaces.nodes import ClusterDefinition as ClusterDefinition  # noqa: PLC0414
 from ..interfaces.nodes import NodeDefinition as NodeDefinition  # noqa: PLC0414
-from ..interfaces.nodes import endpoint as endpoint  # noqa: PLC0414
 
 _NAME_PATTERN = re.compile(r"(?!\d+$)[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")
 _ID_PATTERN = re.compile(r"[0-9a-f]{32}", re.IGNORECASE)
@@ -208,17 +208,11 @@ def check_name_not_id(text: str, kind: str) -> str:
 
 def normalize_endpoint(text: str, default_port: int) -> str:
     """Normalize a host name or IP address, with an optional port, to `HOST:PORT`."""
-    host, colon, port = text.rpartition(":")
-    try:
-        if ipaddress.ip_address(text.strip("[]")).version == 6:
-            return endpoint(text.strip("[]"), default_port)
-    except ValueError:
-        pass
-    if not colon:
-        host, port = text, str(default_port)
-    if not host or not port.isdigit() or not 0 < int(port) < 65536:
-        raise UsageError(f"invalid node address {text!r}", "use HOST or HOST:PORT, with IPv6 addresses in brackets")
-    return f"{host}:{int(port)}"
+    with suppress(ValueError):
+        host, port = split_host_port(text, default_port)
+        if host and port:
+            return join_host_port(host, port)
+    raise UsageError(f"invalid node address {text!r}", "use HOST or HOST:PORT, with IPv6 addresses in brackets")
 
 
 def to_builtins(value: Any) -> Any:

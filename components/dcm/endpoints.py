@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from ...config.utilities.host_port import join_host_port, split_host_port
 from .definitions import NodeDefinition, NodeTable, ServerList
 
 
@@ -22,8 +23,8 @@ def join_endpoint(endpoint: str, key: str) -> str:
     """Return the join endpoint that belongs to a peer endpoint. Without a key (mode open) they are the same."""
     if not key:
         return endpoint
-    host, _, port = endpoint.rpartition(":")
-    return f"{host}:{int(port) + 1}#{key}"
+    host, port = split_host_port(endpoint)
+    return f"{join_host_port(host, port + 1)}#{key}"
 
 
 def is_join_port(endpoint: str) -> bool:

@@ -46,6 +46,7 @@ from .node.lifecycle_events import (
     GlobalRead,
     IdentityReplaced,
     Input,
+    JoinRefused,
     Leave,
     Left,
     OfflineRequested,
@@ -411,6 +412,9 @@ class NodeMachine:
         )
         return self._stop_all(now, ("failed", input.reason))
 
+    def _on_join_refused(self, now: float, input: JoinRefused) -> list[Effect]:
+        return self._leave(now, ("failed", input.reason))
+
     def _leave(self, now: float, after: tuple[State, str], keep: bool = False) -> list[Effect]:
         """Leave the view, and then stop everything. Only Liveness can leave, so without it the node stops at once."""
         if "liveness" not in self.ready:
@@ -581,6 +585,9 @@ _TRANSITIONS: dict[type[Any], dict[State, _Handler]] = {
     ),
     CloneDetected: _row(
         {("starting", "configuring", "online"): _M._on_clone_detected}, ignored_in=(*IDLE_STATES, "checking", "leaving")
+    ),
+    JoinRefused: _row(
+        {("checking", "starting", "configuring"): _M._on_join_refused}, ignored_in=(*IDLE_STATES, "online", "leaving")
     ),
     ComponentStarted: _row({_ACTIVE: _M._on_component_started}, ignored_in=(*IDLE_STATES, "leaving")),
     ComponentFailed: _row({_ACTIVE: _M._on_component_exited}, ignored_in=(*IDLE_STATES, "leaving")),

@@ -53,7 +53,7 @@ class Prepared(Message, frozen=True):
     """New node to member (d3): its id, name and addresses, sent once the pending record is durable.
 
     `local` is an older definition in the same cluster; `report` reports which members it can reach.
-    `is_default_name` means that its node file gives no name. Releases before 0.6.0 do not tell.
+    `is_default_name` means that its node file gives no name.
     """
 
     transaction: str

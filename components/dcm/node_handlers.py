@@ -64,7 +64,7 @@ class NodeHandlers:
 
     # --- queries ----------------------------------------------------------------------------------------------
 
-    @verb()
+    @verb(Role.LOOK)
     async def node_show(self, *, number: int | None = None) -> NodeDetails:
         """Return one node: by default this one."""
         target = self._local_node.require_replica().node.number if number is None else number
@@ -82,7 +82,7 @@ class NodeHandlers:
             waiting_for=machine.waiting_for if node.state == "pending online" else [],
         )
 
-    @verb()
+    @verb(Role.LOOK)
     async def node_verdict(self) -> NodeVerdict:
         """Return the last identity check result, with the remedy as `fix`. Read-only."""
         verdict = await self._last_verdict()
@@ -103,7 +103,7 @@ class NodeHandlers:
         reason = local_node.host.original_id_problem or "not checked yet: this node has not joined since it started"
         return join_check.check_identity(local_node.host.original_id, local, None, global_known=False, failure=reason)
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def node_boot_log(self, *, number: int | None = None) -> list[BootStep]:
         """Return the last boot of a node as a timeline."""
         if self._rpc.is_remote(number):
@@ -230,7 +230,7 @@ class NodeHandlers:
                 raise Refused(f"this node is already in {name}", "nothing was done")
             return await self._mover.move_to(cluster_id, force, wait)
 
-    @verb()
+    @verb(Role.LOOK)
     def node_moving(self) -> MoveProgress:
         """Return this daemon's current or last move."""
         return self._mover.progress()

@@ -1,1 +1,1 @@
-"""The former names of two programs in `management/failover/`. Running processes up to 0.8.0 start them by name."""
+"""The former place of `management/failover/`, where a guard that has outlived upgrades looks for its keeper."""

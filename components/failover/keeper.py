@@ -1,4 +1,7 @@
-"""The former name of the keeper. A running guard also reads this file's time, to notice an upgrade."""
+"""The name by which a guard of 0.8.0 or earlier starts its keeper. It also reads this file's time.
+
+Such a guard may still run under a daemon of 0.9.0, and cannot be replaced without a stop while its watchdog is armed.
+"""
 
 import runpy
 

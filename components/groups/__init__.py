@@ -13,7 +13,6 @@ on a node that has lost quorum or contact with the coordinator.
 
 from __future__ import annotations
 
-from ...config.capabilities import GroupsCapability, list_features
 from ...plugins.hookspecs import Component, hookimpl
 
 
@@ -26,5 +25,4 @@ def covey_component() -> Component:
         main="covey.components.groups.service:main",
         offers={"groups": ("liveness", "registry.reads", "registry.log")},
         data=("dcm", "registry"),
-        features=list_features(GroupsCapability),
     )

@@ -368,18 +368,7 @@ class Coordinator:
         creation. So a sender whose floor is below that base has missed a deletion. Its message could be a duplicate,
         and the state that would reveal this was deleted with the earlier group.
         """
-        if message.floor is None:  # Releases up to 0.6.0 send no floor.
-            return False
-        return message.floor < self._replica.get_or_new(message.group).base
-
-    def handle_forgetting_support(self, now: float, is_supported: bool) -> None:
-        """Pass on the answer to whether all nodes support the deletion of empty groups.
-
-        `self.forgetter` deletes such groups in batches, and asks this question before each batch.
-        """
-        if self.state == "leading":
-            # A group has a queue only while it has work in progress.
-            self.forgetter.handle_support(now, is_supported, busy=self._queues)
+        return (message.floor or 0) < self._replica.get_or_new(message.group).base
 
     def _forget(self, now: float, batch: Forgotten) -> None:
         """Delete a committed batch of empty groups from this node, and prompt the other nodes to do the same.
@@ -589,14 +578,13 @@ class Coordinator:
             return
         if message.term == self.term and self._sequencer.record_report(now, node, message.fast_counts):
             self._resume_after_flush(now)
-        knows_bases = message.floor is not None
         versions = message.versions
         bases = None
-        if knows_bases and message.floor != self._replica.floor:
+        if message.floor != self._replica.floor:
             census = self._replica.census()
             bases = census.bases
             versions = {name: held for name, held in versions.items() if not census.is_forgotten(name, held[0])}
-        decisions, snapshots, has_all_decisions = self._replica.catch_up_batch(versions, knows_bases)
+        decisions, snapshots, has_all_decisions = self._replica.catch_up_batch(versions)
         fast_messages: list[Fast] = []
         has_all_fast_messages = True
         if self._sequencer.flushed:  # Otherwise the end of the flush announces what the node lacks.
@@ -621,7 +609,7 @@ class Coordinator:
             self._effects.append(Send(Address(SERVICE, node), message, cause))
 
     def _send_heartbeat(self, node: int, cause: str = "") -> None:
-        self._send(node, Heartbeat(self.term, self.announcement_number, self.forgetter.is_supported), cause)
+        self._send(node, Heartbeat(self.term, self.announcement_number), cause)
 
     def _send_heartbeats(self, now: float) -> None:
         self._heartbeat_at = now + self._settings.heartbeat_interval
@@ -668,6 +656,7 @@ class Coordinator:
             self._abandon_nodes(overdue)
         if self.state == "leading":
             self._draft_ready_groups(now)
+            # A group has a queue only while it has work in progress.
             if batch := self.forgetter.start_clearing_if_committed(busy=self._queues):
                 self._forget(now, batch)
             self.forgetter.tick(now, busy=self._queues)

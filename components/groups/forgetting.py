@@ -26,14 +26,12 @@ from itertools import islice
 
 import msgspec
 
-from ...bus.machine import Address, Effect, Notify, Send
+from ...bus.machine import Address, Effect, Send
 from ..registry.messages import AppendSystem
 from .fast_streams import Streams
 from .messages import ENTRY_KIND, FORGOTTEN_SLOT, Decision, Entry, Forgotten, GroupState
 from .replica import Replica
 from .settings import SYSTEM_PREFIX, Settings
-
-CHECK_SUPPORT = "check_support"  # Notified to request a `SupportChecked`.
 
 MAX_BATCH_GROUPS = 256
 MAX_CONCURRENT_APPENDS = 16
@@ -44,7 +42,6 @@ class Phase(Enum):
     """The progress of one batch."""
 
     IDLE = auto()
-    CHECKING = auto()  # The service finds out whether all nodes support forgetting.
     COMMITTING = auto()  # The batch is being appended, and no new group is admitted.
     CLEARING = auto()  # The floor has risen, and the slots are being cleared.
 
@@ -67,7 +64,6 @@ class Forgetter:
         self._effects = effects
         self._epoch = 0
         self._term = 0
-        self.is_supported = True  # The result of the last check. Each batch has a check of its own.
         self._phase = Phase.IDLE
         self._batch = Forgotten()
         self._slots: dict[str, _Slot] = {}  # By group, the least recently written first.
@@ -106,7 +102,7 @@ class Forgetter:
             return True
         if len(self._replica.groups) < self._settings.max_groups:
             return self._clearing_id(name) not in self._appends
-        if self.is_supported and self._replica.has_forgettable_group():
+        if self._replica.has_forgettable_group():
             self._needs_room = True
             self._review_at = now
         return False
@@ -142,25 +138,14 @@ class Forgetter:
         in_memory = self._replica.groups[name].recent_bytes + self._streams.buffered_bytes(name)
         return sum(self._slots[name].sizes) + in_memory
 
-    def handle_support(self, now: float, is_supported: bool, busy: Collection[str]) -> None:
-        """Handle the answer to whether all nodes support forgetting. If they do, append a new batch to the log.
-
-        The `busy` groups have work in progress, and are not chosen.
-        """
-        if self._phase is not Phase.CHECKING:
-            return
-        self.is_supported = is_supported
-        names = self._choose_groups(now, busy) if is_supported else []
-        self._needs_room = False
-        if not names:
-            self._phase = Phase.IDLE
-            return
+    def _start_batch(self, names: list[str]) -> None:
+        """Append the names of the groups to forget, and the new floor, to the log."""
         groups = [self._replica.groups[name] for name in names]
         highest = max(max(group.version, group.view, group.sequence) for group in groups)
         # The new floor exceeds the groups' counters. It also exceeds the old floor, so that it identifies this batch.
         self._batch = Forgotten(max(highest, self._replica.floor) + 1, tuple(names))
         self._phase = Phase.COMMITTING
-        # Releases up to 0.6.0 expect a group in every entry, so include a dummy group at version 0, which they skip.
+        # A coordinator of 0.9.0 cannot decode an entry without a group, so this one has a dummy.
         entry = Entry(self._term, GroupState(FORGOTTEN_SLOT), Decision(FORGOTTEN_SLOT, 0, 0), self._batch)
         entry_id = f"groups/{self._epoch}/{self._term}/floor={self._batch.floor}"
         self._append(entry_id, FORGOTTEN_SLOT, msgspec.msgpack.encode(entry), RETAINED_BATCHES)
@@ -213,12 +198,7 @@ class Forgetter:
         return min(self._sent_at.values()) + self._settings.retry_interval if self._sent_at else None
 
     def tick(self, now: float, busy: Collection[str]) -> None:
-        """Send and retry appends, and look for groups to forget."""
-        for request in islice(self._appends.values(), MAX_CONCURRENT_APPENDS):
-            sent_at = self._sent_at.get(request.id)
-            if sent_at is None or now >= sent_at + self._settings.retry_interval:
-                self._sent_at[request.id] = now
-                self._effects.append(Send(Address("registry"), request))
+        """Look for groups to forget, except the `busy` ones, and send and retry appends."""
         if self._phase is Phase.CLEARING and not self._appends:
             self._phase = Phase.IDLE
             if len(self._batch.names) == MAX_BATCH_GROUPS:
@@ -226,8 +206,11 @@ class Forgetter:
                 self._review_at = min(self._review_at, now + self._settings.heartbeat_interval)
         if self._phase is Phase.IDLE and now >= self._review_at:
             self._review_at = now + self._settings.forget_interval
-            # The nodes of a full cluster refuse new groups according to `is_supported`, so keep that current.
-            is_full = len(self._replica.groups) >= self._settings.max_groups
-            if is_full or self._choose_groups(now, busy):
-                self._phase = Phase.CHECKING
-                self._effects.append(Notify(CHECK_SUPPORT))
+            if names := self._choose_groups(now, busy):
+                self._start_batch(names)
+            self._needs_room = False
+        for request in islice(self._appends.values(), MAX_CONCURRENT_APPENDS):
+            sent_at = self._sent_at.get(request.id)
+            if sent_at is None or now >= sent_at + self._settings.retry_interval:
+                self._sent_at[request.id] = now
+                self._effects.append(Send(Address("registry"), request))

@@ -67,8 +67,8 @@ def _find_uncleared(batches: list[Entry], groups: dict[str, list[Entry]]) -> For
         return Forgotten()
     floor = last.forgotten.floor
     states = [groups[name][-1].state for name in last.forgotten.names if name in groups]
-    # Leave out new groups that reuse a forgotten name. Such a group's version has normally reached the floor. If a
-    # coordinator of a release up to 0.6.0 created the group, it counts from 0, and only its later term reveals it.
+    # Leave out new groups that reuse a forgotten name. Such a group's version has normally reached the floor. But one
+    # that a release up to 0.6.0 has stored counts from 0, and only its later term reveals it.
     return Forgotten(floor, tuple(state.name for state in states if state.version < floor and state.term <= last.term))
 
 

@@ -37,7 +37,6 @@ from .messages import (
     RecoverFast,
     RecoverFastResponse,
     Snapshot,
-    SupportChecked,
     Votes,
 )
 from .pollers import Pollers
@@ -134,8 +133,6 @@ class GroupsMachine:
         elif isinstance(input, ClientGone):
             self.voters.client_gone(input.client)
             self.proposer.client_gone(now, input.client)
-        elif isinstance(input, SupportChecked):
-            self.coordinator.handle_forgetting_support(now, input.is_supported)
         self.coordinator.tick(now)
         self._sync_with_local_coordinator(now)
         self.proposer.tick(now)
@@ -190,7 +187,6 @@ class GroupsMachine:
             self.fast_sender.handle_refused(message.group, message.session, message.number)
         elif isinstance(message, Heartbeat):
             if self._accept_term(now, node, message.term):
-                self.requests.coordinator_forgets = message.forgets
                 self._note_announcement(now, message.number)
         elif isinstance(message, CallVote):
             if self._accept_term(now, node, message.term) and message.group in self.replica.groups:
@@ -324,12 +320,11 @@ class GroupsMachine:
         which groups to delete.
         """
         # Within a term the floor only rises, so a lower floor marks an outdated response. In another term, a lower
-        # floor can be valid: the registry was restored, or the coordinator runs a release up to 0.6.0.
+        # floor can be valid, because the registry may have been restored.
         if message.term == self._floor_term and message.floor < self.replica.floor:
             return False
-        # A floor of 0 means that no group is forgotten, so it can be adopted without `bases`.
-        if message.bases is not None or not message.floor:
-            self._apply_census(Census(message.floor, message.bases or {}))
+        if message.bases is not None:
+            self._apply_census(Census(message.floor, message.bases))
         if message.floor != self.replica.floor:  # The census was missing.
             return False
         self._floor_term = message.term
@@ -396,7 +391,6 @@ class GroupsMachine:
                 self.voters.abandon_rounds()
             self._term, self._coordinator_node = self.coordinator.term, self._node
             self._applied_number = self._announced_number = self.coordinator.announcement_number
-            self.requests.coordinator_forgets = self.coordinator.forgetter.is_supported
             self._fetch_at = None
             self._mark_synced()
 

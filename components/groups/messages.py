@@ -24,7 +24,6 @@ ENTRY_KIND = "group"  # The kind of the registry log entries. Each group's name 
 VOTED_TOPIC = "groups.voted"  # Published on the coordinator's node when a vote ends.
 TAKEOVER_SLOT = "/coordinator"  # This is not a valid group name.
 FORGOTTEN_SLOT = "/forgotten"
-FORGETTING_KEY = "/groups/forgetting"  # Written before the first batch. Unlike the floor, any primary can report it.
 UNNUMBERED = 0  # The announcement number of a `Fast`, or the number of a `Proposal`, that has not been given one.
 
 ViewId = tuple[int, int]
@@ -264,7 +263,7 @@ class Propose(Message, frozen=True):
     """Node to coordinator: consecutively numbered proposals.
 
     Retried from the lowest unsettled number. Each number is decided once, even across coordinators. `session` increases
-    whenever the sender restarts. `floor` is the sender's, here and in other messages; releases up to 0.6.0 send none.
+    whenever the sender restarts. `floor` is the sender's, here and in other messages, and None counts as 0.
     """
 
     group: str
@@ -298,13 +297,13 @@ class Announce(Message, frozen=True):
 class Heartbeat(Message, frozen=True, tag="Beat"):
     """The coordinator's heartbeat, with its latest announcement `number`. Nodes treat it as contact with the quorum.
 
-    It is also the response to proposals that are already settled. `forgets` says that the coordinator forgets empty
-    groups to make room for new ones.
+    It is also the response to proposals that are already settled. Without `forgets`, a node of 0.9.0 would refuse a new
+    group at the limit although an empty one could make room.
     """
 
     term: int
     number: int
-    forgets: bool = False
+    forgets: bool = True
 
 
 class Fetch(Message, frozen=True):
@@ -444,12 +443,6 @@ GroupsMessage = (
 )  # fmt: skip
 
 # --- local events ---------------------------------------------------------------------------------------------
-
-
-class SupportChecked(msgspec.Struct, frozen=True):
-    """Whether every defined node is known to have `GroupsCapability.FORGETTING`."""
-
-    is_supported: bool
 
 
 class ClientGone(msgspec.Struct, frozen=True):

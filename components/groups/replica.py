@@ -204,20 +204,17 @@ class Replica:
         """Return the version of each group held, and its term."""
         return {name: (group.version, group.term) for name, group in sorted(self.groups.items())}
 
-    def catch_up_batch(
-        self, peer_versions: dict[str, tuple[int, int]], knows_bases: bool = True
-    ) -> tuple[list[Decision], list[Snapshot], bool]:
+    def catch_up_batch(self, peer_versions: dict[str, tuple[int, int]]) -> tuple[list[Decision], list[Snapshot], bool]:
         """Return up to one batch of what a node with `peer_versions` lacks, and whether that is all.
 
-        A node whose version was invalidated by a registry restore gets a snapshot. A release up to 0.6.0 knows no
-        bases, so it also needs one to drop a forgotten group, or to begin a group above version 0.
+        A node whose version was invalidated by a registry restore gets a snapshot.
         """
         decisions: list[Decision] = []
         snapshots: list[Snapshot] = []
         bytes_left = self._settings.max_batch_bytes
         for name in sorted(self.groups.keys() | peer_versions.keys(), key=_system_groups_first):
             group = self.get(name)
-            peer_version, term = peer_versions.get(name, (group.base if knows_bases else 0, 0))
+            peer_version, term = peer_versions.get(name, (group.base, 0))
             rolled_back = not group.is_in_history(peer_version, term)
             if peer_version == group.version and not rolled_back:
                 continue

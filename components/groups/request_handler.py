@@ -62,7 +62,6 @@ class RequestHandler:
         self._voters = voters
         self._effects = effects
         self.frozen = False
-        self.coordinator_forgets = True  # As of its last heartbeat.
 
     def handle(self, now: float, call: Asked) -> None:
         """Handle a request. The reply to a write is sent once it is settled."""
@@ -120,13 +119,9 @@ class RequestHandler:
 
     def _require_room(self) -> None:
         """Raise Refused if the limit on groups is reached, and the coordinator cannot delete an empty group."""
-        if len(self._replica.groups) < self._settings.max_groups:
-            return
-        text = f"the cluster has reached the limit of {self._settings.max_groups} groups"
-        if not self._replica.has_forgettable_group():
+        if len(self._replica.groups) >= self._settings.max_groups and not self._replica.has_forgettable_group():
+            text = f"the cluster has reached the limit of {self._settings.max_groups} groups"
             raise errors.Refused(text, "leave the groups that are no longer needed; `covey group ls` lists them")
-        if not self.coordinator_forgets:
-            raise errors.Refused(text, "empty groups count until all nodes run 0.7.0; upgrade or undefine the others")
 
     @staticmethod
     def frozen_error(consequence: str) -> errors.Frozen:

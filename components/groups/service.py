@@ -23,9 +23,7 @@ from ...bus.rpc.services.service import Request, Seconds, verb
 from ...bus.rpc.timing.retry_delay import RetryDelay
 from ...bus.rpc.typed.interface import ping
 from ...bus.server.interface import call_broker
-from ...config.capabilities import GroupsCapability
-from ...errors import CoveyError, Denied, KeyNotFound, Refused
-from ..interfaces.dcm import call_dcm
+from ...errors import CoveyError, Denied, Refused
 from ..interfaces.groups import (
     AwaitedVote,
     CountedVote,
@@ -41,13 +39,11 @@ from ..interfaces.groups import (
     VoteTranscript,
 )
 from ..interfaces.liveness import call_liveness
-from ..interfaces.registry import call_registry
 from ..liveness.messages import VIEW_TOPIC, ViewChanged
 from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
 from ..registry.system_log import SystemLog, fetch_leading, parse_leading, read_nodes
-from .forgetting import CHECK_SUPPORT
 from .machine import MISSED, SYNCED, GroupsMachine
-from .messages import FORGETTING_KEY, SERVICE, ClientGone, GroupsMessage, SupportChecked, VoteRules
+from .messages import SERVICE, ClientGone, GroupsMessage, VoteRules
 from .requests import (
     AwaitVote,
     Broadcast,
@@ -175,28 +171,6 @@ class GroupsEngine:
             self.synced.set()
             # The groups may list local members whose clients disconnected while this process was not running.
             self._background.start(self._fail_disconnected_members(), "look for dead members")
-        elif notify.what == CHECK_SUPPORT:
-            self._background.start(self._check_support(), "check the nodes' releases")
-
-    async def _check_support(self) -> None:
-        """Find out whether all nodes support forgetting empty groups, and pass the answer to the state machine.
-
-        If they do, first create `FORGETTING_KEY`, from which `covey doctor` learns that groups are being forgotten.
-        """
-
-        async def check() -> bool:
-            if not await call_dcm(self._bus).has_feature(feature=GroupsCapability.FORGETTING.name):
-                return False
-            registry = call_registry(self._bus)
-            try:
-                await registry.get(key=FORGETTING_KEY)
-            except KeyNotFound:
-                await registry.put(key=FORGETTING_KEY, value=True)
-            return True
-
-        retry = RetryDelay(RETRY_SECONDS, REFRESH_SECONDS)
-        is_supported = await retry.until_success(check, partial(log.info, "cannot check the nodes' releases: %s"))
-        self._driver.feed(SupportChecked(is_supported))
 
     async def _call_log(self, message: AppendSystem | ReadSystem, cause: str) -> None:
         response = await self._log.execute(message, cause)
@@ -372,7 +346,7 @@ class GroupsService:
 
     # --- RPC methods for observers ----------------------------------------------------------------------------------
 
-    @verb(long_poll=True)
+    @verb(Role.OPERATOR, long_poll=True)
     async def poll(
         self,
         request: Request,
@@ -391,7 +365,7 @@ class GroupsService:
         """
         return await self._engine.submit(Poll(group, since, wait, frozen, fast), request.cause)
 
-    @verb()
+    @verb(Role.LOOK)
     async def ls(self, request: Request) -> list[GroupSummary]:
         """List non-empty groups as `{name, view, members, sequence, phase}`, where `members` is a count."""
         return await self._engine.submit(ListGroups(), request.cause)
@@ -401,17 +375,17 @@ class GroupsService:
         """Return the number of groups, including the empty ones that are not forgotten."""
         return self._engine.group_count
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def show(self, request: Request, *, name: str) -> GroupDetails:
         """Return one group: `{name, view, sequence, members, state, voted, fast, phase}`."""
         return await self._engine.submit(Show(name), request.cause)
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def members(self, request: Request, *, group: str) -> tuple[GroupMember, ...]:
         """List the members of a group in the order in which they joined: `{node, boot_id, member, joined}`."""
         return (await self.show(request, name=group)).members
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def transcript(self, request: Request, *, name: str) -> list[VoteTranscript]:
         """List a group's recent votes, oldest first.
 

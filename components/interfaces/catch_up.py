@@ -32,7 +32,7 @@ class Prerequisites(msgspec.Struct, frozen=True, omit_defaults=True):
     declarations: list[str]
     """Each node needs only those that concern it."""
     defined: list[str] | None = None
-    """After a hold, the ids of all nodes so far. A *latecomer*, which enrols later, waits too. Since 0.7.0."""
+    """After a hold, the ids of all nodes so far. A *latecomer*, which enrols later, waits too."""
 
     def applies_to(self, definition_id: str) -> bool:
         is_latecomer = self.defined is not None and definition_id not in self.defined
@@ -52,4 +52,3 @@ class CaughtUp(msgspec.Struct, frozen=True):
     prerequisites: dict[str, str] = {}
     """By the id of each of its `Prerequisites`, a declaration that it has yet to apply, or "" once it has had all."""
     backlog: Backlog = Backlog()
-    """Since 0.7.0."""

@@ -46,7 +46,7 @@ NOT_REMOVABLE = "its controller cannot remove resources of this class"
 """The `note` of such a release."""
 
 RETURNS_FROM_COPY = "it returns with the data that it had when covey deleted it"
-"""The `note` by which a node marks a `define` that undoes a deletion. A planner of 0.8.0 compares this text.
+"""The `note` by which a node marks a `define` that undoes a deletion. The planning node compares this text.
 
 It promises too much, so a plan shows `RESTORED_FROM_COPY` instead.
 """
@@ -129,10 +129,7 @@ Question = Literal["change", "deletion", "interruption", "hazard"]
 
 
 class Conditions(TypedDict, total=False):
-    """The arguments that make an apply conditional.
-
-    They need `DcmCapability.CONDITIONAL_APPLY`, so send only those that are used.
-    """
+    """The arguments that make an apply conditional."""
 
     if_version: int
     ask: list[Question]
@@ -162,16 +159,16 @@ class Applied(Result, frozen=True, kw_only=True):
     plan: bool
     changed: bool
     changes: list[Change]
-    node_changes: Maybe[list[NodeChange]] = UNSET
+    node_changes: list[NodeChange] = []
     kept: dict[str, list[str]]
     revision: int | None
     warnings: Maybe[list[str]] = UNSET
-    effects: Maybe[list[Effect]] = UNSET
+    effects: list[Effect] = []
     current_version: Maybe[int] = UNSET
     digest: Maybe[str] = UNSET
     rollout: Maybe[RolloutStatus] = UNSET
     """A client adds this, after it has waited or if the rollout continues."""
-    unfinished: Maybe[dict[str, list[str]]] = UNSET
+    unfinished: dict[str, list[str]] = {}
     """By section, the objects of the file that an earlier apply has not brought to all nodes."""
     owner: Maybe[str] = UNSET
     """The owner that the file names, or to which the rollback is limited."""
@@ -185,8 +182,8 @@ class Applied(Result, frozen=True, kw_only=True):
         found: dict[Question, bool] = {
             "change": self.changed,
             "deletion": any(change.action == "delete" for change in self.changes),
-            "interruption": any(effect.interrupts for effect in self.effects or ()),
-            "hazard": any(effect.is_hazard for effect in self.effects or ()),
+            "interruption": any(effect.interrupts for effect in self.effects),
+            "hazard": any(effect.is_hazard for effect in self.effects),
         }
         return any(found[question] for question in questions)
 
@@ -365,5 +362,4 @@ class ClusterFileMethods(Protocol):
     # components/daemon/hosting/feature_handlers.py
     async def version(self) -> str: ...
     async def features(self) -> list[str]: ...
-    async def has_feature(self, *, feature: str) -> bool: ...
     async def contributions(self) -> list[Contributions]: ...

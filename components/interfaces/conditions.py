@@ -76,10 +76,10 @@ class ConditionDefinition(Result, frozen=True):
 class ConditionState(ConditionDefinition, frozen=True):
     """A condition and whether it works. `pending` counts the responses that are due."""
 
-    evaluable: Maybe[bool] = UNSET
-    problems: Maybe[list[Problem]] = UNSET
-    pending: Maybe[int] = UNSET
-    failing: Maybe[list[FailingResponse]] = UNSET
+    evaluable: bool = True
+    problems: list[Problem] = []
+    pending: int = 0
+    failing: list[FailingResponse] = []
 
 
 class Alert(msgspec.Struct):
@@ -99,7 +99,7 @@ class ConditionSummary(ConditionState, frozen=True, kw_only=True):
     """A condition and its alerts."""
 
     fired: list[Alert]
-    gone: Maybe[list[Alert]] = UNSET
+    gone: list[Alert] = []
 
 
 class Failure(Result, frozen=True):
@@ -135,7 +135,7 @@ class AlertHistory(msgspec.Struct):
     node: int
     state: AlertState
     last: list[AlertTransition]
-    failures: Maybe[dict[str, Failure]] = UNSET
+    failures: dict[str, Failure] = {}
     orphaned: Maybe[bool] = UNSET
     stale: Maybe[bool] = UNSET
     node_name: Maybe[str] = UNSET
@@ -229,7 +229,7 @@ class ResponseTrial(Result, frozen=True):
 
     name: str
     ended: str
-    failed: Maybe[bool] = UNSET
+    failed: bool = False
 
 
 class ConditionMethods(Protocol):

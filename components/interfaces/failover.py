@@ -1,6 +1,6 @@
 """What the core knows of the failover plugin: some registry keys and their values, methods, and files of its guard.
 
-The core reads keys and files where it needs an answer while the component has no process, or lacks a method.
+The core reads keys and files where it needs an answer while the component has no process.
 Nodes are identified by name. Everything else is private to `management/failover/`, whose README has the protocol.
 """
 
@@ -18,7 +18,6 @@ from msgspec import UNSET
 
 from ...bus.rpc.typed.interface import Interface
 from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
-from ...config.capabilities import Capability, Feature, Version
 from ...config.labels import format_labels, matches
 from ...config.utilities.procfs import read_host_boot_id
 from .hold import ServiceStep
@@ -30,91 +29,8 @@ from .shutdown import Remainder
 VERSION = 8
 """The version of the registry values and of the guard's protocol. Each only adds fields.
 
-A node drops the fields that it does not know. It advertises the feature `failover.N` for each version N that it
-understands, and reports the version of its guard, which may have outlived an upgrade.
+A node drops the fields that it does not know. It replaces a guard of a lower version, which has outlived an upgrade.
 """
-
-
-class FailoverVersion(Version):
-    """A capability that came with a `VERSION`."""
-
-    @property
-    def name(self) -> str:
-        """The feature that nodes advertise for this version."""
-        return f"failover.{self.number}"
-
-    def is_in(self, version: int) -> bool:
-        """Return whether a node or a guard process that announces `version` has this capability."""
-        return version >= self.number
-
-
-class FailoverCapability:
-    """What each release has added to failover; see `config/capabilities.py`. Release 0.5.0 went from version 3 to 5."""
-
-    COMPONENT = Capability("0.2.0")
-    """The node has the failover component at all. Its first version is 1."""
-
-    ENFORCED_STOPS = FailoverVersion("0.3.0", 2)
-    """The guard verifies a stop and kills what is left, subject to the setting `kill`."""
-    CHECK_SETTINGS = FailoverVersion("0.3.0", 2)
-    """The settings `check_only`, `requires` and `failures`."""
-    STOP_AND_STANDBY = FailoverVersion("0.3.0", 2)
-    """The node obeys `failover stop` and `failover standby`."""
-    RESTART_PAUSES = FailoverVersion("0.3.0", 2)
-    """The node keeps `State.paused_for`, so a service can be paused while a daemon restarts."""
-    APPEND_IN_PLACE = FailoverVersion("0.3.0", 2)
-    """The owner records `State.resources`, and starts appended resources without a hand-over."""
-    INSPECT = Capability("0.3.0")
-    """The method `inspect`."""
-    DEPENDENTS = Capability("0.3.0")
-    """The method `dependents`."""
-
-    EDIT_IN_PLACE = FailoverVersion("0.4.0", 3)
-    """The owner makes any change of the resources without a hand-over."""
-    PREPARED_MOVES = FailoverVersion("0.4.0", 3)
-    """A successor loads its controllers before a move, and reports that as `prepared`."""
-    RESTART = FailoverVersion("0.4.0", 3)
-    """The node obeys `failover restart`."""
-    FENCE_DEVICES = FailoverVersion("0.4.0", 3)
-    """The section `fencing`."""
-    OTHER_UNITS = FailoverVersion("0.4.0", 3)
-    """Socket, mount and timer units can be resources."""
-    REPLICATION = FailoverVersion("0.4.0", 3)
-    """The setting `replicated`, and the controller postgresql."""
-    CHECK_LEVEL = FailoverVersion("0.4.0", 3)
-    """The setting `check_level` of an OCF agent."""
-
-    CONFIRMED_OFFSETS = FailoverVersion("0.5.0", 4)
-    """The choice of a primary respects `Roster.confirmed`, handicaps and promotions by hand."""
-    REQUIREMENT_CHECKS = FailoverVersion("0.5.0", 5)
-    """A requirement may have a `check`, and may omit `when`."""
-    LAST_KNOWN = Capability("0.5.0")
-    """The method `last_known`."""
-
-    START_TIMEOUT = FailoverVersion("0.6.0", 6)
-    """The setting `start_timeout`."""
-    HOLD_DOWN = FailoverVersion("0.6.0", 6)
-    """A node whose requirements flap ranks lower for a failback."""
-    SELECTORS = FailoverVersion("0.6.0", 6)
-    """A service's `nodes` may be a selector of labels."""
-    TRY_CHECKS = Capability("0.6.0")
-    """The method `try_checks`."""
-    SHUTDOWN = Feature("0.6.0", "failover.shutdown")
-    """The node stops its services while `SHUTDOWN_KEY` exists."""
-
-    BACKLOGS = FailoverVersion("0.7.0", 7)
-    """The node reports the declarations that it has yet to apply, ranks nodes by them, and keeps `State.exempt`."""
-    REJOIN_IN_PLACE = FailoverVersion("0.7.0", 7)
-    """A node that drops out of the view keeps its services until their deadlines, instead of stopping them."""
-
-    EVIDENCE = FailoverVersion("0.8.0", 8)
-    """The node records which boot has taken a lock, keeps `State.owner_id`, and waits a lease after a restore."""
-    START_OUTCOMES = Capability("0.8.0")
-    """The method `start_outcomes`."""
-
-    RESUME_OUTCOMES = Capability("0.9.0")
-    """The argument `wait` of the method `resume`."""
-
 
 # Registry keys and locks
 
@@ -151,7 +67,7 @@ REACTION_SECONDS = 0.2
 """Seconds set aside for the guard to notice a deadline."""
 
 OTHER_UNIT_SUFFIXES = (".socket", ".mount", ".timer")
-"""The types of systemd units besides services that can be resources; see `FailoverCapability.OTHER_UNITS`."""
+"""The types of systemd units besides services that can be resources."""
 
 
 class ResourceRef(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -482,7 +398,7 @@ class StatusSummary(msgspec.Struct, frozen=True, omit_defaults=True):
     retry: bool = False
     """Whether a node on which the service has failed may try again, if no other node can run it."""
     fence_problem: str = ""
-    """Why the node could not fence another. It is repeated in `failed`, so that all versions pass over the node."""
+    """Why the node could not fence another. It is repeated in `failed`."""
 
     def failure(self, *, retrying: bool = False) -> str:
         """Return why the service has failed on the node, or "". With `retrying`, an old failure does not count."""
@@ -506,10 +422,7 @@ class MemberSummary(msgspec.Struct, frozen=True, omit_defaults=True):
     services: Mapping[str, StatusSummary] = {}
     leaving: bool = False
     version: int = 1
-    """The `VERSION` of the node's guard."""
-
-    def has(self, capability: FailoverVersion) -> bool:
-        return capability.is_in(self.version)
+    """The node's `VERSION`. A node of 0.9.0 turns features off unless all nodes report it."""
 
 
 @dataclass(frozen=True)
@@ -557,8 +470,6 @@ class ServiceRecords:
             return "it is offline, unreachable or not running the failover component"
         if self.members[node].leaving:
             return "it is leaving"
-        if selector and not self.members[node].has(FailoverCapability.SELECTORS):
-            return "its older release does not know labels"
         if self.is_catching_up(node):
             # Name a declaration that the node has yet to apply, preferably one that this service needs.
             awaited = self.labels[node].awaited.get(self.name) or self.labels[node].waiting_for
@@ -624,7 +535,7 @@ class ServiceInstance(Result, frozen=True):
     lag_bytes: int | None
     """How far a replica is behind, including what it has yet to replay."""
     note: str
-    serves: Maybe[bool | None] = UNSET
+    serves: bool | None = None
     """Whether it is a primary on which clients can commit, or a replica that streams and replays."""
 
 
@@ -649,7 +560,7 @@ class Service(Result, frozen=True, kw_only=True):
     reason: str
     """Explains any state but *running*, and a lack of copies."""
     paused: bool
-    paused_for: Maybe[str | None] = UNSET
+    paused_for: str | None
     """The node for whose restart the service is paused."""
     failures: int
     """The number of recent failures on `node`."""
@@ -660,26 +571,26 @@ class Service(Result, frozen=True, kw_only=True):
     resources: list[ServiceResource]
     lease_s: float
     stop_timeout_s: float
-    enabled: Maybe[bool] = UNSET
+    enabled: bool
     """False while an operator or a shutdown of the cluster keeps the service stopped."""
-    pending_restart: Maybe[list[str]] = UNSET
+    pending_restart: list[str]
     """The resources whose settings have changed since they were started."""
-    stalled: Maybe[bool] = UNSET
+    stalled: bool
     """Whether it counts as down while it is *starting* or *stopping*, because it has failed or is too slow.
 
     An *unknown* service is stalled if its node reports, but waits for a lock from before its boot or its definition.
     """
     instances: Maybe[list[ServiceInstance]] = UNSET
     replication: Maybe[ServiceReplication] = UNSET
-    moved: Maybe[str] = UNSET
+    moved: str
     """Describes a move after a failure in the last ten minutes."""
-    moved_at: Maybe[Time | None] = UNSET
-    recovered: Maybe[str] = UNSET
+    moved_at: Time | None
+    recovered: str
     """Describes a restart in place, or the stop of a second copy, in the last ten minutes."""
-    recovered_at: Maybe[Time | None] = UNSET
+    recovered_at: Time | None
     unprotected: Maybe[str] = UNSET
     """Why no other node could take the service over, unless that is on purpose."""
-    pending_fencing: Maybe[str] = UNSET
+    pending_fencing: str
     """What delays the fencing of a node for a failed stop."""
     outdated: Maybe[bool] = UNSET
     """Whether this entry has only what a node without quorum last knew."""

@@ -203,7 +203,7 @@ class DoctorReport(Result, frozen=True):
 
     findings: list[Finding]
     checked: dict[str, bool]
-    unchecked_declarations: Maybe[list[str]] = UNSET
+    unchecked_declarations: list[str] = []
 
 
 class HealthMethods(Protocol):

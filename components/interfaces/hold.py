@@ -52,7 +52,7 @@ class Resumed(Result, frozen=True, kw_only=True):
     node_changes: list[NodeChange]
     services: list[ServiceStep]
     digest: str
-    effects: Maybe[list[Effect]] = UNSET
+    effects: list[Effect] = []
     warnings: Maybe[list[str]] = UNSET
 
 

@@ -49,7 +49,7 @@ def _read_state(
         record = CaughtUp(node["definition_id"])
     awaited = {}
     for service, each in prerequisites.items():
-        # A latecomer reports on them together with its first labels, unless it runs 0.6.0 and so never does.
+        # A latecomer reports on them together with its first labels.
         presumed = each.declarations[0] if record.definition_id in each.nodes else ""
         if unapplied := record.prerequisites.get(each.id, presumed):
             awaited[service] = unapplied

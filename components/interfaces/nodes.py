@@ -5,6 +5,7 @@ from typing import Annotated, Literal, Protocol, Self
 import msgspec
 
 from ...bus.rpc.typed.results import Maybe, Number, Result, Time, one_of
+from ...config.utilities.host_port import endpoint
 from ...errors import CoveyError
 from .health import Finding, NodeStatus
 from .registry import ServersResult
@@ -47,12 +48,6 @@ class NodeDefinition(Result, frozen=True):
     def endpoints(self) -> list[str]:
         """Return `HOST:PORT` of every address, IPv6 in brackets."""
         return [endpoint(address, self.port) for address in self.addresses]
-
-
-def endpoint(address: str, port: int) -> str:
-    """Return `HOST:PORT` of an address with or without prefix length."""
-    host = address.partition("/")[0]
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 class DefinedNode(NodeDefinition, frozen=True):

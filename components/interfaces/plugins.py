@@ -3,11 +3,13 @@
 from typing import Annotated, Any, Protocol
 
 from msgspec import UNSET, field
+from msgspec.structs import replace
 
 from ...bus.rpc.component_context import ComponentMethods
 from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
 from ...plugins.log_handlers import Level
 from .resources import ActorStatus
+from .withheld import withhold
 
 PluginState = Annotated[str, one_of("found", "running", "blocked", "failed", "shadowed", "incompatible")]
 
@@ -22,7 +24,11 @@ class PluginRow(Result, frozen=True):
     state: PluginState
     classes: list[str]
     reason: str
-    idle: Maybe[bool] = UNSET
+    idle: bool = False
+
+    def without_reason(self) -> "PluginRow":
+        """Return the row for a caller below operator. A plugin's error may quote its options."""
+        return self if self.idle else replace(self, reason=withhold(self.reason))
 
 
 class ExplainedPlugin(PluginRow, frozen=True, kw_only=True):

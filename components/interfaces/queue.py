@@ -14,14 +14,11 @@ from msgspec import Meta
 from ...bus.messages import MAX_NAME_LENGTH
 from ...bus.rpc.typed.interface import Interface
 from ...bus.rpc.typed.results import Maybe, Result, one_of
-from ...config.capabilities import DcmCapability
 from ...config.utilities.routine import JOB_TRACE_PREFIX
 from .health import Finding
 
 SERVICE = "covey-queue"
 PREFIX = "/queues/"
-FORMAT_2_FEATURE = DcmCapability.QUEUE_FORMAT_2.name
-OFFERS_FEATURE = DcmCapability.QUEUE_OFFERS.name
 
 LEASE_SECONDS = 15.0
 """A worker that makes no `exchange` for this long loses its jobs."""
@@ -60,7 +57,7 @@ STATES: tuple[State, ...] = ("ready", "delayed", "running", "failed", "done")
 class NewJob(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The arguments of `put`. The caller chooses the id, at random if need be, so that it can repeat the call.
 
-    If `attempts` or `timeout` is omitted, a worker's `JobDefaults` apply. A 0.7.0 client always sends both.
+    If `attempts` or `timeout` is omitted, a worker's `JobDefaults` apply.
     """
 
     queue: QueueName
@@ -145,7 +142,7 @@ class Outcome(Claim, frozen=True, omit_defaults=True):
     """The end of an attempt: a `result`, or an `error`.
 
     After an error, `retry_after` replaces the growing delay, and `final` fails the job even if it has attempts left.
-    Without `uses_attempt`, the job is only postponed.
+    Without `uses_attempt`, the job is only postponed. `headers` are stored with the result, except by 0.9.0.
     """
 
     result: Any = None
@@ -153,6 +150,7 @@ class Outcome(Claim, frozen=True, omit_defaults=True):
     retry_after: Seconds | None = None
     final: bool = False
     uses_attempt: bool = True
+    headers: dict[str, str] = {}
 
 
 class Exchanged(Result, frozen=True):
@@ -232,11 +230,11 @@ class QueueStats(Result, frozen=True):
     oldest_seconds: float
     workers: int
     bytes: int
-    stalled_seconds: Maybe[float] = msgspec.UNSET
-    completed_total: Maybe[int] = msgspec.UNSET
-    failed_total: Maybe[int] = msgspec.UNSET
+    stalled_seconds: float
+    completed_total: int
+    failed_total: int
+    failing: int
     topics: Maybe[list[str]] = msgspec.UNSET
-    failing: Maybe[int] = msgspec.UNSET
 
 
 class Stats(Result, frozen=True):
@@ -271,10 +269,7 @@ class QueueMethods(Protocol):
         """
 
     async def subscribe(self, *, queue: str, topic: str) -> bool:
-        """Make the later durable events of a topic or pattern jobs of the queue. Return whether that is a change.
-
-        Like the other methods for events, it raises Refused until all nodes support them.
-        """
+        """Make the later durable events of a topic or pattern jobs of the queue. Return whether that is a change."""
 
     async def unsubscribe(self, *, queue: str, topic: str | None = ...) -> list[str]:
         """End one subscription of the queue, or else all, and return those that it had. Its jobs stay."""
@@ -316,7 +311,7 @@ class QueueMethods(Protocol):
     async def wait_ready(self, *, queue: str, wait: float, worker: str | None = ...) -> bool:
         """Wait up to `wait` seconds for a job to be available, and return whether one is. This renews no lease.
 
-        A `worker` that names itself gets a new job sooner. Without `DcmCapability.QUEUE_OFFERS`, that is BadArguments.
+        A `worker` that names itself gets a new job sooner.
         """
 
     async def job(self, *, queue: str, id: str, wait: float = ...) -> JobDetails:
@@ -367,7 +362,7 @@ def explain_plugin_fault(states: Iterable[str], node_name: str) -> tuple[str, st
     # A "shadowed" plugin is not loaded, because another one with the same name takes precedence.
     state = next((each for each in states if each != "shadowed"), None)
     if state is None:
-        hint = "install or reinstall covey 0.7.0 or later there, and restart its daemon"
+        hint = "install or reinstall covey there, and restart its daemon"
         return f"the plugin {SERVICE} is not installed on {node_name}", hint
     if state == "blocked":
         return f"the plugin {SERVICE} is blocked on {node_name}", f"run `covey plugin unblock {SERVICE}` there"

@@ -25,7 +25,7 @@ Prefix = str | tuple[str, ...]
 class Operation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """One operation of a transaction. `value` is any JSON value, and is ignored for a delete.
 
-    A put attaches the key to `lease`, or else detaches it. Defaults are omitted because release 0.1.0 rejects `lease`.
+    A put attaches the key to `lease`, or else detaches it.
     """
 
     op: Literal["put", "delete"]
@@ -176,10 +176,10 @@ class LeaseSummary(_OwnedLease, frozen=True):
 class ServerStatus(Result, frozen=True):
     """A registry server. `incarnation` is its log position, and `lag` the number of entries that it lacks.
 
-    `outdated` tells whether its release predates leases, where that matters. `disk_full` is the disk's error, and
-    `write_seconds` the time that it has recently taken to make a write durable. A follower is `far_behind` while it
-    needs a snapshot, or lacks a committed entry that is more than 3 s old. With `timed_out`, neither it nor the known
-    primary responded in time: its real state is unknown, and `state` is "offline" so that no quorum relies on it.
+    `disk_full` is the disk's error, and `write_seconds` the time that it has recently taken to make a write durable. A
+    follower is `far_behind` while it needs a snapshot, or lacks a committed entry that is more than 3 s old. With
+    `timed_out`, neither it nor the known primary responded in time: its real state is unknown, and `state` is "offline"
+    so that no quorum relies on it.
     """
 
     number: int
@@ -187,6 +187,7 @@ class ServerStatus(Result, frozen=True):
     voter: bool
     incarnation: list[int] | None
     lag: int | None
+    # Before the first lease, a node of 0.9.0 configures failover only if this is False for each offline server.
     outdated: Maybe[bool] = UNSET
     disk_full: Maybe[str] = UNSET
     name: Maybe[str] = UNSET
@@ -249,7 +250,7 @@ class RegistrySummary(Result, frozen=True, kw_only=True):
     """The registry's part of the cluster status. Unknown values are None.
 
     `tolerates` counts the failures that the voters tolerate if all are healthy, and `tolerates_now` those that they
-    still tolerate. Read the latter with `failures_tolerated_now`, because releases before 0.4.0 omit it.
+    still tolerate.
     """
 
     writable: bool
@@ -270,11 +271,11 @@ class RegistrySummary(Result, frozen=True, kw_only=True):
 
 
 class RegistryStatus(RegistrySummary, frozen=True, kw_only=True):
-    """The registry as one node sees it. Release 0.1.0 omits `engine`, which is then `embedded`."""
+    """The registry as one node sees it."""
 
     closed_because: str | None
     tolerates: int
-    engine: Maybe[Annotated[str, one_of("embedded", "etcd")]] = UNSET
+    engine: Annotated[str, one_of("embedded", "etcd")]
     epoch: int
     history_start: Maybe[int] = UNSET
     keys: Maybe[int] = UNSET
@@ -321,9 +322,7 @@ def find_slow_disks(servers: list[ServerStatus]) -> dict[int, float]:
 
 
 def failures_tolerated_now(status: RegistrySummary) -> int | None:
-    """Return how many more voters may fail, or None if that is unknown. It is computed unless `status` has it."""
-    if status.tolerates_now is not UNSET:
-        return status.tolerates_now
+    """Return how many more voters may fail, or None if that is unknown."""
     if status.tolerates is UNSET or any(server.voter and server.timed_out for server in status.servers):
         return None
     return max(status.tolerates - sum(count_failed_voters(status).values()), 0)
@@ -398,7 +397,6 @@ class RegistryMethods(Protocol):
 
     # Leases
     async def lease_grant(self, *, ttl: float, single_use: bool = ...) -> LeaseResult: ...
-    async def lease_check(self) -> None: ...
     async def lease_renew(self, *, lease: str) -> LeaseResult: ...
     async def lease_revoke(self, *, lease: str) -> RevokeResult: ...
     async def lease_ttl(self, *, lease: str) -> LeaseDetails: ...

@@ -5,7 +5,7 @@ methods that only Resource Managers call in `components/resources/peers.py`.
 """
 
 from contextlib import suppress
-from typing import Annotated, Any, Protocol, TypedDict
+from typing import Annotated, Any, Protocol
 
 import msgspec
 from msgspec import UNSET
@@ -202,7 +202,7 @@ class DeclaredChange(DeclaredResource, frozen=True):
     warnings: Maybe[list[str]] = UNSET
     origin: Maybe[str] = UNSET
     ability: Maybe[str] = UNSET
-    """For a release, this and `origin` are the inputs of the removal table. Nodes send them from 0.7.0."""
+    """For a release, this and `origin` are the inputs of the removal table."""
     stays: Maybe[str] = UNSET
     """Why the controller would decline to delete a released resource."""
     overwritten: Maybe[dict[str, str]] = UNSET
@@ -216,7 +216,7 @@ class DeclaredChange(DeclaredResource, frozen=True):
     has_copy: Maybe[bool] = UNSET
     """Whether the controller has a copy from an earlier deletion, which this change passes over or replaces.
 
-    A release has it from 0.8.0, unless the controller cannot tell.
+    A release has it, unless the controller cannot tell.
     """
     has_had_other_options: Maybe[bool] = UNSET
     """Whether the controller's options have changed since the node's record of a released resource began."""
@@ -300,10 +300,6 @@ class Purged(Result, frozen=True):
     conditions: list[str]
 
 
-class _Force(TypedDict, total=False):
-    force: bool
-
-
 ANY_CHANGE = "*change"
 """Stands for `set`, `define` and `undefine` as the `action` of `deadline`. No action can have this name."""
 
@@ -314,15 +310,9 @@ CHANGE_MARGIN_SECONDS = 20.0
 async def change_timeout(resources: "ResourcesMethods", cls: str) -> float:
     """Return how long a client waits for `set`, `define` or `undefine` by default."""
     deadline = 10.0
-    # The daemon lacks `ResourcesCapability.DEADLINES`, or the change itself will report the error.
-    with suppress(CoveyError):
+    with suppress(CoveyError):  # The change itself will report the error.
         deadline = max(deadline, await resources.deadline(cls=cls, action=ANY_CHANGE))
     return deadline + CHANGE_MARGIN_SECONDS
-
-
-def only_if_forced(force: bool) -> _Force:
-    """Return the argument `force` only if it is set, because it needs `ResourcesCapability.FORCED_CHANGES`."""
-    return {"force": True} if force else {}
 
 
 class ResourcesMethods(ResourceQueries, ConditionMethods, RolloutMethods, Protocol):

@@ -10,8 +10,7 @@ from ...bus import wall_clock
 from ...bus.lease_clock import lease_clock
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.server.interface import call_broker
-from ...errors import CoveyError, NoVerb
-from ..interfaces.dcm import call_dcm
+from ...errors import CoveyError
 from ..interfaces.liveness import CLOCK_TOPIC, ClockVerdict
 from ..interfaces.registry import HAND_OVER_SECONDS, call_registry
 from .clock_check import ClockCheck, Situation, choose_peers, has_majority
@@ -22,8 +21,6 @@ log = logging.getLogger(__name__)
 POLL_SECONDS = 1.0
 
 READ_TIMEOUT_SECONDS = 2.0
-HEALTH_TIMEOUT_SECONDS = 5.0
-"""A health report takes longer, because its node first probes the others."""
 
 
 class ClockWatch:
@@ -68,7 +65,8 @@ class ClockWatch:
 
         async def read(node: int) -> None:
             with suppress(CoveyError):
-                readings[node] = await self._read_clock(node) - lease_clock()
+                clock = await call_broker(self._bus, node=node, timeout=READ_TIMEOUT_SECONDS).clock()
+                readings[node] = clock - lease_clock()
 
         async with asyncio.TaskGroup() as tasks:
             pending = {tasks.create_task(read(node)) for node in peers}
@@ -77,11 +75,6 @@ class ClockWatch:
             for task in pending:
                 task.cancel()
         return readings
-
-    async def _read_clock(self, node: int) -> float:
-        with suppress(NoVerb):  # The node lacks `BusCapability.CLOCK`.
-            return await call_broker(self._bus, node=node, timeout=READ_TIMEOUT_SECONDS).clock()
-        return (await call_dcm(self._bus, node=node, timeout=HEALTH_TIMEOUT_SECONDS).health()).report.clock
 
     async def _publish(self, verdict: ClockVerdict) -> None:
         before = self._published

@@ -18,7 +18,7 @@ WRITE_TIMEOUT_SECONDS = 2.0
 """The longest that recording a departure delays it."""
 
 UNKNOWN_CLUSTER = "(unknown)"
-"""Stands for the cluster to which a node before 0.6.0 has moved, until that node has been asked."""
+"""Stands for the cluster in a stored departure that does not name the one to which the node has moved."""
 
 Kind = Literal["offline", "moved", "stopped"]
 """An operator took the node offline, it moved to another cluster, or its daemon was stopped."""

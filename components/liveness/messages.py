@@ -179,7 +179,6 @@ class Join(Message, frozen=True):
     """Node to leader: add this node. Retried until the node appears in a view.
 
     A node that still `runs_services` of failover can renew their leases only as a member, so it gets no rejoin delay.
-    A leader of release 0.6.0 or older delays it all the same.
     """
 
     boot_id: str

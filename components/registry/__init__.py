@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ...config.capabilities import RegistryCapability, list_features
 from ...plugins.hookspecs import Component, hookimpl
 
 if TYPE_CHECKING:
@@ -28,7 +27,6 @@ def covey_component() -> Component:
             "registry.reads": (),
             "registry.writes": ("registry.log", "groups"),
         },
-        features=list_features(RegistryCapability),
     )
 
 

@@ -59,7 +59,7 @@ from .requests.read_index import PendingRead, ReadIndex
 from .requests.read_queue import ReadQueue
 from .requests.watchers import PendingWatch, Watchers
 from .requests.write_queue import RESERVE_FACTOR, QueuedWrite, WriteQueue, goes_ahead
-from .settings import LEASE_FORMAT, Settings
+from .settings import Settings
 from .state import entries
 from .state.jobs import ROW_COST_BYTES, Job
 from .state.lease_table import lease_id_at
@@ -216,7 +216,6 @@ class RegistryMachine:
                 self._on_leadership_lost()
             if raft.leadership is not None:
                 self._writes_opened_index = 0
-                raft.leadership.format = self._log_format()
                 self._propose(entries.TermStarted(self.node), [])
         if raft.leadership and raft.leadership.blocking_full_disks and raft.state is State.WRITABLE_LEADER:
             raft.transition(Trigger.DISK_FULL)
@@ -235,14 +234,6 @@ class RegistryMachine:
                 raft.leader_status = LeaderStatus(PHASE_BY_STATE[raft.state], raft.state is State.WRITABLE_LEADER)
             self._announced_state = (raft.state, raft.current_term, raft.leader, raft.leader_status)
             raft.effects.extend(self._announcer.announce(self.leading, self._now))
-
-    def _log_format(self) -> int:
-        """Return the format of the log, including its uncommitted entries."""
-        unapplied = (
-            self.raft.log.entry_at(index) for index in range(self.store.index + 1, self.raft.log.last_index + 1)
-        )
-        has_grant = any(isinstance(entry.body, entries.LeaseGrant) for entry in unapplied)
-        return LEASE_FORMAT if has_grant else self.store.format
 
     def _apply_committed(self, max_cost: float) -> None:
         """Apply committed entries until they have cost `max_cost` bytes, respond to their clients and wake watchers.
@@ -338,8 +329,6 @@ class RegistryMachine:
         previous_state = self.state
         raft.roll_back_unsynced(self._now, event.reason)
         self._lease_timers.expire_again(self._now, self.store.leases)
-        if raft.leadership:
-            raft.leadership.format = self._log_format()
         for waiter, request_id in self._pending.clear():
             if waiter.source is not None:
                 self._refuse_system_request(waiter, request_id, status.disk_full_error({self.node: event.reason}))
@@ -435,16 +424,15 @@ class RegistryMachine:
                 raise self._not_primary_error()
             raise NoQuorum(f"linearizable reads are unavailable: {self.read_only_reason}", STALE_HINT)
 
-    def _require_writable(self, request_id: str, system: bool = False) -> Leadership:
+    def _require_writable(self, request_id: str, system: bool = False) -> None:
         """Raise NotPrimary or ReadOnly, unless a write with this request id is accepted."""
         if self.raft.leadership is None:
             raise self._not_primary_error()
         if self.state is State.WRITABLE_LEADER:
-            return self.raft.leadership
+            return
         is_retry = self.state in ESTABLISHED and self._is_known_request(request_id)
         if not is_retry:
             status.check_writable(self.raft, system, self.read_only_reason)
-        return self.raft.leadership
 
     def _handle_transaction(self, request: messages.Transact, waiter: Waiter) -> None:
         body, size = validation.transaction_entry(request)
@@ -608,12 +596,9 @@ class RegistryMachine:
     # --- leases ---
 
     def _handle_grant_lease(self, request: messages.GrantLease, waiter: Waiter) -> None:
-        leadership = self._require_writable(request.id)
+        self._require_writable(request.id)
         body = leases.grant_entry(request, self.store.leases, self.settings)
-        if leadership.format < LEASE_FORMAT:
-            leases.check_supported(self._now, self.raft)
         if self._admit_write(body, waiter):
-            leadership.format = LEASE_FORMAT
             self._propose(body, [PendingWrite(body, [waiter], body.id)])
 
     def _handle_revoke_lease(self, request: messages.RevokeLease, waiter: Waiter) -> None:
@@ -641,10 +626,9 @@ class RegistryMachine:
     ) -> None:
         """Propose an entry whose newest lease is `lease`, unless that cannot have been granted yet.
 
-        A server without `RegistryCapability.LEASES` could not read the entry, or the lease could go to another owner
-        before it is applied.
+        Such a lease could go to another owner before the entry is applied.
         """
-        if self.store.format < LEASE_FORMAT or lease > lease_id_at(self.store.index):
+        if lease > lease_id_at(self.store.index):
             self._read_linearizably(waiter, lambda: self._reply(waiter, leases.not_found_error(lease)))
         elif self._admit_write(body, waiter):
             growth = quota.admit(self.store, body, self._pending.growth) if isinstance(body, entries.Transaction) else 0
@@ -769,7 +753,6 @@ class RegistryMachine:
         messages.GrantLease: _handle_grant_lease,
         messages.RevokeLease: _handle_revoke_lease,
         messages.Backup: _handle_query,
-        messages.StaleBackup: _handle_query,
         messages.Watch: _handle_watch,
         messages.Status: _handle_status,
         messages.ChangeServers: _handle_change_servers,

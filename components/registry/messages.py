@@ -50,7 +50,6 @@ class RegistryRequest(msgspec.Struct, Generic[Result], frozen=True):
 
     method: ClassVar[str]
     changes_state: ClassVar[bool] = False  # If the response is lost, the outcome is unknown.
-    needs_leases: ClassVar[bool] = False  # A primary of release 0.1.0 rejects it.
 
 
 class StoreQuery(RegistryRequest[Result], frozen=True):
@@ -59,8 +58,6 @@ class StoreQuery(RegistryRequest[Result], frozen=True):
 
 class LeaseQuery(RegistryRequest[Result], frozen=True):
     """Like `StoreQuery`, but it needs the primary's lease timers, and `requests/leases.py` executes it."""
-
-    needs_leases = True
 
 
 class Write(RegistryRequest[Result], frozen=True):
@@ -238,8 +235,6 @@ class Caller(msgspec.Struct, frozen=True):
 class LeasedTransact(Transact, frozen=True):
     """A transaction that attaches keys to leases. If one of them does not exist, nothing is written."""
 
-    needs_leases = True
-
     caller: Caller = Caller()
 
 
@@ -247,7 +242,6 @@ class GrantLease(Write[LeaseResult], frozen=True):
     """Create a lease of `ttl` seconds. A `single_use` lease ends with its last key."""
 
     method = "lease_grant"
-    needs_leases = True
 
     ttl: float
     caller: Caller
@@ -267,7 +261,6 @@ class RevokeLease(Write[RevokeResult], frozen=True):
     """End a lease and delete its keys in one revision."""
 
     method = "lease_revoke"
-    needs_leases = True
 
     lease: str
     caller: Caller
@@ -365,12 +358,8 @@ class TransferLeadership(RegistryRequest[TransferResult], frozen=True):
 
 
 class Backup(RegistryRequest[mmap], frozen=True):
-    """Take a snapshot on the primary and return its record."""
+    """Take a snapshot on the primary, or a stale one of any replica, and return its record."""
 
     method = "backup"
 
-
-class StaleBackup(Backup, frozen=True):
-    """Take a snapshot of any replica. The field is not in `Backup`, which is also sent to primaries before 0.3.0."""
-
-    consistency: Literal["stale"] = "stale"
+    consistency: Consistency = "linear"

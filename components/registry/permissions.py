@@ -1,27 +1,37 @@
-"""Checks the writes that a role alone does not decide: those of applications, and those under reserved locks."""
+"""Checks what a role alone does not decide: the reads and writes of applications, and writes under reserved locks.
+
+An application may read what it may write. Every user may also read the hold, and what `status_keys.py` describes.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
-from collections.abc import Iterable, Sequence
+import re
+from collections.abc import Awaitable, Iterable, Sequence
 from contextlib import suppress
+from typing import Any
 from urllib.parse import unquote
 
 import msgspec
+from msgspec.structs import replace
 
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
 from ...bus.rpc.services.service import Request
 from ...bus.server.grant_lookup import fetch_grant
-from ...bus.server.grants import Grant
+from ...bus.server.grants import Grant, matches_any
 from ...errors import BadKey, Denied, KeyNotFound, LeaseNotFound
+from ..client.grant_cache import GrantCache
 from ..interfaces import failover
-from ..interfaces.registry import LeaseDetails, Operation
-from ..interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX
+from ..interfaces.hold import HOLD_KEY
+from ..interfaces.registry import LeaseDetails, ListResult, Operation
+from ..interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_key, check_prefix
 from ..interfaces.resources import ACTOR_LOCKS
 from . import messages
 from .requests.validation import check_request_id
 from .runtime.forwarding import RequestRouter
+from .status_keys import is_status_listing, reduce_listing
 
 APPLICATION_METHODS = frozenset({"put", "delete", "txn", "lease_grant", "lease_renew", "lease_revoke"})
 """The methods for operators that also admit the read-only role. Each must check such a caller with `Permissions`."""
@@ -31,6 +41,11 @@ FENCING_LOCKS = (failover.LOCKS + failover.FENCING, failover.LOCKS + failover.CH
 RESERVED_LOCKS = (failover.LOCKS, ACTOR_LOCKS)
 """Prefixes of the locks that covey's own components rely on."""
 _RESERVED_PREFIXES = tuple(LOCKS_PREFIX + name for name in RESERVED_LOCKS)
+
+_OPERATOR_HINT = "list the user in security.roles.operator of the node file"
+_INCOMPLETE_ESCAPE = re.compile(r"%.?$")
+
+Read = messages.Get | messages.List | messages.Watch
 
 _, _OPERATOR, _ADMIN, _COMPONENT = Role  # Looking up an enum member costs as much as a function call.
 
@@ -64,14 +79,72 @@ class Permissions:
     def __init__(self, bus: Client, engine: RequestRouter) -> None:
         self._bus = bus
         self._engine = engine
+        self.grants = GrantCache(bus)
 
-    async def check_keys(self, request: Request, keys: Sequence[str]) -> str:
-        """Check a write of these keys, and return the id under which it is deduplicated."""
+    def read(self, request: Request, message: messages.Get | messages.List) -> Awaitable[Any]:
+        """Execute a read if the caller may make it. With a cached grant, this creates no task."""
+        if request.role < _OPERATOR:
+            if isinstance(message, messages.List) and is_status_listing(message):
+                return self._list_status(request, message)
+            grant = self.grants.peek(request)
+            if grant is None:
+                return self._check_and_read(request, message)
+            _check_read(grant, message)
+        return self._engine.execute(message, request)
+
+    async def _list_status(self, request: Request, message: messages.List) -> ListResult:
+        return reduce_listing(message, await self._engine.fetch(message, request, ListResult))
+
+    async def _check_and_read(self, request: Request, message: Read) -> Any:
+        await self._check_read(request, message)
+        return await self._engine.execute(message, request)
+
+    async def _check_read(self, request: Request, message: Read) -> None:
+        target = message.key if isinstance(message, messages.Get) else message.prefix
+        if target != HOLD_KEY:  # A node that has not joined has no grants.
+            _check_read(await self.grants.fetch(request), message)
+
+    def watch(self, request: Request, message: messages.Watch) -> Awaitable[Any]:
+        """Execute a watch for as long as the caller may read its prefixes."""
+        if request.role < _OPERATOR:
+            return self._watch_while_allowed(request, message)
+        return self._engine.execute(message, request)
+
+    async def _watch_while_allowed(self, request: Request, message: messages.Watch) -> Any:
+        now = asyncio.get_running_loop().time
+        ends_at = now() + message.wait
+        while True:
+            async with self.grants.until_change():
+                result = await self._check_and_read(request, message)
+                # A change may have arrived together with the result, or on the caller's node if that is another.
+                await self._check_read(request, message)
+                return result
+            message = replace(message, wait=max(ends_at - now(), 0.0))
+
+    async def check_lease_details(self, request: Request, lease: LeaseDetails) -> None:
+        """Check that the caller may read all keys of a lease. The error names none of them."""
+        if request.role >= _OPERATOR:
+            return
+        grant = await self.grants.fetch(request)
+        try:
+            for key in lease.keys:
+                _check_readable_key(grant, key)
+        except Denied:
+            hint = f"add them to the user's entry of `applications` in the cluster file, or {_OPERATOR_HINT}"
+            raise Denied(f"lease {lease.lease} has keys or locks that you may not read", hint) from None
+
+    async def check_keys(self, request: Request, keys: Sequence[str], compared: Iterable[str] = ()) -> str:
+        """Check a write of these keys, and return the id under which it is deduplicated.
+
+        Its outcome tells whether and when the `compared` keys were written, so comparing a key counts as reading it.
+        """
         if request.role >= Role.OPERATOR:
             await self._check_reserved_locks(request, keys)
             return request.request_id
         grant = await fetch_grant(self._bus, request)
         _check_grant(grant, keys)
+        for key in compared:
+            _check_readable_key(grant, key)
         return _scope_request_id(grant, request.request_id)
 
     async def check_lease(self, request: Request, lease: str = "") -> str:
@@ -117,15 +190,15 @@ def _check_own_lease(grant: Grant, request: Request, lease: LeaseDetails) -> Non
         raise Denied(f"{message}, but to user {lease.uid}", hint)
     try:
         _check_grant(grant, lease.keys)
-    except Denied as error:
+    except Denied:
         if lease.node == request.node:  # The lease is the caller's own, but its grant no longer covers one of the keys.
             raise
-        raise Denied(f"{message}: it was granted on another node, and {error.message}", hint) from None
+        raise Denied(f"{message}: it was granted on another node, and has other keys", hint) from None
 
 
 def _check_grant(grant: Grant, keys: Sequence[str]) -> None:
     if not keys and not grant.applications:
-        hint = "list the user under `applications` in the cluster file, or in security.roles of the node file"
+        hint = f"list the user in `applications` with `locks: [NAME]` or `keys: [PREFIX]`, or {_OPERATOR_HINT}"
         raise Denied("leases and transactions need the role operator, you have look", hint)
     for key in keys:
         if not key.startswith(USER_PREFIX):
@@ -137,8 +210,68 @@ def _check_grant(grant: Grant, keys: Sequence[str]) -> None:
             if lock.startswith(ACTOR_LOCKS):
                 raise Denied(f"the lock {lock[:80]!r} is reserved for the actors of controllers")
             grant.require("locks", lock)
-        elif not key.startswith(grant.keys):
+        elif not _covers_key(grant, key):
             raise grant.refusal(f"writing {key[:80]!r}", "keys", _suggest_prefix(key[:80]))
+
+
+def _covers_key(grant: Grant, key: str) -> bool:
+    """Whether `keys` has a key, or a directory above it."""
+    return _covers_prefix(grant, key) or key in grant.keys
+
+
+def _covers_prefix(grant: Grant, prefix: str) -> bool:
+    """Whether `keys` covers all that begins with a prefix. It has whole segments: `/app/shop` lacks `/app/shopping`."""
+    for granted in grant.keys:  # noqa: SIM110 - A generator would take twice as long.
+        if prefix.startswith(granted if granted.endswith("/") else granted + "/"):
+            return True
+    return False
+
+
+def _check_read(grant: Grant, message: Read) -> None:
+    if isinstance(message, messages.Get):
+        _check_readable_key(grant, message.key)
+        return
+    for prefix in (message.prefix,) if isinstance(message.prefix, str) else message.prefix:
+        _check_readable_prefix(grant, prefix)
+
+
+def _check_readable_key(grant: Grant, key: str) -> None:
+    if key.startswith(LOCKS_PREFIX):
+        _check_readable_locks(grant, _lock_of(key))
+    elif not _covers_key(grant, key) and key != HOLD_KEY:
+        raise _read_refusal(grant, check_key(key))
+
+
+def _check_readable_prefix(grant: Grant, prefix: str) -> None:
+    if LOCKS_PREFIX.startswith(prefix):  # It matches every lock.
+        raise _needs_operator(f"reading all under {check_prefix(prefix)!r}")
+    if prefix.startswith(LOCKS_PREFIX):
+        name, slash, _ = prefix.removeprefix(LOCKS_PREFIX).partition("/")
+        _check_readable_locks(grant, unquote(name) if slash else unquote(_INCOMPLETE_ESCAPE.sub("", name)) + "*")
+    elif not _covers_prefix(grant, prefix) and prefix != HOLD_KEY:
+        error = _read_refusal(grant, check_prefix(prefix))
+        if _covers_prefix(grant, f"{prefix}/"):
+            error.hint = f"that prefix also matches longer names; use {prefix[:80] + '/'!r}"
+        raise error
+
+
+def _check_readable_locks(grant: Grant, pattern: str) -> None:
+    """Check a read of one lock, or of all that match a pattern."""
+    is_reserved = pattern.startswith(RESERVED_LOCKS) or any(matches_any((pattern,), each) for each in RESERVED_LOCKS)
+    if is_reserved:
+        raise _needs_operator(f"reading the locks {pattern[:80]!r}")
+    grant.require("locks", pattern)
+
+
+def _read_refusal(grant: Grant, name: str) -> Denied:
+    action = f"reading {name[:80]!r}"
+    if not name.startswith(USER_PREFIX):
+        return _needs_operator(action)
+    return grant.refusal(action, "keys", _suggest_prefix(name[:80]))
+
+
+def _needs_operator(action: str) -> Denied:
+    return Denied(f"{action} needs the role operator, you have look", _OPERATOR_HINT)
 
 
 def _suggest_prefix(key: str) -> str:

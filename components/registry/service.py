@@ -123,12 +123,12 @@ class RegistryService:
         self._node = node
         self._backup_download = BackupDownload()
 
-    @verb()
+    @verb(Role.LOOK)
     def get(self, request: Request, *, key: str, consistency: Consistency = "linear") -> Awaitable[GetResult]:
         """Return a key's value and mod_revision, and the current revision."""
-        return self._engine.execute(messages.Get(key, consistency), request)
+        return self._permissions.read(request, messages.Get(key, consistency))
 
-    @verb()
+    @verb(Role.LOOK)
     def ls(
         self,
         request: Request,
@@ -139,33 +139,33 @@ class RegistryService:
         limit: int = 0,
     ) -> Awaitable[ListResult]:
         """List the keys under one or more prefixes at one revision. Paginate with `after` and `limit` (0 for all)."""
-        return self._engine.execute(messages.List(prefix, consistency, after, limit), request)
+        return self._permissions.read(request, messages.List(prefix, consistency, after, limit))
 
-    @verb(long_poll=True)
+    @verb(Role.LOOK, long_poll=True)
     def watch(
         self, request: Request, *, prefix: Prefix, from_revision: int = 0, wait: Seconds = 0.0
     ) -> Awaitable[WatchResult]:
         """Wait for changes under one or more prefixes. Returns a contiguous batch; resume at its `to` + 1."""
         if request.budget:  # Return an empty batch before the caller times out.
             wait = clamp_wait(wait, max(request.budget - TIMEOUT_MARGIN_SECONDS, 0.0))
-        return self._engine.execute(messages.Watch(prefix, from_revision, wait), request)
+        return self._permissions.watch(request, messages.Watch(prefix, from_revision, wait))
 
-    @verb()
+    @verb(Role.LOOK)
     def status(self, request: Request) -> Awaitable[RegistryStatus]:
         """Return the phase, the primary, each server's log position and lag, and any faults."""
         return self._engine.execute(messages.Status(), request)
 
-    @verb()
+    @verb(Role.OPERATOR)
     def system(self, request: Request, *, kind: str, since_index: int = 0) -> Awaitable[RetainedEntries]:
         """List the retained system entries of one kind, in index order."""
         return self._engine.execute(messages.ListSystem(kind, since_index), request)
 
-    @verb()
+    @verb(Role.LOOK)
     def links(self, *, peer: int = 0) -> list[LinkLoad]:
         """Return the load of this node's direct links to other registry servers. See also `bus.links`."""
         return self._engine.link_loads(peer)
 
-    @verb()
+    @verb(Role.LOOK)
     def traffic(self) -> list[TrafficCounters]:
         """Return the traffic on direct links between registry servers, by network. See also `bus.traffic`."""
         return self._engine.traffic()
@@ -285,7 +285,8 @@ class RegistryService:
         return self._engine.execute(transaction, request)
 
     async def _transact_if_allowed(self, request: Request, transaction: messages.Transact, keys: list[str]) -> Any:
-        request_id = await self._permissions.check_keys(request, keys)
+        compared = [comparison.key for comparison in transaction.compare]
+        request_id = await self._permissions.check_keys(request, keys, compared)
         check_user_keys(keys)
         return await self._engine.execute(replace(transaction, id=request_id), request)
 
@@ -303,8 +304,7 @@ class RegistryService:
     async def backup(self, request: Request, *, consistency: Consistency = "linear") -> BackupTransfer:
         """Take a snapshot on the primary, or a stale one on any server. Returns `{node, token, size, parts}`."""
         self._backup_download.check_idle()
-        backup = messages.StaleBackup() if consistency == "stale" else messages.Backup()
-        snapshot = await self._engine.execute(backup, request)
+        snapshot = await self._engine.execute(messages.Backup(consistency), request)
         if isinstance(snapshot, dict):  # The request was forwarded, and the other node holds the snapshot.
             return models.convert(snapshot, BackupTransfer, "the result of 'backup'")
         return self._backup_download.start(self._node, snapshot)
@@ -335,11 +335,6 @@ class RegistryService:
         registry_request = messages.GrantLease(request.request_id, ttl, _resolve_caller(request, caller), single_use)
         return self._execute_on_lease(request, registry_request)
 
-    @verb(Role.COMPONENT)
-    async def lease_check(self, request: Request) -> None:
-        """Raise LeasesUnavailable if a grant would. Unlike the first grant, this does not upgrade the log format."""
-        await self._engine.check_lease_support(request)
-
     @verb(Role.OPERATOR)
     def lease_renew(self, request: Request, *, lease: str, caller: Caller | None = None) -> Awaitable[LeaseResult]:
         """Restart a lease's time to live. Only its owner and administrators may."""
@@ -352,13 +347,14 @@ class RegistryService:
             request, messages.RevokeLease(request.request_id, lease, _resolve_caller(request, caller))
         )
 
-    @verb()
+    @verb(Role.LOOK)
     async def lease_ttl(self, request: Request, *, lease: str) -> LeaseDetails:
         """Return a lease's time to live, its remaining seconds, its owner and its keys."""
         details = await self._engine.fetch(messages.ShowLease(lease), request, LeaseDetails)
+        await self._permissions.check_lease_details(request, details)
         return replace(details, node_name=self._engine.names.get(details.node, UNSET))
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def leases(self, request: Request) -> list[LeaseSummary]:
         """List all leases, oldest first."""
         leases = await self._engine.fetch(messages.ListLeases(), request, list[LeaseSummary])
@@ -413,7 +409,7 @@ class RegistryService:
 
     @verb(Role.COMPONENT)
     def newest_format(self) -> int:
-        """Return the newest log and snapshot format that this node reads."""
+        """Return the newest log and snapshot format that this node reads. Nodes of 0.9.0 call this as a probe."""
         return NEWEST_FORMAT
 
     @verb(Role.COMPONENT)
@@ -459,6 +455,7 @@ async def main(context: ComponentContext) -> None:
             service.cluster_id = local.cluster_id
             service.max_concurrent = MAX_RUNNING_REQUESTS
             service.checks_callers_of = APPLICATION_METHODS
+            tasks.create_task(permissions.grants.follow())
             tasks.create_task(engine.run())
             tasks.create_task(lifecycle.run())
             tasks.create_task(_report_boot_steps(context, engine, lifecycle, startup_fault))

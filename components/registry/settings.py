@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import msgspec
 
-from ...config.capabilities import RegistryCapability
-
 KIB = 1024
 MIB = 1024 * KIB
 GIB = 1024 * MIB
@@ -23,8 +21,10 @@ DEFAULT_QUOTA_BYTES = 1 * GIB
 MIN_QUOTA_BYTES = 1 * MIB
 MAX_QUOTA_BYTES = 3 * GIB  # A snapshot is one record, which holds less than 4 GiB.
 
-BASE_FORMAT = 1  # The format of log entries, snapshots and backups until a cluster grants its first lease.
-LEASE_FORMAT = RegistryCapability.LEASES.number
+# A store has format 1 until its first lease, and then format 2. The format is part of the state hash, so every server
+# must change it at the same entry.
+BASE_FORMAT = 1
+LEASE_FORMAT = 2
 NEWEST_FORMAT = LEASE_FORMAT
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from ...config.capabilities import ResourcesCapability, list_features
 from ...plugins.hookspecs import Component, hookimpl
 
 
@@ -15,5 +14,4 @@ def covey_component() -> Component:
         main="covey.components.resources.service:main",
         offers={"resources": ("dcm.local", "registry.reads", "registry.writes", "groups")},
         data=("dcm", "registry"),
-        features=list_features(ResourcesCapability),
     )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from ...bus.messages import Role
 from ...controllers.schema.classes import ClassDescription
 from ...errors import Denied
@@ -11,6 +13,11 @@ from .messages import ChangeRequest
 def requires_admin(description: ClassDescription) -> bool:
     """Return whether operators cannot change a class's resources. That includes a role of a later release."""
     return description.change_role != "operator"
+
+
+def as_forwarded(change: ChangeRequest) -> ChangeRequest:
+    """Return a change from another node. Only a node's own changes are exempt from the check by having no role."""
+    return replace(change, role=Role.OPERATOR) if change.role is None else change
 
 
 def needs_role_check(change: ChangeRequest) -> bool:
@@ -25,5 +32,5 @@ def require_role(change: ChangeRequest, description: ClassDescription) -> None:
         action = description.action(change.action)
         is_restricted = action is not None and action.role != "operator"
     if is_restricted and change.role is not None and change.role < Role.ADMIN:
-        hint = "nothing was changed; run it as an admin, or if you are one, upgrade the node that you are connected to"
+        hint = "nothing was changed; run it as an admin"
         raise Denied(f"{change.action or change.what} of {change.cls} requires the role admin", hint)

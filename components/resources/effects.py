@@ -120,7 +120,7 @@ class EffectRunner:
                     profile.pushes,
                     profile.single_threaded,
                     profile.setup_hooks,
-                    profile.options_digest or "",
+                    profile.options_digest,
                 )
             case Discover(id) if to.service in self._cached_discoveries:
                 cached = self._cached_discoveries.pop(to.service)

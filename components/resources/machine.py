@@ -530,7 +530,7 @@ class ResourcesMachine:
         if len(awaited) <= self.settings.max_direct_version_requests:
             self._version_request_fanout = 1
             return [Send(Address(SERVICE, node), RequestVersions()) for node in awaited]
-        # Ask more peers in each round, because those asked so far may be down or run release 0.1.0.
+        # Ask more peers in each round, because those asked so far may be down.
         targets = awaited[: self._version_request_fanout]
         self._version_request_fanout = 4 * len(targets)
         return [Send(Address(SERVICE, node), RequestVersions(everyone=True)) for node in targets]

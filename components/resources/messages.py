@@ -195,7 +195,6 @@ class RequestVersions(Message, frozen=True, tag="AskVersions"):
     """Request the class versions of a peer whose broadcast was missed. Retried until it responds.
 
     `everyone` also requests the versions of the other members, so that the sender needs no link to each of them.
-    Release 0.1.0 ignores it.
     """
 
     everyone: bool = False

@@ -40,7 +40,7 @@ class ResourcesService(ResourceHandlers):
         self._settings = host.settings
         self._large_results = host.large_results
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def findings(self) -> list[Finding]:
         """Check conditions, responses, orphans, class versions, actors and the rollout for `covey doctor`."""
         checks = (*self._host.finding_checks, self._cluster.actors.findings)

@@ -52,7 +52,7 @@ async def find_former_names(
 ) -> set[str]:
     """Return the former names that a section will use. `nodes` are the current names."""
     absent = {mention.node for mention in list_mentions(after)}.difference(nodes)
-    # Releases before 0.6.0 record no former names, but whatever they have stored was valid at the time.
+    # Releases before 0.6.0 stored no former names, but every name in a version of the settings was valid at the time.
     if file.is_rollback or not absent:
         return absent
     stored = {mention.node for mention in list_mentions(before)}

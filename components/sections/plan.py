@@ -32,12 +32,6 @@ GUARDS = "/guards/"
 MAX_AUDITED_CHANGES = 100
 """Changes that an audit record names."""
 
-OLDER_NODES_RETRY = (
-    "not all nodes are upgraded: those of 0.8.0 or older still retry a failed deletion or restore, "
-    "and may restore a copy over newer data"
-)
-"""A plan with this warning is not reversible, although it marks no step."""
-
 
 class PlannedClass(msgspec.Struct, frozen=True):
     """A resource class as it will be once the file's `controllers` section is in effect.

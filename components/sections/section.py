@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from pydantic import BaseModel
 
     from ...config.cluster_file import Sections
-    from ...config.declared_resources import DeclarationEntry
     from ...config.loading.error_locator import Problem
+    from .declaration_entry import DeclarationEntry
 
 
 def _problem(path: Sequence[str | int], *details: Any, **options: Any) -> Problem:
@@ -135,7 +135,7 @@ class SectionDraft:
 
     async def _read_declarations(self) -> dict[str, DeclarationEntry]:
         from ...config.cluster_file import Sections
-        from ...config.declared_resources import DeclarationEntry
+        from .declaration_entry import DeclarationEntry
 
         if self._declarations is None:
             models = {"resources": DeclarationEntry}

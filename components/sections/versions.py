@@ -52,7 +52,7 @@ class Content(NamedTuple):
         return cls(settings, owners or {})
 
     def pack(self) -> Settings:
-        """Return the stored form. Any owners are a further section, which releases before 0.6.0 pass on unchanged."""
+        """Return the stored form. Any owners are a further section."""
         return {**self.settings, OWNERS_KEY: self.owners} if self.owners else self.settings
 
     def entries(self, section: str) -> dict[str, Any]:

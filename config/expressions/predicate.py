@@ -108,7 +108,7 @@ def _system_time() -> datetime:
 class Predicate:
     """A compiled expression. `names` lists the fields it reads, including any `X@prev`.
 
-    `features` names the constructs it uses that the first release lacks: `now()`, `unreadable()`, `null` and so on.
+    `features` has the functions that it calls, such as `now()`, and `null` if it compares something with that.
     """
 
     text: str
@@ -239,7 +239,6 @@ class _Compiler:
     def _compile_member(self, node: Member) -> _Typed:
         container, key = self.compile(node.container), node.key
         assert container.declared is not None
-        self.features.add("members")
         if container.kind == "any":
             typed = container.declared
         elif isinstance(key, int):
@@ -327,7 +326,6 @@ class _Compiler:
 
     def _compile_time_arithmetic(self, node: tree.Binary, left: _Typed, right: _Typed) -> _Typed:
         """Move a timestamp by a duration, or subtract two timestamps."""
-        self.features.add("timestamp arithmetic")
         label = f"the result of {node.operator}"
         for side, side_node in ((left, node.left), (right, node.right)):
             if side.kind == "text" and side.constant is not None:
@@ -380,7 +378,6 @@ class _Compiler:
             function, items = "any", self.compile(node.left)
             if not (items.many and node.operator in ("=~", "like")):
                 return _Typed("truth", self._compile_test(node, items), label)
-        self.features.add("list matching")
         item = replace(items, evaluate=ev.lookup(ev.ITEM), label=f"an item of {items.label}", many=False)
         return _Typed("truth", ev.quantify(function == "all", items.evaluate, self._compile_test(node, item)), label)
 
@@ -458,7 +455,6 @@ class _Compiler:
                 return ev.apply_binary(ev.contains_value, subject.evaluate, other.evaluate)
             subject = _narrow(subject, "text" if other.kind == "map" else other.kind)
             if other.kind == "map" and not other.many:
-                self.features.add("members")
                 other = _Typed("text", other.evaluate, f"the keys of {other.label}", many=True)
             if other.kind == "time" and subject.kind == "text" and subject.constant is not None:
                 subject = _Typed("time", ev.constant(self._parse_timestamp(node.left, subject.constant)), subject.label)

@@ -14,11 +14,23 @@ def cgroup_root() -> Path | None:
     return next((path for path in candidates if (path / "cgroup.controllers").exists()), None)
 
 
+def read_cgroups(pid: int | str = "self") -> dict[str, str]:
+    """Return a process's path in each hierarchy, by the hierarchy's controllers. Those of cgroup v2 are "".
+
+    The result is empty if the process is gone, or the kernel has no cgroups.
+    """
+    try:
+        lines = Path(f"/proc/{pid}/cgroup").read_text().splitlines()
+    except OSError:
+        return {}
+    return {controllers: path for _, controllers, path in (line.split(":", 2) for line in lines)}
+
+
 def delegated_cgroup() -> Path | None:
     """Return this process's cgroup, if it may create others beneath it and move processes there."""
     root = cgroup_root()
-    lines = Path("/proc/self/cgroup").read_text().splitlines()
-    own = next((line.removeprefix("0::/") for line in lines if line.startswith("0::/")), None)
-    if root is None or own is None or ".." in Path(own).parts:
+    path = read_cgroups().get("")
+    if root is None or path is None or ".." in Path(path).parts:
         return None
-    return root / own if os.access(root / own, os.W_OK) and os.access(root / own / "cgroup.procs", os.W_OK) else None
+    own = root / path.lstrip("/")
+    return own if os.access(own, os.W_OK) and os.access(own / "cgroup.procs", os.W_OK) else None

@@ -6,10 +6,10 @@ import errno
 import ipaddress
 import os
 import socket
-import time
 from collections.abc import Collection, Sequence
 
 from ...errors import CoveyError
+from ..utilities.polling import Poll
 from . import interfaces
 from .adapter_selection import AUTO, Host, HostAddress, Selection, entry_kind, is_fixed, select_addresses
 
@@ -84,13 +84,12 @@ def _scan_until_settled(adapters: Sequence[str]) -> Selection:
     """Scan, and if nothing matches, wait for IPv6 addresses that have only just been added."""
     if (selection := scan_addresses(adapters)).present:
         return selection
-    deadline = time.monotonic() + DUPLICATE_DETECTION_SECONDS
-    while True:
+    for _ in Poll(0.1, timeout=DUPLICATE_DETECTION_SECONDS):
         unconfirmed = any(address.tentative and not address.value.is_link_local for address in interfaces.addresses())
         selection = scan_addresses(adapters)
-        if selection.present or not unconfirmed or time.monotonic() > deadline:
-            return selection
-        time.sleep(0.1)
+        if selection.present or not unconfirmed:
+            break
+    return selection
 
 
 def _host_addresses(links: Sequence[interfaces.Interface]) -> list[HostAddress]:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Mapping
-from pathlib import Path
 
 from ...errors import Failed, Refused
+from .cgroups import read_cgroups
 
 RESTART_PROPERTIES = "ActiveState,FragmentPath,KillMode,LoadState,NeedDaemonReload"
 
@@ -40,11 +40,7 @@ def show_own_unit(properties: str, timeout: float) -> dict[str, str] | None:
     The result also has `Id`, the unit's name. This function blocks while `systemctl` runs.
     Call it from the process of the DCM, the component that starts the other components.
     """
-    try:
-        cgroups = Path("/proc/self/cgroup").read_text().replace("\n", "/").split("/")
-    except OSError:
-        return None
-    units = [name for name in cgroups if name.endswith(".service")]
+    units = [name for path in read_cgroups().values() for name in path.split("/") if name.endswith(".service")]
     # systemd sets this variable for a unit's processes. The last unit in the path is the innermost.
     if not units or "INVOCATION_ID" not in os.environ:
         return None

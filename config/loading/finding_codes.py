@@ -122,7 +122,7 @@ FINDINGS: dict[str, str] = {
     "cluster.overlap": "Two subnets would overlap. One of them may be in the cluster and not in the file.",
     "cluster.unreachable": "Every network of a node would have priority 0 for a core service. Keep one enabled.",
     "cluster.literal_secret": "A sensitive value is written in the cluster file, whose settings and history every "
-    "local user can read. Write `{file: PATH}`, and store the value in that file on each node, with mode 0600.",
+    "operator can read. Write `{file: PATH}`, and store the value in that file on each node, with mode 0600.",
     "cluster.in_use": "The change would remove a network, response, resource or address range that is still in use.",
     "cluster.other_owner": "The entry belongs to another owner than the file's. `--take-over` changes its owner.",
     "cluster.refused": "The plugin that serves this section rejected the value. The message gives the reason.",
@@ -177,8 +177,6 @@ FINDINGS: dict[str, str] = {
     "keys, or raise it with `covey registry quota SIZE` if the servers have the memory.",
     "doctor.limit": "Something that accumulates has reached 80% of a fixed limit, at which covey refuses to add more. "
     "The hint says how to make room. The code also marks a limit that could not be checked in time.",
-    "doctor.server_outdated": "A registry server runs a release before 0.7.0, and the cluster has forgotten empty "
-    "groups. While that server is the primary, a forgotten name starts again at view and sequence 1. Upgrade it.",
     "doctor.slow_disk": "A registry server's disk takes 100 ms or more to make a write durable. Writes that need this "
     "server take as long, and an election several times as long. Give the state directory a faster or less busy disk.",
     "doctor.server": "A registry server is offline, corrupt or far behind. Another failure may cause quorum loss.",

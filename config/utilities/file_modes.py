@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import shlex
 import stat
+import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple
@@ -116,6 +117,14 @@ def is_repairable_key(path: Path, *, is_generated: bool) -> bool:
         return False
     is_fs_group = stat.S_IMODE(status.st_mode) == 0o660 and bool(directory_mode & stat.S_ISGID)
     return is_generated or is_fs_group
+
+
+def make_output_private() -> None:
+    """Make the file that standard output is redirected to private, unless it already has content, as a log does."""
+    with suppress(OSError):  # The output may have no descriptor, or belong to another user.
+        status = os.fstat(sys.stdout.fileno())
+        if stat.S_ISREG(status.st_mode) and status.st_size == 0:
+            os.fchmod(sys.stdout.fileno(), status.st_mode & stat.S_IRWXU)
 
 
 def read_only_mount_hint(path: str | Path) -> str:

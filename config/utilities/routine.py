@@ -1,8 +1,8 @@
 """Routine traffic: what is sent all the time, whatever users do. It is uninteresting unless it has a *fault*.
 
 A message is routine if its trace is a poll, if the lists below name its method, or if its provider has declared the
-method with `verb(routine=True)`. The lists also cover releases up to 0.8.0, and methods that are routine only in
-some traces. The flight recorder stores routine traffic apart, and `tap`, `top` and the console hide it.
+method with `verb(routine=True)`. The lists also cover methods that are routine only in some traces.
+The flight recorder stores routine traffic apart, and `tap`, `top` and the console hide it.
 
 This layer cannot import the services, so `tests/test_method_lists.py` compares the lists with the handlers.
 """
@@ -48,7 +48,7 @@ _READ_METHODS = {
         *("cluster_status", "contributions", "controller_is_current", "doctor_report", "features", "health", "local"),
         *("network_traffic", "node_assess", "plugins", "drift_report", "settings_status"),
         *("address_ls", "section.conditions.dump", "section.resources.dump", "health_brief"),
-        *("node_show", "whereabouts"),
+        *("node_show", "version", "whereabouts"),
         "reload",  # The drift report asks for its plan.
     ),
     "failover": ("findings", "last_known", "ls", "start_outcomes"),

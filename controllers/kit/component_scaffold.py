@@ -85,7 +85,7 @@ class Service:
         self.options: Options = context.options
         self.node = context.local.node_name
 
-    @covey.verb()
+    @covey.verb(covey.Role.LOOK)
     def greet(self, *, name: str) -> str:
         """Return a greeting from this node."""
         return f"{self.options.greeting}, {name}, from {self.node}"

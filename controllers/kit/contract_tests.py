@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from ...bus.virtual_clock import run_in_real_time
+from ...config.utilities.polling import Poll
 from ...errors import CoveyError, OtherKey, PluginError, Timeout
 from ..api.abilities import Restorable
 from ..api.base import Controller, Node
@@ -258,15 +259,13 @@ async def _check_concurrent_reads(contract: Contract, cls: ClassDescription) -> 
 
 async def _read_when_free(harness: Harness, resource: Mapping[str, Any]) -> None:
     """Read a resource once its abandoned read has returned. Until then, reads fail with a timeout."""
-    deadline = asyncio.get_running_loop().time() + CALL_TIMEOUT_SECONDS
-    while True:
+    async for poll in Poll(0.01, timeout=CALL_TIMEOUT_SECONDS):
         try:
             await harness.read(resource)
             return
         except Timeout:
-            if asyncio.get_running_loop().time() > deadline:
+            if not poll.seconds_left:
                 raise
-            await asyncio.sleep(0.01)
 
 
 # --- checks with side effects ---------------------------------------------------------------------------------

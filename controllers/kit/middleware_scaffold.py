@@ -82,7 +82,7 @@ from covey.testing import HostedNode
 
 
 class Greeter:
-    @covey.verb()
+    @covey.verb(covey.Role.LOOK)
     def greet(self) -> str:
         return "hello"
 

@@ -20,6 +20,7 @@ from typing import Any
 import psutil
 
 from ...bus.virtual_clock import run_in_real_time
+from ...config.utilities.polling import Poll
 from ...errors import CoveyError, Diverged, Failed
 from ..api.base import Node
 from ..api.replication import InstanceStatus, Primary, PrimarySettings
@@ -120,16 +121,14 @@ class Instance:
 
     def wait_until(self, what: str, condition: Callable[[InstanceStatus], object]) -> None:
         """Poll the status until the condition is true."""
-        deadline = time.monotonic() + self.driver.timeout
-        while True:
+        for _ in Poll(0.05, timeout=self.driver.timeout):
             try:
                 seen: object = (status := self.status())
                 if condition(status):
                     return
             except Failed as error:
                 seen = error
-            assert time.monotonic() < deadline, f"{self.name} must {what}, but reports {seen}"
-            time.sleep(0.05)
+        raise AssertionError(f"{self.name} must {what}, but reports {seen}")
 
     def begin_write(self, row: int) -> Future[None]:
         """Write in a thread, since a commit may wait for ever."""

@@ -33,7 +33,7 @@ class Profile(Result, frozen=True):
     single_threaded: bool
     setup_hooks: int = 0
     """The set-up hooks that precede the next discovery. Each may take as long as a discovery."""
-    options_digest: Maybe[str] = UNSET
+    options_digest: str = ""
 
 
 class DiscoveryPage(Result, frozen=True):

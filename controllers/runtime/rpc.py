@@ -155,7 +155,7 @@ class ControllerService:
 
     # --- RPC methods ----------------------------------------------------------------------------------------
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def status(self) -> ControllerStatus:
         """Return the controller's state, classes and failure details."""
         classes = [description.name for description in self._bound.classes] if self._bound else []
@@ -165,12 +165,12 @@ class ControllerService:
         state = "failed" if reason else "running"
         return ControllerStatus(self.name, state, scrub(reason), detail, classes)
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def classes(self) -> list[dict[str, Any]]:
         """Return the controller's class descriptions."""
         return [to_wire(description) for description in self._require_loaded()[0].classes]
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def revision(self, *, cls: str = "") -> str:
         """Return a digest of the code, secrets and description files with which the controller or `cls` was loaded."""
         if cls:
@@ -178,7 +178,7 @@ class ControllerService:
             return self._lifecycle.class_revision(cls) or self._revision
         return self._revision
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def log_level(self, *, level: log_handlers.Level | None = None) -> str:
         """Return the controller's log level, after changing it to `level` if that is given."""
         if level is not None:
@@ -186,7 +186,7 @@ class ControllerService:
             self._log_level = level
         return self._log_level
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def profile(self) -> Profile:
         """Return how to call this controller, and a digest of its options."""
         executor = self._require_loaded()[2]
@@ -195,7 +195,7 @@ class ControllerService:
         setup_hooks = self._lifecycle.pending_setup_hooks
         return Profile(self._discover_deadline, pushes, executor.single_threaded, setup_hooks, self._options_digest)
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def act(self, *, token: int, deadline: float) -> bool:
         """Allow calls for the cluster-scoped classes until `deadline` on the lease clock.
 
@@ -208,7 +208,7 @@ class ControllerService:
             self._inventory.forget_classes(self._cluster_classes)
         return self.acting.may_end_process
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def resign(self, *, deadline: float) -> None:
         """Begin no further call for the cluster-scoped classes, and return once no change and no actor task runs."""
         self._require_loaded()
@@ -216,7 +216,7 @@ class ControllerService:
         await self._lifecycle.stop_actor_tasks()
         await self.acting.wait_until_idle()
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def discover(self, request: Request, *, paged: bool = False) -> DiscoveryPage:
         """Return the resources as `found: [{class, id, key, attributes}]`, with `findings` for discarded values.
 
@@ -256,7 +256,7 @@ class ControllerService:
             self._pages = pages
         return msgspec.structs.replace(next(pages), outstanding=outstanding or UNSET)
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def next_page(self) -> DiscoveryPage:
         """Return the next page of the last paged discovery."""
         page = next(self._pages, None)
@@ -264,7 +264,7 @@ class ControllerService:
             raise Failed("discover: there is no further page")
         return page
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def reports(self, *, wait: Seconds = 0.0) -> PushedReports:
         """Wait for pushed `reports: [{what, class, id, key, attributes}]`. `lost` calls for a discovery.
 
@@ -286,7 +286,7 @@ class ControllerService:
             reread=queue.take_task_change(),
         )
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def read(
         self,
         request: Request,
@@ -317,7 +317,7 @@ class ControllerService:
         violations += self._inventory.find_expired(description, resource, valid)
         return ReportedAttributes(redact_attributes(description, valid), _as_findings(violations))
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def validate(self, request: Request, *, cls: str, items: list[AssignedResource]) -> list[str]:
         """Return why the controller would reject each of these declared resources, or an empty string."""
         description = self._find_class(cls)
@@ -327,13 +327,13 @@ class ControllerService:
         with self._logging_errors():
             return await self._lifecycle.validate(resources, _limit_timeout(VALIDATION_SECONDS, request))
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def can_undefine(self, *, cls: str) -> bool:
         """Return whether the controller implements `undefine` for a class."""
         name = self._find_class(cls).name  # This raises if the controller has not loaded.
         return self._lifecycle.can_undefine(name)
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def set(
         self,
         request: Request,
@@ -349,7 +349,7 @@ class ControllerService:
         resource = self._inventory.resource(description, key, stored)
         return await self._apply_change(request, "set", description, resource, checked)
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def define(
         self, request: Request, *, cls: str, key: dict[str, Any], values: dict[str, Any]
     ) -> ReportedAttributes:
@@ -359,7 +359,7 @@ class ControllerService:
         resource = self._inventory.resource(description, key)
         return await self._apply_change(request, "define", description, resource, checked)
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def undefine(
         self, request: Request, *, cls: str, key: dict[str, Any], stored: dict[str, Any] | None = None
     ) -> ReportedAttributes:
@@ -372,7 +372,7 @@ class ControllerService:
         self._inventory.forget(resource)
         return ReportedAttributes({})
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def save(self, request: Request, *, cls: str, items: list[AssignedResource], point: SavePoint) -> list[str]:
         """Save resources, each with its stored values. Return why that has failed for each, or an empty string."""
         description = self._find_class(cls)
@@ -397,7 +397,7 @@ class ControllerService:
                 failures.append(outcome)
         return failures
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def restore(
         self, request: Request, *, cls: str, key: dict[str, Any], point: SavePoint, stored: dict[str, Any] | None = None
     ) -> ReportedAttributes:
@@ -415,7 +415,7 @@ class ControllerService:
         self._inventory.record_change(description, resource, valid)
         return ReportedAttributes(redact_attributes(description, valid), _as_findings(violations))
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def has_removal_copy(self, request: Request, *, cls: str, items: list[AssignedResource]) -> list[bool | None]:
         """Return for each item whether it has that copy, or null if unknown. The list ends early after a timeout."""
         description = self._find_class(cls)
@@ -424,7 +424,7 @@ class ControllerService:
         outcomes = await self._ask_about_each(request, cls, controller.has_removal_copy, resources)
         return [outcome if isinstance(outcome, bool) else None for outcome in outcomes]
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def preview(
         self,
         request: Request,
@@ -451,7 +451,7 @@ class ControllerService:
         outcomes = await self._ask_about_each(request, cls, controller.preview, resources, proposal)
         return [self._report_preview(description, outcome) for outcome in outcomes]
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def action(
         self,
         request: Request,
@@ -496,17 +496,17 @@ class ControllerService:
         valid, violations = check_result(description, declared, result)
         return ReportedResult(valid, _as_findings(violations), fields_showing_secrets(declared, valid) or UNSET)
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def running(self) -> list[RunningOperation]:
         """List the actions and changes in progress as `{id, class, key, action, seconds}`."""
         return self.operations.running()
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def cancel(self, *, run: str) -> None:
         """Ask a running action to stop."""
         self.operations.cancel(run)
 
-    @verb(role=Role.COMPONENT)
+    @verb(Role.COMPONENT)
     async def drain(self, *, wait: Seconds = 0.0, hold: Seconds = 30.0) -> list[RunningOperation]:
         """Refuse new actions and changes, and return those that are still running after `wait` seconds.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import cached_property, lru_cache
 from typing import Any, Literal, get_args
 
@@ -30,7 +30,7 @@ TypeName = Literal[
 STRUCTURED: tuple[TypeName, ...] = ("map", "record")
 """The types that contain other values. They need format 2."""
 FORMAT_4_TYPES: tuple[TypeName, ...] = ("any", "content")
-"""The types that need format 4. Other nodes receive them as strings: see `for_peer`."""
+"""The types that need format 4."""
 TYPES: tuple[TypeName, ...] = tuple(name for name in get_args(TypeName) if name not in STRUCTURED + FORMAT_4_TYPES)
 """The scalar types of every format."""
 NUMERIC: tuple[TypeName, ...] = ("int32", "uint32", "int64", "uint64", "float32", "float64")
@@ -72,14 +72,11 @@ class Field(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     values: Field | None = None
     """The type of a map's values."""
     counter: bool = False
-    """Whether the value only grows, except for restarts.
-
-    It affects nothing but metrics, so nodes before 0.3.0 may drop it.
-    """
+    """Whether the value only grows, except for restarts."""
     unordered: bool = False
     """Whether the order of a list has no meaning. Its normal form is sorted."""
     real_type: str = ""
-    """Set only by `for_peer`: the type of format 4 for which `type` stands."""
+    """The type of format 4 for which `type` stands, until `restore_types` has replaced that."""
 
     @property
     def type_text(self) -> str:
@@ -116,7 +113,6 @@ class Attribute(Field, frozen=True, kw_only=True, omit_defaults=True):
     deprecated_use: str = ""
     renamed_from: tuple[str, ...] = ()
     replaced_by: tuple[str, ...] = ()
-    """It affects nothing but a warning, so nodes before 0.4.0 may drop it."""
     create_only: bool = False
     """Whether `define` accepts the attribute although it can never be set."""
 
@@ -163,12 +159,9 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     replication: str = ""
     """`synchronous` or `asynchronous` if failover can run the resources as a primary with replicas."""
     is_restorable: bool = False
-    """Whether the controller can save and restore the resources.
-
-    Its code decides this, and nodes before 0.6.0 drop it.
-    """
+    """Whether the controller can save and restore the resources. Its code decides this."""
     is_previewable: bool = False
-    """Whether the controller can preview a change. Its code decides this, and nodes before 0.6.0 drop it."""
+    """Whether the controller can preview a change. Its code decides this."""
     cluster_scoped: bool = False
     """Whether the resources belong to the whole cluster (`scope: cluster`), and not each to one node."""
     settle: float | None = None
@@ -254,55 +247,28 @@ def to_wire(description: ClassDescription) -> dict[str, Any]:
 
 def from_wire(data: Mapping[str, Any]) -> ClassDescription:
     """The inverse of `to_wire`. Raises msgspec.ValidationError."""
-    return msgspec.convert(from_peer(data), ClassDescription)
+    return msgspec.convert(restore_types(data), ClassDescription)
 
 
-def for_peer(data: Mapping[str, Any]) -> dict[str, Any]:
-    """Prepare the result of `to_wire` for another node.
+def restore_types(data: Any) -> Any:
+    """Return a description, or a part of one, with the real type of each field.
 
-    Nodes ignore unknown keys but reject unknown types. So maps and records (new in 0.2.0) and the types of format 4
-    (new in 0.4.0) are labelled as strings.
+    Up to 0.9.0, a node sends maps, records and the types of format 4 labelled as strings, and recordings keep that.
     """
-    result: dict[str, Any] = _replace_types(_convert_fields(data, _hide_type), lambda field: "string")
-    return result
-
-
-def from_peer(data: Mapping[str, Any]) -> dict[str, Any]:
-    """The inverse of `for_peer`. Other data is returned as it is."""
-    restored = _convert_fields(data, _restore_type)
-    result: dict[str, Any] = _replace_types(restored, lambda field: "record" if field.get("fields") else "map")
-    return result
-
-
-def _hide_type(field: dict[str, Any]) -> dict[str, Any]:
-    return field | {"type": "string", "real_type": field["type"]} if field.get("type") in FORMAT_4_TYPES else field
-
-
-def _restore_type(field: dict[str, Any]) -> dict[str, Any]:
-    real_type = field.pop("real_type", "")
-    return field | {"type": real_type} if real_type in FORMAT_4_TYPES else field
-
-
-def _convert_fields(data: Any, convert: Callable[[dict[str, Any]], dict[str, Any]]) -> Any:
-    """Apply a function to a copy of each field, at any depth."""
     if isinstance(data, (list, tuple)):
-        return type(data)(_convert_fields(item, convert) for item in data)
+        return type(data)(map(restore_types, data))
     if not isinstance(data, Mapping):
         return data
     nested = ("attributes", "actions", "arguments", "result", "fields", "values")
-    return convert({name: _convert_fields(value, convert) if name in nested else value for name, value in data.items()})
-
-
-def _replace_types(data: Any, type_of: Callable[[Mapping[str, Any]], str]) -> Any:
-    """Replace the type of each structured attribute, argument and result field."""
-    if isinstance(data, (list, tuple)):
-        return type(data)(_replace_types(item, type_of) for item in data)
-    if not isinstance(data, Mapping):
-        return data
-    if data.get("fields") or data.get("values"):
-        return {**data, "type": type_of(data)}
-    nested_keys = ("attributes", "actions", "arguments", "result")
-    return {name: _replace_types(value, type_of) if name in nested_keys else value for name, value in data.items()}
+    restored = {name: restore_types(value) if name in nested else value for name, value in data.items()}
+    real_type = restored.pop("real_type", "")
+    if restored.get("fields"):
+        restored["type"] = "record"
+    elif restored.get("values"):
+        restored["type"] = "map"
+    elif real_type in FORMAT_4_TYPES:
+        restored["type"] = real_type
+    return restored
 
 
 def resource_id(node: int, key: Mapping[str, Any]) -> str:

@@ -19,7 +19,7 @@ Scope = Annotated[str, one_of("cluster", "node")]
 
 
 class ClassDetails(ClassDescription, frozen=True, kw_only=True, omit_defaults=True):
-    """A class and the nodes that have it. A request with `here` gets no `nodes`, and the types of `for_peer`."""
+    """A class and the nodes that have it. A request with `here` gets no `nodes`."""
 
     nodes: list[int] = []
     scope: Maybe[Scope] = UNSET

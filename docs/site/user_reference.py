@@ -20,7 +20,7 @@ from covey.cli.metrics.series import CLUSTER_METRICS, NODE_METRICS, Metric
 from covey.cli.registry.file_formats import Transaction
 from covey.cli.root import COMMANDS, root
 from covey.components.dcm.move.balance_file import BalanceFile
-from covey.config.conditions import ConditionsFile
+from covey.components.management.alerts.models.conditions import ConditionsFile
 from covey.config.fields.quantities import DURATION_PATTERN, format_seconds
 from covey.config.json_schema import node_schema
 from covey.controllers.builtin.exec.description import ExecFile

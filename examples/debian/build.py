@@ -158,7 +158,7 @@ def write_control_files(tree: Path, values: dict[str, str]) -> None:
     write(tree / "DEBIAN/md5sums", "".join(checksums))
     write(tree / "DEBIAN/conffiles", "".join(f"/{file}\n" for file in files if file.parts[0] == "etc"))
     write(tree / "DEBIAN/control", fill("control", values))
-    for script in ("postinst", "prerm", "postrm"):
+    for script in ("preinst", "postinst", "prerm", "postrm"):
         write(tree / "DEBIAN" / script, fill(script, values), 0o755)
 
 

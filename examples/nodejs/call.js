@@ -12,16 +12,14 @@ const RETRY_MILLISECONDS = 250;
 const TRANSIENT_CODES = new Set(["bus.no_service", "bus.overloaded", "bus.unreachable", "bus.unknown_node"]);
 
 async function call(socket, method, parameters, headers) {
-  const options = { timeout: TIMEOUT_SECONDS, headers }; // A local node before 0.7.0 rejects `headers`.
+  const options = { timeout: TIMEOUT_SECONDS, headers };
   for (let attempt = 1; ; attempt++) {
     await socket.send([method, JSON.stringify(parameters), JSON.stringify(options)]);
     const [status, body] = await socket.receive();
     const reply = JSON.parse(body);
     if (status.toString() === "ok") return reply;
 
-    // A node before 0.7.0 omits the field, and so promises nothing.
-    const mayHaveRun = reply.may_have_run ?? true;
-    if (mayHaveRun) throw new Error(`${reply.code}: ${reply.message} (it may have run)`);
+    if (reply.may_have_run) throw new Error(`${reply.code}: ${reply.message} (it may have run)`);
     if (!TRANSIENT_CODES.has(reply.code) || attempt === MAX_ATTEMPTS) {
       throw new Error(`${reply.code}: ${reply.message} (it did not run)`);
     }

@@ -1,5 +1,4 @@
 // Prints the events of a node, also after either node has restarted.
-// A local node before 0.7.0 rejects the subscription while it starts, which ends this program.
 // Usage: node subscribe.js STATE_DIR TOPIC [NODE]
 
 import { decode } from "@msgpack/msgpack";
@@ -19,8 +18,15 @@ function isRepeat(envelope) {
 }
 
 const bus = new Connection(state);
-bus.on("ready", () => bus.control("subscribe", { topic, node }));
+// With `since`, a restarted node holds the subscription until it knows the applications, instead of refusing it.
+let lastSeenAt = null;
+bus.on("ready", () => {
+  const since = lastSeenAt === null ? 0 : (Date.now() - lastSeenAt + 1) / 1000;
+  lastSeenAt = Date.now();
+  bus.control("subscribe", { topic, node, since });
+});
 bus.on("event", (envelope, body) => {
+  lastSeenAt = Date.now();
   if (isRepeat(envelope)) return;
   const values = envelope.count === 1 ? [decode(body)] : decode(body);
   // Only the last item of a retained event counts.

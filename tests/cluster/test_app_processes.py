@@ -12,11 +12,9 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-import click
 import covey
 import pytest
 from covey.apps.testing import clear_node
-from covey.cli.root import root
 from covey.testing import Cluster, Node
 from support.waiting import TIMEOUT_SECONDS, block_until
 
@@ -294,12 +292,6 @@ def test_a_node_that_has_never_used_a_queue_is_cleared(node: Node) -> None:
         clear_node(bus)
         with pytest.raises(covey.NotFound):
             bus.registry.get("/app/key")
-
-
-def test_a_plugins_run_command_has_precedence(monkeypatch: pytest.MonkeyPatch) -> None:
-    own = click.Command("run")
-    monkeypatch.setattr(root, "_plugins", {"run": own})
-    assert root.get_command(click.Context(root), "run") is own
 
 
 @pytest.mark.extended

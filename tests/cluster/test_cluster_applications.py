@@ -24,10 +24,14 @@ with covey.connect_sync(sys.argv[1]) as bus, bus.lock("shop.report"):
             bus.registry.put(key, 1)
         except covey.Denied as error:
             print(error.hint)
+        try:
+            print(bus.registry.get(key).value)
+        except covey.Denied as error:
+            print(error.hint)
 """
 
 
-def test_a_user_without_a_role_writes_only_the_keys_of_its_application(cluster) -> None:
+def test_a_user_without_a_role_uses_only_the_keys_of_its_application(cluster) -> None:
     first, second = nodes = cluster(2)
     nodes.folder.chmod(0o755)
     file = nodes.folder / "applications.yaml"
@@ -37,5 +41,6 @@ def test_a_user_without_a_role_writes_only_the_keys_of_its_application(cluster) 
     assert applied.code == 0, applied.err
     command = [sys.executable, "-c", PROGRAM, str(second.state)]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert result.stdout == "add '/app/mail/' to `applications.shop.keys` in the cluster file\n", result.stderr
+    hint = "add '/app/mail/' to `applications.shop.keys` in the cluster file"
+    assert result.stdout.splitlines() == ["1", hint, hint], result.stderr
     assert [item["key"] for item in first.call("registry", "ls", prefix="/app/")["items"]] == ["/app/shop/a"]

@@ -36,6 +36,44 @@ def apply(cluster: Cluster, site: dict[str, Any], *options: str) -> Answer:
     return cluster[1].covey("cluster", "apply", str(file), *options, "-o", "json")
 
 
+def test_secrets_stay_private_and_a_private_dump_gives_the_same_modes(tmp_path: Path) -> None:
+    def declare(name: str, **values: str) -> dict[str, Any]:
+        content = {"source": str(tmp_path / name)}
+        return {"class": "File", "values": {"Path": str(tmp_path / f"{name}.out"), "Content": content, **values}}
+
+    def apply_all(*options: str, **entries: Any) -> Answer:
+        file.write_text(json.dumps({"covey": 1, "resources": entries}))
+        return cluster[1].covey("cluster", "apply", str(file), *options)
+
+    def wait_for_modes() -> list[int]:
+        block_until(lambda: all(path.exists() for path in written), "the files")
+        return [path.stat().st_mode & 0o777 for path in written]
+
+    file = tmp_path / "cluster.yaml"
+    written = [tmp_path / f"{name}.out" for name in ("key", "password", "motd")]
+    covey.write_atomic(tmp_path / "key", b"-----BEGIN PRIVATE KEY-----", mode=0o600)
+    covey.write_atomic(tmp_path / "password", b"same", mode=0o600)
+    covey.write_atomic(tmp_path / "motd", b"same", mode=0o644)
+    entries = {"key": declare("key"), "password": declare("password", Mode="0640"), "motd": declare("motd")}
+    with running_cluster(1) as cluster:
+        refused = apply_all("--plan", password=declare("password"))
+        assert refused.code == 10 and "password needs a Mode" in refused.err
+        assert apply_all(**entries).code == 0
+        assert wait_for_modes() == [0o600, 0o640, 0o644]
+        (tmp_path / "motd").chmod(0o600)
+        assert apply_all(**entries).code == 0, "an unchanged declaration needs no Mode"
+
+        dump = cluster[1].covey("cluster", "dump", "--files", str(tmp_path / "dump"))
+        assert {path.stat().st_mode & 0o077 for path in (tmp_path / "dump", *tmp_path.glob("dump/*"))} == {0}
+        assert {path.name for path in cluster[1].state.iterdir() if path.stat().st_mode & 0o077} == {"run"}
+    for path in written:
+        path.unlink()
+    file.write_text(dump.out)
+    with running_cluster(1) as cluster:
+        assert cluster[1].covey("cluster", "apply", str(file)).code == 0
+        assert wait_for_modes() == [0o600, 0o640, 0o644]
+
+
 def test_a_template_follows_its_inputs_and_keeps_its_secret(tmp_path: Path) -> None:
     def declare(template: str) -> dict[str, Any]:
         values = {"Path": str(paths[0]), "Template": template, "Variables": {"password": {"file": str(secret)}}}

@@ -200,8 +200,8 @@ def test_roles_txt_lists_exactly_the_non_admin_methods(lab: Lab) -> None:
         found.add((f"{service}.{method['verb']}", method["role"], " ".join(method["arguments"].get("properties", ()))))
     lines = Path(__file__).with_name("roles.txt").read_text().splitlines()
     rows = [[cell.strip() for cell in line.split("|")] for line in lines if not line.startswith("#")]
-    assert {(name, role, arguments) for name, role, _, arguments in rows} == found
-    assert {use for row in rows for use in row[2].split()} == HARMLESS_USES.keys() | CHECKED_USES.keys()
+    assert {(name, role, arguments) for name, role, _, _, arguments in rows} == found
+    assert {use for row in rows for use in row[3].split()} == HARMLESS_USES.keys() | CHECKED_USES.keys()
     assert set(CHECKED_USES.values()) <= globals().keys()
 
 
@@ -256,6 +256,9 @@ def test_a_key_that_was_not_discovered_reaches_no_command(lab: Lab, user: str) -
     errors = lab.errors(user, *calls)
     assert not marker.exists()
     assert lab.touched() == []
+    if user == VISITOR:
+        assert set(errors) == {"bus.denied"}
+        return
     assert set(errors) == {"resource.not_found"}
     direct, shown, local = lab.call(
         user,

@@ -217,7 +217,7 @@ def test_a_bundle_has_what_can_be_reached_and_no_planted_value(nodes: Callable[.
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
-def test_a_user_without_a_role_gets_status_and_traffic_but_no_logs(reusable: Callable[[int, str], Cluster]) -> None:
+def test_a_user_without_a_role_gets_status_but_no_traffic_or_logs(reusable: Callable[[int, str], Cluster]) -> None:
     node = reusable(1, "inline")[1]
     node.state.parent.chmod(0o711)
     directory = node.state.with_name("nobody")
@@ -228,6 +228,6 @@ def test_a_user_without_a_role_gets_status_and_traffic_but_no_logs(reusable: Cal
     subprocess.run(command, env=node.environment, check=True)
     bundle = OpenedBundle(directory / "out.tar.gz")
     assert bundle["cluster/cluster-status.json"]["data"]["quorate"]
-    assert any(not each.is_metadata for each in bundle.messages())
+    assert "bus.denied" in bundle.missing["traffic.pcapng, node 1"]
     assert "bus.denied" in bundle.missing["cluster/cluster-file.json"]
     assert "Permission denied" in bundle.missing["nodes/1/node-log.json"]

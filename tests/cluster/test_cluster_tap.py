@@ -166,7 +166,7 @@ async def test_an_orders_trace_leads_to_its_failed_job_among_others(lab: Cluster
 
 
 @pytest.mark.parametrize("last", [0.0, 60.0])
-async def test_payload_topics_limit_bodies_and_need_the_admin_role(lab: Cluster, last: float) -> None:
+async def test_payload_topics_limit_bodies(lab: Cluster, last: float) -> None:
     options = {"filter": f'topic =~ "limit{last:.0f}.*"', "payload_topics": [f"limit{last:.0f}.a"], "last": last}
 
     async def bodies(reader: covey.Client, *, payload: bool) -> dict[str, bool]:
@@ -182,11 +182,10 @@ async def test_payload_topics_limit_bodies_and_need_the_admin_role(lab: Cluster,
         await broker.tap_detach(tap=tap)
         return {record.topic[-1]: record.body is not None for record in records}
 
-    async with covey.connect(lab[1].state) as admin, covey.connect(lab[1].state, read_only=True) as guest:
+    async with covey.connect(lab[1].state) as admin, covey.connect(lab[1].state, read_only=True) as reader:
         assert await bodies(admin, payload=True) == {"a": True, "b": False}
-        assert await bodies(guest, payload=False) == {"a": False, "b": False}
-        with pytest.raises(covey.Denied):
-            await bodies(guest, payload=True)
+        assert await bodies(reader, payload=False) == {"a": False, "b": False}
+        assert await bodies(reader, payload=True) == {"a": True, "b": False}
 
 
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGKILL])

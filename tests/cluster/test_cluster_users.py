@@ -30,7 +30,7 @@ def call_as_user(node: Node, *calls: tuple[str, str, dict[str, Any]], uid: int =
     return call_as(uid, node.state, *calls)
 
 
-def test_a_user_without_a_role_can_read_but_not_write(reusable: ReusableCluster) -> None:
+def test_a_user_without_a_role_can_neither_read_nor_write_keys(reusable: ReusableCluster) -> None:
     node = reusable(1, "inline")[1]
     assert node.covey("registry", "put", "/app/users", "before").code == 0
     listed, refused, read, offline, prepare = call_as_user(
@@ -41,10 +41,10 @@ def test_a_user_without_a_role_can_read_but_not_write(reusable: ReusableCluster)
         ("dcm", "node_offline", {}),
         ("dcm", "node_prepare", {}),
     )
-    assert any(item["key"] == "/app/users" for item in listed["result"]["items"])
+    assert listed["error"] == read["error"] == "bus.denied"
     assert refused["error"] == "bus.denied"
     assert "you have look" in refused["message"]
-    assert read["result"]["value"] == "before"
+    assert node.call("registry", "get", key="/app/users")["value"] == "before"
     assert offline["error"] == "bus.denied"
     assert prepare["error"] == "bus.denied"
 

@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from covey.cli.lab import processes
 from covey.components.dcm.storage.lock import StateLock
@@ -79,9 +80,9 @@ def test_lab_commands_work_from_up_to_down(lab: Lab) -> None:
     assert (watched.returncode, lab.pids()) == (0, first), "previously started nodes keep running"
 
     assert lab.lab("pause", "2")["pid"] == first["n2"]
-    block_until(lambda: processes.read_process(first["n2"]).state == "T", "the signal to be delivered")
+    block_until(lambda: psutil.Process(first["n2"]).status() == psutil.STATUS_STOPPED, "the signal to be delivered")
     assert lab.lab("resume", "2")["pid"] == first["n2"]
-    assert processes.read_process(first["n2"]).state in "SRD"
+    assert psutil.Process(first["n2"]).status() in ("sleeping", "running", "disk-sleep")
 
     cut = lab.lab("cut", "1", "2", "--one-way")
     assert (cut["from_name"], cut["to_name"], cut["networks"]) == ("n1", "n2", ["default"])
@@ -178,7 +179,9 @@ def test_ctrl_c_stops_a_foreground_lab(lab: Lab) -> None:
         os.kill(watched.pid, signal.SIGINT)
         watched.communicate(timeout=TIMEOUT_SECONDS)
     assert watched.returncode == 0
-    assert not [process for process in members if processes.read_process(process.pid) == process]
+    for process in members:
+        with suppress(psutil.NoSuchProcess):
+            assert process.handle.status() == psutil.STATUS_ZOMBIE
     assert lab.pids() == {"n1": None}
 
 

@@ -348,7 +348,7 @@ def test_attempts_do_not_share_what_the_import_has_opened(node, tmp_path):
 UNSHAREABLE = """
 import os, sqlite3
 from concurrent.futures import ThreadPoolExecutor
-from covey.components.client.job_server.import_state import Baseline
+from covey.components.client.queues.isolation.import_state import Baseline
 
 baseline = Baseline()
 pipe = os.pipe()

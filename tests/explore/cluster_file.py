@@ -69,7 +69,7 @@ def initial_file(site: Site, webhook_url: str) -> Document:
             "mail": {"resources": [_unit("relay")], "monitor": "5s", "fence": fence},
         },
         "backups": {"nightly": {"directory": str(site.folder / "backups"), "every": "40s", "keep": 3}},
-        "applications": {"till": {"users": [USER], "keys": ["/app/till/"]}},
+        "applications": {"till": {"users": [USER], "keys": ["/app/till/"], "queues": ["till.*"], "topics": ["till.*"]}},
         "conditions": {
             "hot": {"class": "Sensor", "event": "Level > 80", "responses": ["pager"]},
             "warm": {"class": "Sensor", "event": "Level > 50", "severity": "info"},
@@ -311,8 +311,9 @@ for _name in ("page", "upstreams"):
 
 @_edit(
     "applications",
-    moved={"keys": ["/app/stock/"]},
-    wider={"keys": ["/app/till/", "/app/stock/"]},
+    moved={"keys": ["/app/stock/"], "queues": ["stock.*"], "topics": ["stock.*"]},
+    wider={"keys": ["/app/till/", "/app/stock/"], "queues": ["*"], "topics": ["till.*", "stock.*"]},
+    narrower={"keys": ["/app/till"], "queues": [], "topics": []},
     everything={"keys": ["/app/"]},
     misspelt={"users": ["nobdy"]},
 )

@@ -39,7 +39,7 @@ suite_minimum() {
     command "$PYTHON" tests/support/minimum_versions.py >"$directory/required.txt"
     command "$PYTHON" tests/support/minimum_versions.py top etcd otel postgresql web dev >"$directory/extras.txt"
     "${install[@]}" -r "$directory/required.txt" pytest pytest-xdist anyio hypothesis jsonschema cryptography watchfiles redis
-    "${install[@]}" --no-build-isolation -c "$directory/required.txt" --editable '.[etcd,metrics,otel,postgresql,web]'
+    "${install[@]}" --no-build-isolation -c "$directory/required.txt" --editable '.[etcd,otel,postgresql,web]'
     "$directory/bin/pytest" -q -n "${WORKERS:-auto}" --ignore-glob='tests/unit/cli/test_cli_top*.py' \
         --ignore=tests/unit/controllers/test_kit_types.py \
         -k 'not a_changed_password_file and not a_rollback_of_an_etcd_with_passwords' \
@@ -78,7 +78,7 @@ suite_celery() {
     COVEY_QUEUE_SEED=$SEED pytest -v --tb=short tests/cluster/test_celery_faults.py
 }
 
-## Upgrades under load from each release, and the examples of their manuals (the git history; WORKERS=, OPTIONS=)
+## Stopped upgrades from each release; upgrades under load from the previous one, and its manual's examples (the git history; WORKERS=, OPTIONS=)
 suite_upgrade() {
     install_releases $RELEASES
     pytest -v -n "${WORKERS:-2}" --suite=long tests/upgrade "${options[@]}"
@@ -130,9 +130,9 @@ suite_scale() {
 
 # Each worker runs a cluster of its own, which needs two cores. DURATION is the seconds of heavy traffic in each case.
 # CASES selects cases as pytest's -k does, as in CASES="heavy and far-lossy". With RELEASE, the nodes run that commit.
-## Floods across a slow line (root, the git history, an idle host; DURATION=, CASES=, WORKERS=, RELEASE=; 45 minutes)
+## Floods across a slow line (root, an idle host; DURATION=, CASES=, WORKERS=, RELEASE=; 45 minutes)
 suite_network() {
-    install_releases 27fcddd ${RELEASE:-}
+    install_releases ${RELEASE:-}
     COVEY_NETWORK_SECONDS=${DURATION:-} COVEY_NETWORK_RELEASE=${RELEASE:-} \
         pytest -v --tb=short -n "${WORKERS:-1}" tests/netns/test_slow_line_*.py -k "${CASES:-}"
 }

@@ -79,15 +79,15 @@ def restart_findings(host: DebianHost) -> list[Any]:
     return [finding for finding in query(host, "doctor") if "covey node restart" in finding["hint"]]
 
 
-def build_next_version(package: Path, directory: Path) -> None:
-    """Repack the package as a later version."""
-    tree = directory.with_name("tree")
+def repack(package: Path, directory: Path, version: str) -> None:
+    """Repack the package as another version, into a file that is named after the directory."""
+    tree = directory.with_suffix(".tree")
     subprocess.run(["dpkg-deb", "--raw-extract", package, tree], check=True)
     (module,) = tree.glob("usr/lib/covey/environment/lib/*/site-packages/covey/__init__.py")
     for path in (module, tree / "DEBIAN/control", tree / "DEBIAN/postinst"):
-        path.write_text(path.read_text().replace(VERSION, NEXT_VERSION))
+        path.write_text(path.read_text().replace(VERSION, version))
     directory.mkdir()
-    subprocess.run(["dpkg-deb", "-Znone", "--build", tree, directory / "covey_next.deb"], check=True)
+    subprocess.run(["dpkg-deb", "-Znone", "--build", tree, directory / f"covey_{directory.name}.deb"], check=True)
 
 
 @pytest.fixture(scope="module")
@@ -111,10 +111,11 @@ def hosts(tmp_path_factory: pytest.TempPathFactory, wheels: Path) -> Iterator[Ho
     create_root(DEBIAN_ROOT)
     package = built_package()
     directory = tmp_path_factory.mktemp("files")
-    build_next_version(package, directory / "next")
+    repack(package, directory / "next", NEXT_VERSION)
+    repack(package, directory / "outdated", "0.8.0")
     (directory / "receiver.py").write_text(RECEIVER)
     shutil.copytree(ROOT / "examples/controller-loadavg", directory / "covey-loadavg")
-    files = [package, wheels, *(directory / name for name in ("next", "receiver.py", "covey-loadavg"))]
+    files = [package, wheels, *(directory / name for name in ("next", "outdated", "receiver.py", "covey-loadavg"))]
     with debian_hosts(DEBIAN_ROOT, files) as booted:
         use_wheels(booted)
         on_all(booted, "echo 10.0.0.1 alerts.example.org >> /etc/hosts; find /etc /lib/ /usr -xdev | sort > before")
@@ -311,6 +312,22 @@ def test_an_invalid_node_file_or_the_policy_prevents_the_restart(hosts: Hosts) -
     assert "policy-rc.d forbids" in output
     assert main_pid(host, "covey") == daemon
     assert (host.files / runtime_of(host, daemon).lstrip("/") / "bin/covey").exists()
+
+
+def test_an_upgrade_is_refused_while_an_outdated_node_runs(hosts: Hosts) -> None:
+    _, host, _ = owner_first(hosts)
+    host.run("systemctl stop covey; dpkg --install outdated/covey_outdated.deb; systemctl start covey")
+    wait_for(lambda: (query(host, "cluster status") or {}).get("node_state") == "offline", "the node to be turned away")
+    daemon = main_pid(host, "covey")
+    code, output = host.attempt(f"{UPGRADE} 2>&1")
+    assert code and "'systemctl stop covey' on all nodes" in output
+    assert host.run("dpkg-query --show --showformat='${db:Status-Status} ${Version}' covey").startswith(
+        "installed 0.8.0"
+    )
+    assert main_pid(host, "covey") == daemon
+
+    host.run(f"systemctl stop covey; {UPGRADE}; systemctl start covey; covey node online --wait")
+    wait_for_cluster(host)
 
 
 def test_removal_hands_the_service_over_and_keeps_the_state(hosts: Hosts) -> None:

@@ -45,9 +45,6 @@ Load = Callable[[Traffic], Awaitable[None]]
 HEAVY_SECONDS = float(os.environ.get("COVEY_NETWORK_SECONDS") or 300)
 BRIEF_SECONDS = min(HEAVY_SECONDS, 40)
 
-UNPACED_RELEASE = "27fcddd"
-"""0.5.0 is the last release whose links send everything in order."""
-
 MAX_LINE_BYTES_PER_DATA_BYTE = 1.5
 
 LOADS = (
@@ -77,15 +74,11 @@ OWN_ERRORS_OF_OVERLOAD = {
 on_either_site = pytest.mark.parametrize("primary", [NEAR, FAR], ids=["near", "far"])
 
 
-def python_of(release: str) -> str:
-    return f"{sys.prefix}/release-{release}/bin/python"
-
-
 @pytest.fixture
 def pythons() -> dict[int, str]:
     """The nodes' interpreters, if the cases are to run against a release."""
     if release := os.environ.get("COVEY_NETWORK_RELEASE"):
-        return dict.fromkeys((1, 2, 3), python_of(release))
+        return dict.fromkeys((1, 2, 3), f"{sys.prefix}/release-{release}/bin/python")
     return {}
 
 
@@ -227,15 +220,3 @@ def test_a_flood_of_the_local_broker_costs_nothing(primary: int, pythons: dict[i
         loads = (Traffic.local_events, Traffic.local_calls, Traffic.local_sends)
         asyncio.run(run_traffic(stakes, [traffic], [([load], BRIEF_SECONDS / 2) for load in loads]))
     assert_only_overload([traffic])
-
-
-@on_either_site
-def test_a_link_to_an_old_node_carries_what_fits(primary: int) -> None:
-    with cluster_with_stakes(LAN, {FAR: python_of(UNPACED_RELEASE)}, primary) as stakes:
-        traffics = both_directions(stakes, LAN.bytes_per_second / 10)
-        for traffic in traffics:
-            asyncio.run(exchange_largest_messages(traffic))
-        loads = (Traffic.small_events, Traffic.large_events, Traffic.taps, Traffic.watches, Traffic.backups)
-        asyncio.run(run_traffic(stakes, traffics, [([load], BRIEF_SECONDS / 10) for load in loads]))
-        for traffic in traffics:
-            assert_no_errors(traffic)

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import covey
 import pytest
-from covey.components.interfaces.failover import VERSION, State
+from covey.components.interfaces.failover import State
 from covey.components.management.alerts.health.listings import service_listing
 from covey.components.management.failover.component.commands import outcomes
 from covey.components.management.failover.component.explanations import explain
@@ -39,7 +39,6 @@ class LongLeaseWorld(World):
         self.definition = replace(self.definition, lease=LEASE_SECONDS)
         self.stormy = stormy
         self.relies_on_fencing = False  # Nobody can fence a host whose name is taken, or whose claim is forgotten.
-        self.version = VERSION
         self.faults = FAULTS
         self.backup = (self.state, self.lock)
         self.commands: dict[str, tuple[Callable[[Situation], bool], Callable[[], bool]]] = {}

@@ -86,10 +86,10 @@ def test_an_unreadable_probe_makes_a_standby_unfit_and_leaves_a_witness_alone() 
     assert observe(world, 10) == [] and not world.situation().unfit("n1")
 
 
-@pytest.mark.parametrize(("prepared", "version", "stops_at"), [(True, 3, 0), (False, 3, 1), (False, 2, 0)])
-def test_an_owner_serves_until_its_successor_is_prepared_but_not_for_long(prepared, version, stops_at) -> None:
+@pytest.mark.parametrize(("prepared", "stops_at"), [(True, 0), (False, 1)])
+def test_an_owner_serves_until_its_successor_is_prepared_but_not_for_long(prepared, stops_at) -> None:
     running = Status("running", WEB.fingerprint)
-    members = {"n1": Member({"web": Status("stopped", WEB.fingerprint, prepared=prepared)}, version=version)}
+    members = {"n1": Member({"web": Status("stopped", WEB.fingerprint, prepared=prepared)})}
     state = State("n2", 7, WEB.fingerprint, active=True, target="n1", resources=WEB.resources)
     situation, owner = Situation("web", WEB, state, members, "n2"), ServiceMachine("n2")
     assert [owner.decide(now, situation, running, 7).mode for now in (0, 1)].index("stop") == stops_at

@@ -85,17 +85,10 @@ def test_the_messages_of_empty_groups_are_bounded_also_after_a_takeover() -> Non
     assert kept_groups(cluster) == {"a"}
 
 
-def test_a_full_cluster_makes_room_at_once_when_all_nodes_support_that() -> None:
+def test_a_full_cluster_makes_room_at_once() -> None:
     cluster = start(max_groups=2)
-    cluster.supports_forgetting = False
     use(cluster, "older")
     use(cluster, "newer")
-    cluster.world.run(15.0)
-    with pytest.raises(errors.Refused) as refusal:
-        call(cluster, JoinGroup("a", "p"))
-    assert "upgrade" in refusal.value.hint
-    cluster.supports_forgetting = True
-    cluster.world.run(15.0)
     call(cluster, JoinGroup("a", "p"))
     cluster.world.run(0.1)
     assert kept_groups(cluster) == {"newer", "a"}

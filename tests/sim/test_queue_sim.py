@@ -128,7 +128,6 @@ class PollingWorld(World):
         while True:
             await asyncio.sleep(self.random.uniform(0, delay))
             if dispatcher := self.dispatchers.get(self.random.randrange(2)):
-                dispatcher.makes_offers = True
                 with suppress(covey.NoQuorum, covey.Refused):
                     result = await call(dispatcher)
                     if self.random.random() >= self.loss:

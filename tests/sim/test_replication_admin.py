@@ -272,17 +272,6 @@ def test_a_restart_that_loses_its_lock_starts_a_replica():
     assert (primary(world), world.hosts["n1"].database.starts_as_primary) == ("n1", 0)
 
 
-def test_nothing_new_is_stored_while_a_node_is_older():
-    world = World(0, 3)
-    world.hosts["n3"].version = 3
-    wait(world, lambda: world.is_redundant)
-    world.run(12)
-    restart(world)
-    assert (world.roster.confirmed, world.roster.shutdown) == ({}, None)
-    world.hosts["n3"].version = 4
-    wait(world, lambda: world.roster.confirmed.keys() == world.hosts.keys())
-
-
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_a_guard_without_its_daemon_promotes_again_only_if_no_other_copy_could_serve(nodes):
     world = redundant(nodes)

@@ -13,7 +13,6 @@ from typing import Any
 import msgspec
 from covey.bus.machine import Address, Effect, Message, Publish, Received, Send
 from covey.bus.sim.simulation import Birth, Link, Occurrence, Operation, World
-from covey.components.groups.forgetting import CHECK_SUPPORT
 from covey.components.groups.machine import SYNCED, GroupsMachine
 from covey.components.groups.messages import (
     Announce,
@@ -23,7 +22,6 @@ from covey.components.groups.messages import (
     Event,
     FetchResponse,
     Member,
-    SupportChecked,
     VoteRules,
 )
 from covey.components.groups.requests import AwaitVote, Broadcast, CastVote, Expel, JoinGroup, Poll, ProposeVote
@@ -265,7 +263,6 @@ class Cluster:
         self.streams: dict[tuple[str, int], list[str]] = {}
         self.members: list[SimulatedMember] = []
         self.sessions = 0
-        self.supports_forgetting = True
         self.view = ViewChanged((0, 0), ())
         self.connected: set[int] = set()
         self.machine_class = machine_class
@@ -378,10 +375,8 @@ class Cluster:
         self.publish_state(node)
 
     def on_notify(self, occurrence: Occurrence) -> None:
-        """Like the service, check the releases, and report the members that disconnected during a restart."""
+        """Like the service, report the members that disconnected during a restart."""
         node = occurrence.node
-        if occurrence.what == CHECK_SUPPORT:
-            self.world.feed(node, "groups", SupportChecked(self.supports_forgetting))
         if occurrence.what == SYNCED and "groups" in self.world.nodes[node].machines:
             alive = {member.name for member in self.members if member.node == node and member.alive}
             for name in sorted(self.world.machine(node, "groups").local_members() - alive):

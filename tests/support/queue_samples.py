@@ -7,7 +7,8 @@ from typing import Any
 
 def queue_stats(name: str, **changes: Any) -> dict[str, Any]:
     counts = {"ready": 7, "delayed": 0, "running": 2, "failed": 1, "done": 4}
-    return {"name": name, **counts, "oldest_seconds": 90.0, "workers": 3, "bytes": 500} | changes
+    progress = {"stalled_seconds": 0.0, "completed_total": 4, "failed_total": 1, "failing": 0}
+    return {"name": name, **counts, **progress, "oldest_seconds": 90.0, "workers": 3, "bytes": 500} | changes
 
 
 def stats(*queues: dict[str, Any], **changes: Any) -> dict[str, Any]:

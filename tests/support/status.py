@@ -68,7 +68,9 @@ def service_status(name: str, state: str, **fields: Any) -> dict[str, Any]:
     """Return a service as `failover.ls` lists it."""
     placement = {"node": None, "reason": "", "paused": False, "failures": 0, "token": None, "nodes": []}
     definition = {"resources": [{"class": "Unit", "key": name}], "lease_s": 10.0, "stop_timeout_s": 5.0}
-    return {"name": name, "state": state} | placement | definition | fields
+    progress = {"enabled": True, "paused_for": None, "pending_restart": [], "stalled": False, "pending_fencing": ""}
+    events = {"moved": "", "moved_at": None, "recovered": "", "recovered_at": None}
+    return {"name": name, "state": state} | placement | definition | progress | events | fields
 
 
 def registry_keys(*keys: str) -> dict[str, Any]:

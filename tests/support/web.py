@@ -125,14 +125,14 @@ class Console:
         return str(self.ready["url"])
 
     @property
-    def guest_url(self) -> str:
-        return self.url.partition("?")[0]
+    def url_without_token(self) -> str:
+        return self.url.partition("#")[0]
 
     @contextmanager
     def open(
         self,
         path: str,
-        token: bool = False,
+        token: bool = True,
         headers: dict[str, str] | None = None,
         tls: ssl.SSLContext | None = None,
         method: str = "GET",

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from covey.components.interfaces.rollouts import ROLLOUT_STATES
-from covey.config.built_in_conditions import DEFINITIONS
+from covey.components.management.alerts.models.built_in_conditions import DEFINITIONS
 
 PAGE = (Path(__file__).parents[2] / "docs/operate/on-call.md").read_text()
 SECTIONS = dict(re.findall(r"^### ([^\n]+)\n(.*?)(?=^#|\Z)", PAGE, re.MULTILINE | re.DOTALL))

@@ -1,9 +1,10 @@
 """Write the files that the files test_released_*.py open. Run it with the interpreter of a release:
 
-    PYTHONPATH=tests .venv/release-c72329d/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/c72329d
+    PYTHONPATH=tests .venv/release-bf9d47b/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/bf9d47b
 
-It needs etcd, PostgreSQL, and pytest in that environment. The nodes have generated identities and no controllers for
-hardware, so that no host data is stored. Their keys, passwords and secrets are throwaway values that protect nothing.
+It needs etcd and PostgreSQL, and pytest and Celery in that environment. make_journal_fixtures.py and
+make_removal_fixtures.py are run separately. The nodes have generated identities and no controllers for hardware, so
+that no host data is stored. Their keys, passwords and secrets are throwaway values that protect nothing.
 """
 
 from __future__ import annotations
@@ -29,8 +30,9 @@ from support.nodes.backup_package import KEY, SECOND
 from support.registry.etcd import running_etcd
 from upgrade.make_actor_fixtures import record_actor_state
 from upgrade.make_blocked_fixtures import record_blocked_service
+from upgrade.make_celery_fixtures import record_celery
 from upgrade.make_declared_fixtures import record_declared_state
-from upgrade.make_queue_fixtures import record_queues
+from upgrade.make_queue_fixtures import record_offer, record_queues
 from upgrade.make_replicated_fixtures import record_replicated_service
 from upgrade.make_retained_fixtures import record_retained_events
 from upgrade.make_rollback_fixtures import record_rollback
@@ -254,6 +256,8 @@ if __name__ == "__main__":
     record_actor_state(directory / "actor")
     record_rollback(directory / "rollback")
     record_queues(directory / "queues")
+    record_offer(directory / "queues" / "offer.json")
+    record_celery(directory / "celery.backup")
     record_retained_events(directory / "retained")
     record_replicated_service(directory / "replicated")
     record_blocked_service(directory / "blocked.json")

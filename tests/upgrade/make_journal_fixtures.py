@@ -36,7 +36,9 @@ def record(tests, text, is_guarded, faults):
 
 
 if __name__ == "__main__":
-    sys.path.insert(0, str(next(Path(sys.argv[1]).glob("tests/unit/components/*/test_declared_convergence.py")).parent))
+    sys.path.insert(
+        0, str(next(Path(sys.argv[1]).glob("tests/unit/components/**/test_declared_convergence.py")).parent)
+    )
     module = import_module("test_declared_convergence")
     lines = [json.dumps(snapshot) for case in CASES for snapshot in record(module, *case)]
     print("[\n" + ",\n".join(lines) + "\n]")

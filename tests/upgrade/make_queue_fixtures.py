@@ -1,13 +1,15 @@
-"""Record a node that has a job in each state, with headers, and a durable event. See make_fixtures.py."""
+"""Record a node that has a job in each state, with headers, a durable event, and an offer. See make_fixtures.py."""
 
 from __future__ import annotations
 
 import shutil
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
 import covey
-from covey.testing import Cluster, Node
+from covey.testing import Cluster, Node, running_cluster
 from upgrade.recording import archive_stopped_node, check_anonymous, record_keys, run, write_json, write_node_file
 
 QUEUE = "shop.mail"
@@ -78,3 +80,18 @@ def record_queues(target: Path) -> None:
         shutil.copy(node.file, target)
         check_anonymous(node, *target.iterdir())
         archive_stopped_node(node, target / "state.tar.gz")
+
+
+def record_offer(file: Path) -> None:
+    """Save the first value of a job that is put while an idle worker waits. The next value follows in milliseconds."""
+    with running_cluster() as (node,), covey.connect_sync(node.state) as bus, ThreadPoolExecutor(1) as thread:
+        bus.queue(QUEUE).put("enables the queues", delay=YEAR_SECONDS, id="delayed")
+        with bus.registry.watch(f"/queues/jobs/{QUEUE}/") as changes:
+            next(changes)  # The watch has begun once it has yielded the present state.
+            bus.call("covey-queue", "exchange", queue=QUEUE, worker=WORKER, sequence=1, take=1)
+            thread.submit(bus.call, "covey-queue", "wait_ready", queue=QUEUE, worker=WORKER, wait=5)
+            time.sleep(2)  # Nothing shows that the poll has arrived.
+            bus.queue(QUEUE).put({"to": "grüße, 世界"}, id="offered", attempts=1)
+            offer = next(change.value for change in changes if change.key.endswith("/offered"))
+    assert offer["state"] == "running", offer
+    write_json(file, offer)

@@ -1,7 +1,7 @@
 """Record a node at each point of the removals and restorations of a restorable resource. Run it with a release:
 
-    PYTHONPATH=tests .venv/release-c72329d/bin/python tests/upgrade/make_removal_fixtures.py \\
-        tests/upgrade/fixtures/c72329d/removals.tar.xz
+    PYTHONPATH=tests .venv/release-bf9d47b/bin/python tests/upgrade/make_removal_fixtures.py \\
+        tests/upgrade/fixtures/bf9d47b/removals.tar.xz
 
 Each story happens to the box `shop` of both classes in boxes.py, while a client writes to it. An *image* is what a
 crash would leave: the state directory with the journal and the registry, and the controllers' boxes and copies. The
@@ -24,7 +24,7 @@ from unittest.mock import patch
 
 import msgspec
 from covey.components.daemon.process.test_harness import Clock, HostedNode
-from covey.components.declared.node.journal import Journal
+from covey.components.management.declared.node.execution.journal import Journal
 from upgrade.boxes import CLASSES, Box, Fault, LocalBoxes, Store, cluster_file, install, running_node
 from upgrade.recording import without_owner
 

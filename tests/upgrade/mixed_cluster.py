@@ -5,9 +5,9 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import chdir, closing, contextmanager
 
-from covey.testing import Cluster, Node
+from covey.testing import Cluster, Node, fork_server_for
 from upgrade.releases import RELEASES
 
 CURRENT = "current"
@@ -29,6 +29,15 @@ def nodes_of(*versions: str, isolation: str, hardware: bool = False) -> Iterator
             yield cluster
         finally:
             cluster.show()
+
+
+@contextmanager
+def working_in(cluster: Cluster) -> Iterator[None]:
+    """Change to the cluster's directory, which the daemons that are not forked then inherit."""
+    for command in ("lab", "status"):  # The parents of forked commands outlive that directory, so start both first.
+        fork_server_for([command])
+    with chdir(cluster.folder):
+        yield
 
 
 def run_released(release: str, node: Node, *words: str) -> subprocess.CompletedProcess[str]:

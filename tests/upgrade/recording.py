@@ -99,7 +99,7 @@ def recording_guard_protocol(node: Node, target: Path) -> Iterator[None]:
                 writer.write(line)
 
     async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        command = (sys.executable, "-P", "-m", "covey.components.failover.guard", guard_directory)
+        command = (sys.executable, "-P", "-m", "covey.components.management.failover.guard", guard_directory)
         await (await asyncio.create_subprocess_exec(*command, env=node.environment)).wait()
         while not (guard_directory / "sock").exists():  # noqa: ASYNC110
             await asyncio.sleep(0.05)

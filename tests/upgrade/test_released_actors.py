@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import zlib
-from contextlib import chdir, closing
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -20,7 +20,8 @@ from covey.testing import Cluster
 from support.failover.flags import kill_guard
 from support.nodes.backup_package import SECOND, put_backup
 from support.waiting import block_until
-from upgrade.releases import FIXTURES, RELEASES, V0_6, since
+from upgrade.mixed_cluster import working_in
+from upgrade.releases import FIXTURES, PREVIOUS, V0_6, since
 from upgrade.test_released_declarations import is_whole, read_json
 from upgrade.test_released_files import check_output, unpack
 
@@ -58,9 +59,9 @@ def test_a_retained_event_is_restored(release: Path) -> None:
 
 @pytest.mark.system
 @pytest.mark.cluster
-@pytest.mark.parametrize("release", [V0_6, RELEASES[-1]], indirect=True)
+@pytest.mark.parametrize("release", [V0_6, PREVIOUS], indirect=True)
 def test_a_node_acts_on_the_settings_of_an_owner_by_its_labels(release: Path) -> None:
-    with closing(Cluster(1, isolation="inline", fresh=True)) as cluster, chdir(cluster.folder):
+    with closing(Cluster(1, isolation="inline", fresh=True)) as cluster, working_in(cluster):
         node = cluster[1]
         put_backup(cluster.folder / "site", SECOND)
         node.environment["PYTHONPATH"] = str(cluster.folder / "site")

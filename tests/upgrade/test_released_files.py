@@ -26,7 +26,7 @@ from support.failover.flags import kill_guard, remove_cgroups
 from support.nodes.backup_package import KEY, put_backup
 from support.registry.etcd import needs_etcd, running_etcd
 from support.waiting import block_until
-from upgrade.releases import FIXTURES, RELEASES, V0_1, V0_2, V0_3, V0_7, V0_8, since
+from upgrade.releases import FIXTURES, GUARD_RELEASES, PREVIOUS, RELEASES, V0_1, V0_2, V0_3, V0_5, V0_7, V0_8, since
 
 pytestmark = [pytest.mark.cluster, pytest.mark.system]
 
@@ -47,7 +47,8 @@ def releases_since(first: str) -> pytest.MarkDecorator:
     return with_releases(*since(first))
 
 
-NEWEST = RELEASES[-1]
+CI_RELEASES = (V0_1, V0_2, V0_3, V0_5, V0_7, PREVIOUS)
+"""CI starts a daemon from the files of these releases, and the extended tests from those of the others."""
 
 all_releases = releases_since(RELEASES[0])
 
@@ -158,6 +159,13 @@ def check_history_quota_and_schedule(node: Node, release: Path) -> None:
     assert (schedule["name"], schedule["every_seconds"], schedule["keep"]) == ("nightly", 12 * 3600, 3)
 
 
+def check_first_version(node: Node) -> None:
+    """The settings of a release that kept no history become its first version."""
+    first, *_ = node.wait("the first version", bool, ask=("dcm", "cluster_history"))
+    assert (first["version"], first["by"]) == (1, "unknown")
+    assert "fast" in [change["name"] for change in first["changes"]]
+
+
 def check_declaration_and_stopped_service(node: Node) -> None:
     """The declared value is still enforced, and the service that an operator stopped has not been started."""
     assert node.covey("resource", "set", "Job", KEY, "Keep=1d").code == 0
@@ -203,9 +211,15 @@ def check_enrolment(node: Node, release: Path) -> None:
     assert current["status"]["cluster_id"] == released["status"]["cluster_id"]
 
 
-@all_releases
+@pytest.mark.parametrize(
+    "release",
+    [
+        pytest.param(FIXTURES / name, id=name, marks=() if name in CI_RELEASES else pytest.mark.extended)
+        for name in RELEASES
+    ],
+)
 def test_a_node_starts_from_its_node_file_key_and_state_directory(release: Path, node: Node) -> None:
-    unpack(node, release / "state.tar.gz", release / "n1.yaml", inline=release.name != NEWEST)
+    unpack(node, release / "state.tar.gz", release / "n1.yaml", inline=release.name != PREVIOUS)
     assert any(node.state.rglob("snapshot-*"))
     start_and_check(node, release)
     status = node.call("registry", "status")
@@ -216,16 +230,19 @@ def test_a_node_starts_from_its_node_file_key_and_state_directory(release: Path,
     if release.name in since(V0_2):
         check_dumped_file_changes_nothing(node, release)
         check_resources_and_services(node)
-        check_enrolment(node, release)
         check_output(node, release / "class.json", "resource", "class", "Job")
     if release.name in since(V0_3):
         check_output(node, release / "class-3.json", "resource", "class", "Flag")
         check_pending_responses(node, release / "pending.json")
         check_declaration_and_stopped_service(node)
+    else:
+        check_first_version(node)
+    if release.name == PREVIOUS:
+        check_enrolment(node, release)
 
 
 @needs_etcd
-@with_releases(V0_2, NEWEST)
+@with_releases(V0_2, PREVIOUS)
 def test_a_node_starts_from_its_keys_in_etcd(release: Path, node: Node) -> None:
     """All releases have one layout in etcd. The values of each release are also in its state directory."""
     unpack(node, release / "etcd-state.tar.gz", release / "etcd-n1.yaml", inline=True)
@@ -260,7 +277,7 @@ def test_each_backup_is_intact_and_has_a_format_that_is_restored_below(release: 
         assert result.code == 0, result.err
 
 
-@with_releases(V0_1, V0_2, NEWEST)
+@with_releases(V0_1, V0_2, PREVIOUS)
 def test_a_backup_is_restored(release: Path, node: Node) -> None:
     """The first release wrote format 1, and the second introduced format 2."""
     result = node.covey("registry", "restore", str(release / "registry.backup"), "--node", str(node.file), "--yes")
@@ -311,7 +328,7 @@ def test_a_recording_is_read(release: Path) -> None:
         assert request["headers"] == event["headers"] == {"tenant": "acme"}
 
 
-@releases_since(V0_2)
+@with_releases(*GUARD_RELEASES)
 @pytest.mark.parametrize(
     ("file", "kind"), [("guard-commands.jsonl", messages.Command), ("guard-reports.jsonl", messages.Report)]
 )

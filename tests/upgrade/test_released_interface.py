@@ -1,34 +1,40 @@
-"""Commands, options, Python signatures, error codes, RPC methods and JSON fields of earlier releases still exist."""
+"""The previous release's commands, options, signatures, error codes, RPC methods and JSON fields still exist."""
 
 from __future__ import annotations
 
-import pytest
 import yaml
-from upgrade.interface import Interface, breaks, current
-from upgrade.releases import FIXTURES, RELEASES
+from upgrade.interface import breaks, current
+from upgrade.releases import FIXTURES, PREVIOUS
 
-CORRECTED = {
-    "covey/registry.force/1.data.copies[].damaged[]: lost position integer",
-    "covey/registry.status/1.data.damaged[]: lost position integer",
-    "covey/registry.status/1.data.repaired[]: lost position integer",
-    *(f"covey.Resources.{name}: lost timeout=30.0" for name in ("set", "define", "undefine")),
+REMOVED = {f"{command}: lost --story{value}" for command in ("covey tap", "covey tap read") for value in ("", " VALUE")}
+"""What was removed on purpose. The previous release's manual does not teach it, and the upgrade notes list it."""
+
+PRIVATE_METHODS = {
+    "backups": "findings",
+    "bus": "link_backlogs subscriptions tap_attach tap_classes tap_detach tap_next tap_state tap_status",
+    "dcm": "cluster_drift cluster_history node_boot_log plugin_why settings_status",
+    "failover": "dependents findings history predict predict_labels start_outcomes why",
+    "groups": "members poll show transcript",
+    "registry": "leases system",
+    "resources": "actors condition_show condition_test content deadline deadline_local declaration findings "
+    "health_alerts_local health_local ls read_local show undecided_local watch watch_local",
 }
-"""Released schemas that were wrong about the output, and defaults that were too short. The upgrade guide lists each."""
+"""The methods that return users' data, and that the previous release served to every user."""
 
-SPELLED_OUT = {f"covey.SyncConnection.{name}: lost **" for name in ("lease", "lock", "wait_for_service")}
-"""These passed their keywords on to the async methods, whose parameters they now have."""
+RESTRICTED = {
+    "covey.verb: lost $1 role=0",
+    *(
+        f"method {service} {name}: lost role LOOK"
+        for service, names in PRIVATE_METHODS.items()
+        for name in names.split()
+    ),
+}
 
 
-@pytest.fixture(scope="module")
-def interface() -> Interface:
-    return current()
-
-
-@pytest.mark.parametrize("release", RELEASES)
-def test_the_interface_of_a_release_is_kept(release: str, interface: Interface) -> None:
-    released = yaml.load((FIXTURES / release / "interface.yaml").read_bytes(), yaml.CSafeLoader)
+def test_the_interface_of_the_previous_release_is_kept() -> None:
+    released = yaml.load((FIXTURES / PREVIOUS / "interface.yaml").read_bytes(), yaml.CSafeLoader)
     assert len(released) > 500
-    assert set(breaks(released, interface)) - CORRECTED - SPELLED_OUT == set()
+    assert set(breaks(released, current())) == REMOVED | RESTRICTED
 
 
 def test_removals_and_new_requirements_are_breaks_but_additions_are_not() -> None:

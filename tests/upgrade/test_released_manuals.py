@@ -1,4 +1,4 @@
-"""The examples in the manuals of the releases end with the same exit codes today. Part of long suite `upgrade`.
+"""The examples in the previous release's manual end with the same exit codes today. Part of long suite `upgrade`.
 
 The pages and the example packages come from the git history. Output is not compared, since messages may be reworded.
 """
@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 from support.manual import BLOCK, ROOT, run_page
-from upgrade.releases import V0_3, since
+from upgrade.releases import PREVIOUS
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
@@ -21,22 +21,13 @@ pytestmark = [pytest.mark.long, pytest.mark.cluster]
 class Correction(NamedTuple):
     """An example that is meant to behave differently today, and the text that runs in its place."""
 
-    release: str
     page: str
     released: str
     current: str
     reason: str
 
 
-CORRECTIONS = [
-    Correction(
-        V0_3,
-        "docs/clusters.md",
-        "cluster online || test $? = 1",
-        "cluster online",
-        "a node that is in another cluster is no failure; see the upgrade notes of 0.6.0",
-    ),
-]
+CORRECTIONS: list[Correction] = []
 
 
 def git(*arguments: str) -> bytes:
@@ -44,20 +35,19 @@ def git(*arguments: str) -> bytes:
 
 
 def pages_with_examples() -> Iterator[object]:
-    """Yield one test case for each page of each release that has something to run."""
-    for release in since(V0_3):
-        for page in git("ls-tree", "-r", "--name-only", release, "README.md", "docs").decode().splitlines():
-            text = git("show", f"{release}:{page}").decode() if page.endswith(".md") else ""
-            if any(block[1] in ("sh", "console", "python") for block in BLOCK.finditer(text)):
-                yield pytest.param(release, page, text, id=f"{release}-{Path(page).name}")
+    """Yield one test case for each page that has something to run."""
+    for page in git("ls-tree", "-r", "--name-only", PREVIOUS, "README.md", "docs").decode().splitlines():
+        text = git("show", f"{PREVIOUS}:{page}").decode() if page.endswith(".md") else ""
+        if any(block[1] in ("sh", "console", "python") for block in BLOCK.finditer(text)):
+            yield pytest.param(page, text, id=page)
 
 
-@pytest.mark.parametrize(("release", "page", "text"), list(pages_with_examples()))
-def test_the_examples_of_a_released_page_run(release: str, page: str, text: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("page", "text"), list(pages_with_examples()))
+def test_the_examples_of_a_released_page_run(page: str, text: str, tmp_path: Path) -> None:
     for correction in CORRECTIONS:
-        if (correction.release, correction.page) == (release, page):
+        if correction.page == page:
             assert text.count(correction.released) == 1, correction
             text = text.replace(correction.released, correction.current)
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=git("archive", release, "examples"), check=True)
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=git("archive", PREVIOUS, "examples"), check=True)
     with tempfile.TemporaryDirectory(prefix="cv") as directory:  # The path of `tmp_path` is too long for sockets.
         run_page(Path(page).name, text, Path(directory), tmp_path / "examples", compare_output=False)

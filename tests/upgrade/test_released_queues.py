@@ -9,8 +9,9 @@ import covey
 import pytest
 from covey.plugins.builtin.queue.records import decode_record
 from covey.plugins.builtin.queue.storage import FENCE_KEY, FENCE_VALUES, JOBS_PREFIX, _parse_key
+from covey.plugins.builtin.queue.table import JobTable
 from covey.testing import Node
-from upgrade.releases import FIXTURES, V0_7, V0_8, since
+from upgrade.releases import FIXTURES, V0_7, V0_8, V0_9, since
 from upgrade.test_released_declarations import is_whole, read_json
 from upgrade.test_released_files import contains, node, unpack
 
@@ -30,6 +31,17 @@ def test_a_job_in_each_state_is_read_whole(version: str) -> None:
     assert is_whole(list(records.values()), list(stored.values()))
     assert is_whole({key[1]: record.describe(key) for key, record in records.items()}, jobs)
     assert {job["state"] for job in jobs.values()} == {"ready", "delayed", "running", "failed", "done"}
+
+
+@pytest.mark.parametrize("version", since(V0_9))
+def test_a_stored_offer_is_recognised(version: str) -> None:
+    """The worker may never have heard of the job, so the job is not to blame if that worker stays silent."""
+    stored = read_json(FIXTURES / version / "queues" / "offer.json")
+    record = decode_record(stored)
+    assert is_whole(record, stored)
+    table = JobTable(last_number=0)
+    table.load_stored((QUEUE, "offered"), record)
+    assert table.queues[QUEUE].workers["worker-1"].is_shared
 
 
 def check_stored_jobs(node: Node, release: Path) -> None:

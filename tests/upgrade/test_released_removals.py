@@ -1,4 +1,4 @@
-"""A node that 0.8.0 has left at any point of a removal loses no data. make_removal_fixtures.py writes the images.
+"""A node that a release has left at any point of a removal loses no data. make_removal_fixtures.py writes the images.
 
 The controllers no longer fail, so each call that the node repeats takes effect.
 """
@@ -16,13 +16,12 @@ import covey
 import msgspec
 import pytest
 from covey.components.daemon.process.test_harness import Clock, HostedNode
+from covey.components.management.declared.node.execution.journal import decode_records
 from upgrade.boxes import CLASSES, Call, Store, cluster_file, install, running_node
-from upgrade.releases import FIXTURES, V0_8
+from upgrade.releases import FIXTURES, V0_8, V0_9, since
+from upgrade.test_released_declarations import is_whole
 
 pytestmark = pytest.mark.slow
-
-ARCHIVE = FIXTURES / V0_8 / "removals.tar.xz"
-IMAGES = ARCHIVE.with_name("removals.txt").read_text().split()
 
 OUTCOMES = {
     "deletion_waiting": "deleted",
@@ -35,14 +34,29 @@ OUTCOMES = {
     "undo_of_refusal_unanswered": "halted",
     "undo_damaged": "halted",
     "restore_damaged": "halted",
-    "restore_damaged_and_released": "kept",
+    "restore_damaged_and_released": "halted",
     "undo_of_restore_refused": "kept",
     "original_damaged": "halted",
 }
-"""What becomes of the box without a new plan. The other images differ less, and belong to the extended tests."""
+"""What becomes of the box without a new plan. The other images differ less."""
+
+OUTCOMES_OF_0_8 = {"restore_damaged_and_released": "kept"}
+"""Where the outcome differs because 0.8.0 has forgotten a failed restore."""
+
+CI_IMAGES = {
+    V0_8: OUTCOMES.keys() - {"deleted", "deletion_waiting", "deletion_rolled_back"},
+    V0_9: {"deletion_refused", "restore_damaged", "deletion_rolled_back"},
+}
+"""Format 5 of the journal is converted, and format 6 has the halted steps. Other images are for the extended tests."""
+
+IMAGES = [
+    pytest.param(release, image, marks=() if image in CI_IMAGES.get(release, ()) else pytest.mark.extended)
+    for release in since(V0_8)
+    for image in (FIXTURES / release / "removals.txt").read_text().split()
+]
 
 FORGOTTEN_RESTORES = ("undo_damaged", "restore_damaged_and_released")
-"""The stories in which the release drops its record of a failed restore. The box then looks like one that somebody has
+"""The stories in which 0.8.0 drops its record of a failed restore. The box then looks like one that somebody has
 created by hand, so a declaration adopts it, and the copy stays."""
 
 DATA_STEPS = ("undefine", "restore_removal", "restore_original")
@@ -51,10 +65,15 @@ SETTLE_SECONDS = 30
 """Long enough for the lock of the release's actor to expire, and for several retries."""
 
 
+def unpack(release: str, image: str, folder: Path) -> None:
+    archive = FIXTURES / release / "removals.tar.xz"
+    subprocess.run(["tar", "-xpf", archive, "-C", folder, "--strip-components=1", image], check=True)
+
+
 @pytest.fixture
-def stores(image: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Store]:
+def stores(release: str, image: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Store]:
     """What the controllers have in an image, after a client has written some more. The image is now in `folder`."""
-    subprocess.run(["tar", "-xpf", ARCHIVE, "-C", folder, "--strip-components=1", image], check=True)
+    unpack(release, image, folder)
     install(folder / "site")
     monkeypatch.syspath_prepend(folder / "site")
     stores = msgspec.json.decode((folder / "stores.json").read_bytes(), type=dict[str, Store])
@@ -117,21 +136,32 @@ def has_remains_of_restore(store: Store) -> bool:
     return store.boxes["shop"].is_damaged and steps[-1] != "undefine" and not store.copies["shop removal"].is_damaged
 
 
-@pytest.mark.parametrize(
-    "image", [pytest.param(image, marks=() if image in OUTCOMES else pytest.mark.extended) for image in IMAGES]
-)
+@pytest.mark.parametrize("release", since(V0_9))
+def test_a_halted_step_in_a_journal_is_read_whole(release: str, folder: Path) -> None:
+    unpack(release, "restore_damaged", folder)
+    data = next(folder.rglob("declared.journal")).read_bytes()
+    records = decode_records(data)
+    (step,) = [record.data_step for record in records["LocalBox"].values() if record.data_step]
+    assert (step.key, step.is_restoring) == ({"Name": "shop"}, True)
+    assert "the disk has failed" in step.problem
+    assert is_whole(records, msgspec.msgpack.decode(data)["records"])
+
+
+@pytest.mark.parametrize(("release", "image"), IMAGES)
 def test_no_data_is_lost_and_a_declaration_brings_it_back(
-    image: str, stores: dict[str, Store], node: HostedNode, folder: Path
+    release: str, image: str, stores: dict[str, Store], node: HostedNode, folder: Path
 ) -> None:
     released = deepcopy(stores)
+    outcomes = OUTCOMES | OUTCOMES_OF_0_8 if release == V0_8 else OUTCOMES
+    is_forgotten = release == V0_8 and image.partition(".")[0] in FORGOTTEN_RESTORES
     node.clock.advance(SETTLE_SECONDS)
     with suppress(covey.Refused):  # There is no halted rollout.
         node.call("resources", "rollout_retry")
     node.clock.advance(SETTLE_SECONDS / 2)
     for cls in CLASSES:
         check_without_plan(released[cls], stores[cls])
-        if image in OUTCOMES:
-            assert find_outcome(node, cls, stores[cls]) == OUTCOMES[image], cls
+        if image in outcomes:
+            assert find_outcome(node, cls, stores[cls]) == outcomes[image], cls
 
     before = deepcopy(stores)
     (folder / "cluster.yaml").write_text(json.dumps(cluster_file({"other": "small", "shop": "small"})))
@@ -139,4 +169,4 @@ def test_no_data_is_lost_and_a_declaration_brings_it_back(
     marked = {row.cls for row in applied.node_changes or () if row.is_irreversible}
     for cls in CLASSES:
         check_declared_again(before[cls], stores[cls], is_marked=cls in marked)
-        assert not has_remains_of_restore(stores[cls]) or image.partition(".")[0] in FORGOTTEN_RESTORES
+        assert not has_remains_of_restore(stores[cls]) or is_forgotten

@@ -17,7 +17,7 @@ from covey.components.management.failover.guard.files import StartRecord
 from covey.components.management.failover.model import messages
 from covey.controllers.builtin.postgresql.directory import DataDirectory
 from support.postgresql import needs_postgresql
-from upgrade.releases import FIXTURES, V0_4, V0_7, since
+from upgrade.releases import FIXTURES, GUARD_RELEASES, V0_4, V0_7, since
 from upgrade.test_released_declarations import is_whole, read_json
 
 VALUE_TYPES = {
@@ -76,6 +76,7 @@ def test_a_replicated_service_keeps_its_fingerprint(release: Path) -> None:
     assert definition.fingerprint == stored["/failover/state/db"]["fingerprint"]
 
 
+@pytest.mark.parametrize("release", GUARD_RELEASES, indirect=True)
 @pytest.mark.parametrize(
     ("file", "kind"), [("guard-commands.jsonl", messages.Command), ("guard-reports.jsonl", messages.Report)]
 )

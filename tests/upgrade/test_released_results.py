@@ -1,10 +1,12 @@
-"""The results of each release's queries decode as today's types, and lose no field. Part of long suite `upgrade`."""
+"""The results of the previous release's queries decode as today's types, and lose no field.
+
+Part of long suite `upgrade`.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import sys
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any
@@ -22,8 +24,9 @@ from covey.components.interfaces.resources import call_resources
 from covey.components.management.backups.interface import call_backups
 from covey.components.management.failover.interface import call_failover
 from covey.testing import Node
-from upgrade.releases import V0_2, V0_7, since
-from upgrade.test_released_files import all_releases, contains, node, releases_since, unpack
+from upgrade.mixed_cluster import PYTHONS
+from upgrade.releases import FIXTURES, PREVIOUS
+from upgrade.test_released_files import contains, node, unpack
 
 pytestmark = pytest.mark.long
 
@@ -89,7 +92,7 @@ async def check_queries(bus: covey.Client, interface: covey.Interface[Any]) -> A
         except covey.Malformed as error:
             yield verb, error.message
         except (covey.NotFound, covey.UsageError, covey.Timeout):
-            continue  # This release lacks the object, or the query waits for a change.
+            continue  # The fixture lacks the object, or the query waits for a change.
         else:
             plain = msgspec.msgpack.decode(msgspec.msgpack.encode(result))
             yield verb, "" if contains(plain, recorder.result) else f"{recorder.result} became {plain}"
@@ -111,24 +114,22 @@ def check_results(node: Node, interfaces: Iterable[covey.Interface[Any]], expect
     assert not any(problems.values()), "\n".join(f"{name}: {text}" for name, text in problems.items() if text)
 
 
-@all_releases
-def test_the_results_of_a_release_decode_whole(node: Node, release: Path) -> None:
-    unpack(node, release / "state.tar.gz", release / "n1.yaml")
-    node.python = f"{sys.prefix}/release-{release.name}/bin/python"
+def start_released(node: Node, files: Path) -> None:
+    unpack(node, files / "state.tar.gz", files / "n1.yaml")
+    node.python = PYTHONS[PREVIOUS]
     node.start()
     node.wait_online()
-    expected = {"dcm.cluster_status", "dcm.node_ls", "registry.status", "bus.status"}
-    if release.name in since(V0_2):  # The fixture of the first release has no resources.
-        expected |= {"resources.ls", "failover.ls"}
-        node.wait("the resources", lambda listing: listing["items"], ask=("resources", "ls"), cls="Job")
-        node.wait("the services", lambda services: services, ask=("failover", "ls"))
+
+
+def test_the_results_of_the_previous_release_decode_whole(node: Node) -> None:
+    start_released(node, FIXTURES / PREVIOUS)
+    node.wait("the resources", lambda listing: listing["items"], ask=("resources", "ls"), cls="Job")
+    node.wait("the services", lambda services: services, ask=("failover", "ls"))
+    expected = {"dcm.cluster_status", "dcm.node_ls", "registry.status", "bus.status", "resources.ls", "failover.ls"}
     check_results(node, CALLERS, expected)
 
 
-@releases_since(V0_7)
-def test_the_results_of_a_released_queue_decode_whole(node: Node, release: Path) -> None:
-    unpack(node, release / "queues/state.tar.gz", release / "queues/n1.yaml")
-    node.python = f"{sys.prefix}/release-{release.name}/bin/python"
-    node.start()
+def test_the_results_of_its_queue_decode_whole(node: Node) -> None:
+    start_released(node, FIXTURES / PREVIOUS / "queues")
     node.wait("the dispatcher", bool, ask=("covey-queue", "stats"))
     check_results(node, [call_queue], {"covey-queue.job", "covey-queue.jobs", "covey-queue.stats"})

@@ -21,6 +21,7 @@ from covey.controllers.builtin.file.changes import Changer
 from covey.controllers.builtin.file.store import Store
 from covey.testing import Cluster
 from support.nodes.backup_package import SECOND, put_backup
+from upgrade.mixed_cluster import working_in
 from upgrade.releases import FIXTURES, V0_7, V0_8, since
 from upgrade.test_released_declarations import is_whole, read_json
 from upgrade.test_released_files import check_output, unpack
@@ -64,9 +65,11 @@ def test_a_mode_whose_validation_was_interrupted_is_undone(release: Path, tmp_pa
 
 @pytest.mark.system
 @pytest.mark.cluster
-@pytest.mark.parametrize("release", [V0_7, pytest.param(V0_8, marks=pytest.mark.extended)], indirect=True)
+@pytest.mark.parametrize(
+    "release", [V0_7, *(pytest.param(each, marks=pytest.mark.extended) for each in since(V0_8))], indirect=True
+)
 def test_the_rollback_of_a_release_is_repeated_with_undefine(release: Path) -> None:
-    with closing(Cluster(1, isolation="inline", fresh=True)) as cluster, chdir(cluster.folder):
+    with closing(Cluster(1, isolation="inline", fresh=True)) as cluster, working_in(cluster):
         node = cluster[1]
         put_backup(cluster.folder / "site", SECOND)
         node.environment["PYTHONPATH"] = str(cluster.folder / "site")

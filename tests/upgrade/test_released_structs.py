@@ -1,7 +1,8 @@
-"""Every struct that a release sent or stored is still encoded in the same way, whatever it is called now."""
+"""What any release stored, and what the previous one sent, is encoded in the same way, whatever it is called now."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from functools import cache
 from typing import Literal
@@ -10,12 +11,48 @@ import msgspec
 import pytest
 import yaml
 from upgrade.interface import breaks
-from upgrade.releases import FIXTURES, V0_2, since
+from upgrade.releases import FIXTURES, PREVIOUS, V0_2, since
 from upgrade.structs import features, package_of, structs_in
 
-RELEASED = {
-    release: yaml.load((FIXTURES / release / "structs.yaml").read_bytes(), yaml.CSafeLoader) for release in since(V0_2)
+MESSAGES = re.compile(
+    r"""
+    bus\.(counters|peers|rpc|streams|transport|capture\.tap|server\..*(locator|json_gateway))\.
+    | bus\.messages\.(Hello|Welcome|Subscribed?|Resolve|WorkerOptions)$
+    | components\.(dcm|dcm\.enrolment|resources|alerts)\.messages\.
+    | components\.(dcm\.network\.trial\.|interfaces\.queue\.QueueStats$)
+    | .*\.(peer_messages|peer_transport|worker_messages|relocation|controller_settings|dry_run|node_report)\.
+    """,
+    re.VERBOSE,
+)
+"""Matches the released names of structs that are only sent. Any other struct is taken to be stored."""
+
+
+ALWAYS_SENT = {
+    "bus.messages.Subscribed": {"tally"},
+    "bus.server.routing.locator._Client": {"unresponsive"},
+    "bus.server.routing.locator._Status": {"pools"},
+    "components.interfaces.queue.QueueStats": {"completed_total", "failed_total", "failing", "stalled_seconds"},
 }
+"""Fields of messages that the previous release declares as optional but always sends, so that they can be required."""
+
+NEVER_NEEDED = {"components.dcm.network.trial.Report": {"too_old"}}
+"""Optional fields of messages that the previous release sets only for nodes older than itself."""
+
+
+def read_structs(release: str) -> dict[str, list[str]]:
+    """Return the features of each struct of a release that this checkout can meet."""
+    recorded = yaml.load((FIXTURES / release / "structs.yaml").read_bytes(), yaml.CSafeLoader)
+    if release != PREVIOUS:
+        return {name: found for name, found in recorded.items() if not MESSAGES.match(name)}
+    assert all(map(MESSAGES.match, ALWAYS_SENT | NEVER_NEEDED)), "a stored struct must stay as it is"
+    for name, fields in ALWAYS_SENT.items():
+        recorded[name] += [f"!{field}" for field in fields]
+    for name, fields in NEVER_NEEDED.items():
+        recorded[name] = [feature for feature in recorded[name] if feature.split()[0] not in fields]
+    return recorded
+
+
+RELEASED = {release: read_structs(release) for release in since(V0_2)}
 PACKAGES = sorted({(release, package_of(name)) for release, structs in RELEASED.items() for name in structs})
 
 SHARED_PACKAGES = ("components.interfaces",)

@@ -1,4 +1,4 @@
-"""Classes with `scope: cluster` beside 0.5.0, which has none: its nodes, and the programs that were written for it."""
+"""A program of the previous release watches a class with `scope: cluster`. Part of long suite `upgrade`."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from covey.testing import Node
 from support.waiting import block_until
-from upgrade.mixed_cluster import CURRENT, PYTHONS, bootstrap, form_with_three_servers, join, nodes_of, upgrade
-from upgrade.releases import V0_5
+from upgrade.mixed_cluster import CURRENT, PYTHONS, form_with_three_servers, nodes_of
+from upgrade.releases import PREVIOUS
 
 pytestmark = pytest.mark.long
 
@@ -46,19 +46,6 @@ def write(path: Path, value: str) -> None:
     path.with_suffix(".new").replace(path)
 
 
-def test_no_node_acts_until_the_last_one_is_upgraded(tmp_path: Path) -> None:
-    write(tmp_path / "value", "a")
-    with nodes_of(V0_5, CURRENT, isolation="process") as cluster:
-        old, new = cluster
-        add_class(new, tmp_path / "value")
-        bootstrap(old)
-        join(old, new)
-        new.wait("the reason", lambda rows: "n1 runs an older release" in str(rows), ask=("resources", "actors"))
-        assert old.call("resources", "ls", cls="Entry")["items"] == []
-        upgrade(old)
-        old.wait("the resource", lambda listing: len(listing["items"]) == 1, ask=("resources", "ls"), cls="Entry")
-
-
 def test_a_released_watcher_sees_nothing_vanish_when_the_actor_is_killed(tmp_path: Path) -> None:
     value, output = tmp_path / "value", tmp_path / "output"
     write(value, "a")
@@ -69,7 +56,7 @@ def test_a_released_watcher_sees_nothing_vanish_when_the_actor_is_killed(tmp_pat
         (status,) = cluster[1].wait("an actor", lambda rows: rows and rows[0]["node"], ask=("resources", "actors"))
         actor = cluster[status["node"]]
         other = next(node for node in cluster if node is not actor)
-        command = [PYTHONS[V0_5], "-Pc", WATCHER]
+        command = [PYTHONS[PREVIOUS], "-Pc", WATCHER]
         with subprocess.Popen(command, env=other.environment, stdout=file) as watcher:
             try:
                 block_until(output.read_text, "the first listing")

@@ -1,4 +1,4 @@
-"""`wait_for_ready` and the descriptions of errors work between this checkout and the last release without them."""
+"""`wait_for_ready` and the descriptions of errors work between this checkout and the previous release."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import covey
 import pytest
 from covey.testing import Node
 from upgrade.mixed_cluster import CURRENT, PYTHONS, bootstrap, join, nodes_of
-from upgrade.releases import V0_7
+from upgrade.releases import PREVIOUS
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
@@ -47,7 +47,7 @@ with covey.connect_sync() as bus:
 
 @contextmanager
 def released_program(node: Node, code: str) -> Iterator[subprocess.Popen[str]]:
-    command = [PYTHONS[V0_7], "-Pc", code]
+    command = [PYTHONS[PREVIOUS], "-Pc", code]
     with subprocess.Popen(command, env=node.environment, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process
@@ -56,7 +56,7 @@ def released_program(node: Node, code: str) -> Iterator[subprocess.Popen[str]]:
 
 
 def test_a_client_waits_for_a_released_node_and_provider() -> None:
-    with nodes_of(V0_7, isolation="inline") as nodes, ThreadPoolExecutor(1) as thread:
+    with nodes_of(PREVIOUS, isolation="inline") as nodes, ThreadPoolExecutor(1) as thread:
         node = nodes[1]
         bootstrap(node)
         with covey.connect_sync(node.state, wait_for_ready=True) as bus:
@@ -76,7 +76,7 @@ def test_a_client_waits_for_a_released_node_and_provider() -> None:
 
 
 def test_a_write_waits_for_a_released_registry_server() -> None:
-    with nodes_of(V0_7, CURRENT, isolation="inline") as nodes, ThreadPoolExecutor(1) as thread:
+    with nodes_of(PREVIOUS, CURRENT, isolation="inline") as nodes, ThreadPoolExecutor(1) as thread:
         bootstrap(nodes[1])
         join(nodes[1], nodes[2])
         with covey.connect_sync(nodes[2].state, wait_for_ready=True) as bus:
@@ -87,8 +87,8 @@ def test_a_write_waits_for_a_released_registry_server() -> None:
             assert write.result() == bus.registry.get("/app/a").mod_revision
 
 
-@pytest.mark.parametrize("version", [V0_7, CURRENT])
-def test_a_released_client_reads_the_new_errors(version: str) -> None:
+@pytest.mark.parametrize("version", [PREVIOUS, CURRENT])
+def test_a_released_client_reads_the_errors_of_a_current_program(version: str) -> None:
     class OutOfStock(covey.Refused):
         code = "upgrade.out_of_stock"
 
@@ -107,7 +107,7 @@ def test_a_released_client_reads_the_new_errors(version: str) -> None:
             assert type(caught.value.__cause__) is OutOfStock
             with released_program(nodes[1], CALLER) as caller:
                 assert caller.stdout.read().splitlines() == [
-                    "CoveyError upgrade.out_of_stock True",
+                    "Refused upgrade.out_of_stock True",
                     "UsageError core.usage True",
-                    "CoveyError upgrade.out_of_stock True",
+                    "Refused upgrade.out_of_stock True",
                 ]

@@ -1,17 +1,38 @@
-"""Streams work between versions since 0.8.0. One that involves 0.7.0 is refused, and its method does not run."""
+"""Streams work between this checkout and the previous release, in both directions."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import covey
 import pytest
 from support.bus.brokers import Brokers
-from upgrade.releases import V0_7, V0_8, since
-from upgrade.test_rolling_headers import NEW, OLD, RELEASED_BROKER, run_released
+from upgrade.mixed_cluster import PYTHONS
+from upgrade.releases import PREVIOUS
 
 pytestmark = pytest.mark.long
+
+OLD = 1
+NEW = 2
+
+RELEASED_BROKER = """
+import asyncio, sys
+from covey.bus.messages import NodeInfo, Peer
+from covey.bus.server.broker import BrokerSettings
+from covey.bus.server.broker_service import run_broker
+
+async def main(folder, number, port):
+    async with run_broker(BrokerSettings(f"{folder}/{number}/run", (f"127.1.0.{number}/16",), port)) as (broker, _):
+        peers = {n: Peer(f"n{n}", (f"127.1.0.{n}:{port}",)) for n in (1, 2) if n != number}
+        broker.configure(NodeInfo(number, f"n{number}", f"id{number}", "c1", "lab", "boot"), peers)
+        print("ready", flush=True)
+        await asyncio.Future()
+
+asyncio.run(main(sys.argv[1], *map(int, sys.argv[2:])))
+"""
 
 RELEASED_PROVIDER = """
 import signal, sys, covey
@@ -32,6 +53,18 @@ with covey.connect_sync(sys.argv[1]) as bus, bus.stream("current", "count", node
 """
 
 
+@asynccontextmanager
+async def run_released(program: str, *arguments: object) -> AsyncIterator[asyncio.StreamReader]:
+    command = PYTHONS[PREVIOUS], "-Pc", program, *map(str, arguments)
+    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+    try:
+        assert await process.stdout.readline() == b"ready\n"
+        yield process.stdout
+    finally:
+        process.kill()
+        await process.communicate()
+
+
 def count() -> Iterator[int]:
     yield 1
 
@@ -41,40 +74,16 @@ async def read(bus: covey.Connection, service: str, node: int) -> list[int]:
         return [item async for item in stream]
 
 
-async def test_streams_need_new_providers_and_nodes(folder: Path) -> None:
+async def test_each_version_reads_a_stream_of_the_other(folder: Path) -> None:
     brokers = Brokers(folder)
     await brokers.start(NEW)
     async with (
-        run_released(V0_7, RELEASED_BROKER, folder, OLD, brokers.port),
-        run_released(V0_7, RELEASED_PROVIDER, folder / str(NEW)),
-        covey.connect(folder / str(OLD)) as old,
-        covey.connect(folder / str(NEW)) as new,
-        old.serve("current", {"count": count}),
-    ):
-        with pytest.raises(covey.CoveyError, match="the result cannot be sent"):
-            await new.call("released", "count")
-        for bus, service, node, message in (
-            (new, "released", NEW, "does not support streams"),
-            (new, "current", OLD, "the provider's node is too old"),
-            (old, "current", OLD, "this node is too old"),
-        ):
-            with pytest.raises(covey.CoveyError, match=message) as raised:
-                await read(bus, service, node)
-            assert not raised.value.may_have_run
-    await brokers.stop(NEW)
-
-
-@pytest.mark.parametrize("release", since(V0_8))
-async def test_each_version_reads_a_stream_of_the_other(release: str, folder: Path) -> None:
-    brokers = Brokers(folder)
-    await brokers.start(NEW)
-    async with (
-        run_released(release, RELEASED_BROKER, folder, OLD, brokers.port),
-        run_released(release, RELEASED_PROVIDER, folder / str(OLD)),
+        run_released(RELEASED_BROKER, folder, OLD, brokers.port),
+        run_released(RELEASED_PROVIDER, folder / str(OLD)),
         covey.connect(folder / str(NEW)) as new,
         new.serve("current", {"count": count}),
     ):
         assert await read(new, "released", OLD) == [1]
-        async with run_released(release, RELEASED_READER, folder / str(OLD), NEW) as output:
+        async with run_released(RELEASED_READER, folder / str(OLD), NEW) as output:
             assert await output.readline() == b"[1]\n"
     await brokers.stop(NEW)

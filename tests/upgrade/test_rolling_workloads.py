@@ -28,9 +28,9 @@ from upgrade.mixed_cluster import (
     run_released,
     upgrade,
 )
-from upgrade.releases import V0_4, V0_5, since
+from upgrade.releases import PREVIOUS
 
-pytestmark = [pytest.mark.long, pytest.mark.cluster, needs_postgresql, pytest.mark.parametrize("release", since(V0_4))]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, needs_postgresql]
 
 NAMES = ("n1", "n2", "n3")
 ROLLOUT = ("resources", "rollout_status")
@@ -81,10 +81,10 @@ class ReplicatedCluster:
 
 
 @contextmanager
-def replicated_cluster(release: str, lease: str) -> Iterator[ReplicatedCluster]:
-    """Yield a cluster of the release, with the primary on n1."""
+def replicated_cluster(lease: str) -> Iterator[ReplicatedCluster]:
+    """Yield a cluster of the previous release, with the primary on n1."""
     with (
-        nodes_of(*[release] * 3, isolation="inline", hardware=True) as cluster,
+        nodes_of(*[PREVIOUS] * 3, isolation="inline", hardware=True) as cluster,
         closing(Databases(cluster)) as databases,
     ):
         form_with_three_servers(cluster)
@@ -203,15 +203,14 @@ class Alerts:
         block_until(lambda: self._sent() == ["sent"] * 3 + ["silenced"] * 3, "the alerts that were held back")
 
 
-def test_files_a_rollout_a_silence_a_fence_device_and_a_database_survive(release: str, tmp_path: Path) -> None:
+def test_files_a_rollout_a_silence_a_fence_device_and_a_database_survive(tmp_path: Path) -> None:
     files, alerts, devices = Files(tmp_path), Alerts(tmp_path), Devices(tmp_path)
-    with replicated_cluster(release, lease="30s") as replicated:
+    with replicated_cluster(lease="30s") as replicated:
         first, second, third = replicated.cluster
         apply(first, {"fencing": {"bmc": devices.entry("bmc", list(NAMES))}})
         alerts.fire(first)
         files.declare_and_halt(first)
-        if release in since(V0_5):
-            files.park(first)
+        files.park(first)
 
         def check_upgraded(node: Node) -> None:
             replicated.cluster.wait_voting(1, 2, 3)
@@ -247,8 +246,8 @@ def test_files_a_rollout_a_silence_a_fence_device_and_a_database_survive(release
 
 
 @pytest.mark.parametrize("lost", ["released", "current"])
-def test_a_node_of_the_other_version_takes_over_from_a_lost_primary(release: str, lost: str) -> None:
-    with replicated_cluster(release, lease="30s") as replicated:
+def test_a_node_of_the_other_version_takes_over_from_a_lost_primary(lost: str) -> None:
+    with replicated_cluster(lease="30s") as replicated:
         first, second, third = replicated.cluster
         for node in (second, third) if lost == "released" else (second,):
             upgrade(node)
@@ -267,9 +266,9 @@ def test_a_node_of_the_other_version_takes_over_from_a_lost_primary(release: str
 
 
 @pytest.mark.parametrize("daemon", ["paused", "killed"])
-def test_the_primary_keeps_running_while_the_daemons_are_replaced(release: str, daemon: str) -> None:
+def test_the_primary_keeps_running_while_the_daemons_are_replaced(daemon: str) -> None:
     """The package pauses the services for its restart. A daemon that is killed leaves them to the released guard."""
-    with replicated_cluster(release, lease="3m") as replicated:
+    with replicated_cluster(lease="3m") as replicated:
         first, second, third = replicated.cluster
         start_time = "SELECT pg_postmaster_start_time()"
         started_at = replicated.databases.servers["n1"].sql(start_time)

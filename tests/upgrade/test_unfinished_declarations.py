@@ -11,6 +11,7 @@ from covey.testing import Cluster, Node
 from support.failover.flags import kill_guard
 from support.nodes.backup_package import put_backup
 from support.waiting import block_until
+from upgrade.mixed_cluster import working_in
 from upgrade.releases import FIXTURES, V0_2, V0_4, V0_5, since
 from upgrade.test_released_declarations import read_json
 from upgrade.test_released_files import check_cluster_file, check_output, unpack
@@ -22,17 +23,15 @@ pytestmark = [
 
 
 @pytest.fixture
-def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
+def node() -> Iterator[Node]:
     """A node that has never been started. Its daemon is not forked, and so inherits the working directory."""
-    with closing(Cluster(1, isolation="inline", fresh=True)) as cluster:
+    with closing(Cluster(1, isolation="inline", fresh=True)) as cluster, working_in(cluster):
         node = cluster[1]
-        monkeypatch.chdir(cluster.folder)
         put_backup(cluster.folder / "site", (FIXTURES / V0_2 / "description.yaml").read_text())
         node.environment["PYTHONPATH"] = str(cluster.folder / "site")
         node.environment["PATH"] += f":{cluster.folder}"
         yield node
         cluster.show()
-        monkeypatch.undo()
         kill_guard(node.state)
 
 

@@ -61,7 +61,9 @@ def page(_tab: tuple[Page, list[object]], console: Console) -> Iterator[Page]:
     problems.clear()
     size = tab.viewport_size
     yield tab
-    tab.goto(f"{console.guest_url}static/icon.svg")  # This ends the scripts. Another origin would start a process.
+    tab.goto(
+        f"{console.url_without_token}static/icon.svg"
+    )  # This ends the scripts. Another origin would start a process.
     tab.evaluate("sessionStorage.clear()")  # It has the token.
     tab.unroute_all(behavior="ignoreErrors")
     tab.set_viewport_size(size)

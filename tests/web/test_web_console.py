@@ -14,10 +14,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from covey.bus.capture.record import Record
-from covey.cli.web.api import MAX_TAPS
+from covey.cli.web.api import MAX_TAPS, LiveApi
 from covey.cli.web.tap_views import MAX_BATCH_MESSAGES, BatchView
 from covey.errors import NotFound
 from covey.testing import Cluster, Node
@@ -83,38 +84,33 @@ def test_commands_without_a_node_option_can_be_sent_to_another_node(console: Con
 def test_paging_does_not_hide_the_limit_option_of_a_command(lab: Cluster, console: Console) -> None:
     for _ in range(21):  # one more than the default
         run_in_thread(lab[2].call, "resources", "run", cls="Lamp", key="lamp-03", action="Stop", of_node=2)
-    assert len(console.get("/api/resource/actions", token=True, limit=21).json["data"]) == 21
+    assert len(console.get("/api/resource/actions", limit=21).json["data"]) == 21
 
 
-def test_the_broker_gives_guests_the_read_only_role(console: Console) -> None:
-    for path in ("/api/log/show", "/api/log/audit", "/api/log/show?node=3", "/api/tap?payload=true"):
-        refused = console.get(path)
-        assert (refused.status, refused.json["error"]["code"]) == (403, "bus.denied"), path
-        assert "you have look" in refused.json["error"]["message"]
-    assert console.get("/api/log/audit", token=True).status == 200
-    with console.open("/api/tap", filter='body.key == "/app/x"') as response:
-        assert response.status == 403, "a filter on bodies would reveal them"
-    assert console.get("/api/recent", filter='headers.tenant == "a"').status == 403
+def test_only_the_health_route_works_without_the_token(console: Console) -> None:
+    routes = [route.path for route in LiveApi(Mock(), Mock()).routes() if "{" not in route.path]
+    for path in routes + console.get("/api").json["commands"]:
+        assert console.get(path, token=False).status == (200 if path == "/healthz" else 401), path
 
 
 def test_even_the_token_changes_nothing(console: Console) -> None:
-    assert console.get("/api/registry/put", token=True, key="/app/x", value="1").status == 404
-    assert console.get("/api/registry/get", token=True, method="POST").status == 405
+    assert console.get("/api/registry/put", key="/app/x", value="1").status == 404
+    assert console.get("/api/registry/get", method="POST").status == 405
 
 
 def test_secrets_are_redacted(lab: Cluster, console: Console) -> None:
-    with console.open("/api/tap", token=True, payload="true", filter='topic == "resources.set"') as response:
+    with console.open("/api/tap", payload="true", filter='topic == "resources.set"') as response:
         batches = events(response)
         next(batches)
         assert lab[2].covey("resource", "set", "Lamp", "lamp-07", f"Pin={SECRET}", "--node", "2").code == 0
         request = next(message for batch in batches for message in batch["messages"] if message["kind"] == "request")
     assert request["body"]["values"] == {"Pin": "<redacted>"}
-    resource = console.get("/api/resource/show", token=True, key="lamp-07", node=2, **{"class": "Lamp"})
+    resource = console.get("/api/resource/show", key="lamp-07", node=2, **{"class": "Lamp"})
     assert resource.status == 200
     assert SECRET not in resource.text + json.dumps(request)
 
 
-def test_taps_are_limited_and_guests_cannot_use_up_those_of_the_token(console: Console) -> None:
+def test_taps_are_limited(console: Console) -> None:
     def occupy_tap(stack: ExitStack) -> None:
         block_until(lambda: stack.enter_context(console.open("/api/tap")).status == 200, "a free tap")
 
@@ -122,7 +118,6 @@ def test_taps_are_limited_and_guests_cannot_use_up_those_of_the_token(console: C
         for _ in range(MAX_TAPS):
             occupy_tap(stack)
         assert console.get("/api/tap").json["error"]["code"] == "bus.overloaded"
-        assert stack.enter_context(console.open("/api/tap", token=True)).status == 200
     with ExitStack() as stack:
         occupy_tap(stack)
 
@@ -137,14 +132,12 @@ def test_the_registry_is_browsed_one_level_at_a_time(lab: Cluster, console: Cons
     assert second["next"] is None
 
 
-def test_node_page_opens_on_health_and_needs_the_token_for_logs(page: Page, console: Console) -> None:
-    page.goto(f"{console.guest_url}#/node?number=3")
+def test_node_page_opens_on_health_and_shows_the_log(page: Page, console: Console) -> None:
+    page.goto(f"{console.url}#/node?number=3")
     expect(page.locator("main section").first).to_contain_text(re.compile(r"not running: broken.*Memory available\d"))
     expect(panel(page, "Boot")).to_contain_text("joined the membership view")
     expect(panel(page, "Identity check")).to_contain_text("all three ids agree")
     expect(panel(page, "Plugins").get_by_role("listitem").first).to_contain_text(MARKUP)
-    expect(panel(page, "Log")).to_contain_text("Open the URL with the token")
-    page.goto(f"{console.url}#/node?number=3")
     expect(panel(page, "Log")).to_contain_text(MARKUP)
     assert "token" not in page.url
     expect(page.locator("main script, main img")).to_have_count(0)
@@ -154,14 +147,14 @@ def test_labels_are_shown_as_text(lab: Cluster, page: Page, console: Console) ->
     lab[2].write_labels({"role": "<b>web</b>"})
     assert lab[2].covey("reload").code == 0
     for route in ("", "#/node?number=2"):
-        page.goto(console.guest_url + route)
+        page.goto(console.url + route)
         expect(page.locator("main")).to_contain_text("role=<b>web</b>")
     lab[2].write_labels({})
     assert lab[2].covey("reload").code == 0
 
 
 def test_a_third_party_class_gets_its_pages(lab: Cluster, page: Page, console: Console) -> None:
-    page.goto(f"{console.guest_url}#/resources?class=Lamp")
+    page.goto(f"{console.url}#/resources?class=Lamp")
     lamps = panel(page, "Lamp")
     expect(lamps).to_contain_text("50 of 180")
     expect(lamps.get_by_role("row", name="lamp-02")).to_contain_text(re.compile("1 MiB.*2 W"))
@@ -178,7 +171,7 @@ def test_a_third_party_class_gets_its_pages(lab: Cluster, page: Page, console: C
     page.get_by_role("link", name="Power ↑").click()
     expect(lamps.locator("tbody tr").first).to_contain_text("lamp-59")
 
-    page.goto(f"{console.guest_url}#/resources?class=Lamp")
+    page.goto(f"{console.url}#/resources?class=Lamp")
     page.get_by_role("link", name=MARKUP).click()
     expect(page.get_by_role("heading", level=1)).to_contain_text(MARKUP)
     expect(page.get_by_role("img", name="Recent Power")).to_be_visible()
@@ -191,7 +184,7 @@ def test_a_third_party_class_gets_its_pages(lab: Cluster, page: Page, console: C
 def test_registry_keys_and_values_stay_text(lab: Cluster, page: Page, console: Console) -> None:
     key = "/app/<script>alert(3)"
     run_in_thread(lab[1].call, "registry", "put", key=key, value={"text": MARKUP + "\u202e", "large": 2**63 - 1})
-    page.goto(f"{console.guest_url}#/registry")
+    page.goto(f"{console.url}#/registry")
     page.get_by_role("link", name="app/").click()
     page.get_by_role("link", name="<script>alert(3)").click()
     expect(panel(page, "Value")).to_contain_text(MARKUP + "\\u202e")
@@ -203,7 +196,7 @@ def test_the_overview_explains_alerts_and_services(lab: Cluster, page: Page, con
     condition = {"class": "Lamp", "event": "Power < 0.6", "severity": "critical", "summary": MARKUP}
     file = tmp_path / "conditions.yaml"
     file.write_text(json.dumps({"covey": 1, "conditions": {"dim": condition}}))
-    page.goto(console.guest_url)
+    page.goto(console.url)
     expect(panel(page, "Failover services")).to_contain_text("No services are defined")
     expect(panel(page, "Doctor findings")).to_contain_text("broken")
     assert lab[2].covey("condition", "define", str(file)).code == 0
@@ -243,7 +236,7 @@ def test_the_overview_shows_the_instances_of_a_replicated_service(page: Page, co
     keys = {"data": {"entries": [{}]}, "warnings": []}
     page.route("**/api/registry/browse?*failover*", lambda route: route.fulfill(json=keys))
     page.route("**/api/failover/ls*", lambda route: route.fulfill(json={"data": [service], "warnings": []}))
-    page.goto(console.guest_url)
+    page.goto(console.url)
     rows = panel(page, "Failover services").get_by_role("row")
     expect(rows.nth(3).get_by_role("cell")).to_have_text(["n2", "replica", "yes", "yes", "8 B", "\N{EN DASH}"])
     expect(rows.nth(4).get_by_role("cell")).to_have_text(["n3", *["unknown"] * 4, MARKUP])
@@ -255,7 +248,7 @@ def test_the_overview_shows_the_selector_of_a_service_as_text(page: Page, consol
     keys = {"data": {"entries": [{}]}, "warnings": []}
     page.route("**/api/registry/browse?*failover*", lambda route: route.fulfill(json=keys))
     page.route("**/api/failover/ls*", lambda route: route.fulfill(json={"data": [service], "warnings": []}))
-    page.goto(console.guest_url)
+    page.goto(console.url)
     expect(panel(page, "Failover services")).to_contain_text(f"role={MARKUP} (n1, n2)")
 
 
@@ -268,7 +261,7 @@ def test_the_services_page_shows_failover_services_with_nodes_and_reasons(page: 
     # Only a stale read finds the keys without a quorum.
     page.route("**/api/registry/browse?*failover*consistency=stale", lambda route: route.fulfill(json=keys))
     page.route("**/api/failover/ls*", lambda route: route.fulfill(json={"data": services, "warnings": []}))
-    page.goto(f"{console.guest_url}#/services")
+    page.goto(f"{console.url}#/services")
     cells = panel(page, "Failover services").get_by_role("cell")
     web = ["web", "blocked", "n2", MARKUP, "0"]
     expect(cells).to_have_text(["db", "running", "n1", "restart pending for port", "0", *web])
@@ -277,7 +270,7 @@ def test_the_services_page_shows_failover_services_with_nodes_and_reasons(page: 
 
 
 def test_the_queues_page_starts_nothing_and_shows_jobs_as_text(page: Page, console: Console) -> None:
-    page.goto(console.guest_url)
+    page.goto(console.url)
     page.get_by_role("link", name="Queues").click()
     expect(panel(page, "Jobs by queue")).to_contain_text("No queue has jobs or workers")
     assert "covey-queue" not in {row["service"] for row in console.get("/api/bus/services").json["data"]}
@@ -305,13 +298,13 @@ def test_the_configuration_page_shows_versions_the_rollout_and_drift(
         return {"class": "Lamp", "values": values, "per_node": {"n1": {"Label": label}}, "rollout": {"at_once": 1}}
 
     apply({"desk": lamp("first line\nsecond line\n")})
-    page.goto(f"{console.guest_url}#/configuration")
+    page.goto(f"{console.url}#/configuration")
     expect(panel(page, "Rollout")).to_contain_text(re.compile("complete.*desk.*n1.*done.*n3.*done"))
     changes = page.get_by_role("region", name="Changes in version")
-    expect(changes).to_contain_text("Open the URL with the token")
+    expect(changes).to_contain_text(re.compile("create.*resources/desk"))
 
     apply({"desk": lamp(f"first line\n{MARKUP}\n")})  # The controller refuses this label.
-    page.goto(f"{console.url}#/configuration")
+    page.reload()
     expect(panel(page, "Rollout").get_by_role("row", name="n1")).to_contain_text(f"set failed: {MARKUP}")
     expect(panel(page, "Drift")).to_contain_text("resources/desk")
     expect(changes.locator(".diff .bad")).to_have_text("-second line")
@@ -319,7 +312,7 @@ def test_the_configuration_page_shows_versions_the_rollout_and_drift(
     panel(page, "Versions").get_by_role("link").nth(1).click()
     expect(changes).to_contain_text(re.compile("create.*resources/desk"))
 
-    page.goto(f"{console.guest_url}#/resource?class=Lamp&key=lamp-09&node=1")
+    page.goto(f"{console.url}#/resource?class=Lamp&key=lamp-09&node=1")
     expect(panel(page, "Declaration").get_by_role("row", name="Label")).to_contain_text("second line")
     expect(panel(page, "Declaration")).to_contain_text(f"set failed: {MARKUP} is no label")
     apply({})
@@ -329,12 +322,12 @@ def test_a_hold_is_shown_on_the_overview(page: Page, console: Console) -> None:
     """The key is added on its way to the browser."""
     listing = {"data": [{"key": "/hold", "value": {"since": "2026-01-01T00:00:00.000Z"}}], "warnings": []}
     page.route("**/api/registry/ls?prefix=%2Fhold", lambda route: route.fulfill(json=listing))
-    page.goto(console.guest_url)
+    page.goto(console.url)
     expect(panel(page, "Held after a restore")).to_contain_text("covey cluster resume --plan")
 
 
 def test_networks_page_shows_paths_and_traffic(page: Page, console: Console) -> None:
-    page.goto(f"{console.guest_url}#/networks")
+    page.goto(f"{console.url}#/networks")
     expect(panel(page, "Paths").locator("figure").first.locator("td.good")).to_have_count(6)
     expect(panel(page, "Traffic by service").get_by_role("row", name="liveness").first).to_contain_text("B/s")
     expect(panel(page, "Link load").get_by_role("row", name="n1 → n2 bus")).to_contain_text("bit/s")
@@ -425,8 +418,6 @@ def test_nested_calls_are_mapped_traced_and_counted_once(lab: Cluster, page: Pag
     expect(price.locator(".cause")).to_have_text(f"{MARKUP} has no price")
     expect(price.locator("pre").first).to_contain_text(f'"item": "{MARKUP}"')
     expect(page.locator("main script, main img")).to_have_count(0)
-    guest = console.get("/api/trace?" + page.url.partition("?")[2])
-    assert guest.json["data"] and "script" not in guest.text
 
     page.get_by_role("link", name="Services").click()
     programs = [re.compile(f"^{provider}.*210$") for provider in ("pricen1", "shopn2", "stockn3")]
@@ -446,10 +437,6 @@ def test_nested_calls_are_mapped_traced_and_counted_once(lab: Cluster, page: Pag
     activity.get_by_role("link", name="shop.get").click()
     expect(panel(page, "Messages").locator(".kind")).to_have_text(["error", "request"])
     expect(panel(page, "Messages").locator(".latency").first).to_have_text(re.compile(r"\d m?s"))
-    guest = console.get("/api/recent?filter=shop.get&brief=true")
-    assert guest.json["data"]["entries"] and "script" not in guest.text
-    guest = console.get("/api/recent?filter=shop.get")
-    assert guest.json["data"]["messages"] and "script" not in guest.text
 
 
 def test_a_failed_job_is_shown_and_leads_to_its_call(lab: Cluster, page: Page, console: Console) -> None:
@@ -480,7 +467,7 @@ def test_a_failed_job_is_shown_and_leads_to_its_call(lab: Cluster, page: Page, c
 
 
 def test_a_calls_outcome_replaces_the_row_that_was_waiting(page: Page, console: Console) -> None:
-    view = BatchView("", trusted=False)
+    view = BatchView("")
     view.is_live = True
     request = record(at=1.0, source="shop@2", destination="stock", topic="stock.count")
     view.take(Record(**request))
@@ -507,8 +494,7 @@ def test_a_recording_needs_no_cluster(lab: Cluster, page: Page, tmp_path: Path) 
     assert lab[2].covey("call", "dcm", "version", "--header", f"note={MARKUP}").code == 0
     assert lab[2].covey("tap", "snap", str(file), "--node", "all", "--last", "30s").code == 0
     with running_console(str(file), "--state", str(tmp_path)) as console:
-        assert console.get("/api/recording", payload="true").status == 403
-        assert console.get("/api/recording", filter='body.select != ""').status == 403
+        assert console.get("/api/recording", token=False).status == 401
         envelopes = console.get("/api/recording", filter='topic == "resources.ls"')
         assert envelopes.json["data"]["messages"] and "needle" not in envelopes.text
         page.goto(f"{console.url}#/bus?payload=true&filter=topic==%22resources.ls%22")
@@ -558,7 +544,7 @@ def test_every_tab_of_every_page_is_within_a_narrow_window(page: Page, console: 
     for width in (400, 800):
         page.set_viewport_size({"width": width, "height": 800})
         for address in addresses:
-            page.goto(f"{console.guest_url}{address}")
+            page.goto(f"{console.url}{address}")
             expect(page.locator("main")).to_have_attribute("data-key", re.split(r"[/?]", address)[1])
             block_until(lambda: not tabs.evaluate_all(IS_ANY_CLIPPED), f"the tabs of {address} to fit in {width} px")
             assert page.evaluate("document.documentElement.scrollWidth") <= width, address
@@ -576,7 +562,7 @@ def test_128_nodes_fit_on_the_screen(page: Page, console: Console) -> None:
         route.fulfill(body=f"event: status\ndata: {json.dumps(event)}\n\n")
 
     page.route("**/api/events", respond)
-    page.goto(console.guest_url)
+    page.goto(console.url)
     tiles = panel(page, "Nodes").get_by_role("link")
     expect(tiles).to_have_count(128)
     expect(tiles.first).to_contain_text(MARKUP)
@@ -585,7 +571,7 @@ def test_128_nodes_fit_on_the_screen(page: Page, console: Console) -> None:
 
 
 def test_a_lost_node_quorum_or_daemon_never_looks_healthy(lab: Cluster, page: Page, console: Console) -> None:
-    page.goto(console.guest_url)
+    page.goto(console.url)
     health, banner, nodes = panel(page, "Health"), page.get_by_role("alert"), panel(page, "Nodes")
     expect(health).to_contain_text(re.compile("3 of 3.*tolerates 0 server losses"))
     assert console.get("/healthz").status == 200
@@ -611,14 +597,15 @@ def test_a_lost_node_quorum_or_daemon_never_looks_healthy(lab: Cluster, page: Pa
     expect(health).to_contain_text("3 of 3")
     expect(banner).to_be_empty()
     assert console.get("/healthz").status == 200
-    assert console.get("/api/log/show").status == 403, "the new connection must be read-only too"
 
 
 def test_a_restarted_console_is_found_again(lab: Cluster, page: Page) -> None:
     with running_console("--state", str(lab[1].state)) as first:
         page.goto(first.url)
-        expect(page.locator(".session")).to_contain_text("tokenlive")
+        expect(page.locator(".session")).to_contain_text("n1live")
     expect(page.get_by_role("alert")).to_contain_text("server is not responding")
     expect(panel(page, "Health")).to_contain_text("State unknown")
-    with running_console("--state", str(lab[1].state), listen=first.ready["listen"]):
-        expect(page.locator(".session")).to_contain_text("guestlive")
+    with running_console("--state", str(lab[1].state), listen=first.ready["listen"]) as second:
+        expect(page.get_by_role("heading", name="Token required")).to_be_visible()
+        page.goto(second.url)
+        expect(page.locator(".session")).to_contain_text("n1live")

@@ -71,16 +71,16 @@ def proxy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Proxy]:
 @pytest.mark.parametrize("host", ["covey.example", "localhost", "127.0.0.1", "[::1]"])
 def test_no_host_header_replaces_the_token(proxy: Proxy, host: str) -> None:
     console, headers = proxy.console, {"Host": host}
-    assert console.get("/open/api/recording", headers=headers).status == 401
-    assert console.get("/open/healthz", headers=headers).status == 200
-    assert "app.private" in console.get("/open/api/recording", headers=headers, token=True).text
+    assert console.get("/open/api/recording", headers=headers, token=False).status == 401
+    assert console.get("/open/healthz", headers=headers, token=False).status == 200
+    assert "app.private" in console.get("/open/api/recording", headers=headers).text
 
 
 def test_the_api_needs_both_the_password_and_the_token(proxy: Proxy) -> None:
     console, token = proxy.console, {"X-Covey-Token": proxy.console.ready["token"]}
-    assert console.get("/login/api/recording", headers=LOGIN).status == 401
-    assert console.get("/login/api/recording", headers=token).status == 401
-    assert "app.private" in console.get("/login/api/recording", headers=LOGIN | token).text
+    assert console.get("/login/api/recording", headers=LOGIN, token=False).status == 401
+    assert console.get("/login/api/recording", headers=token, token=False).status == 401
+    assert "app.private" in console.get("/login/api/recording", headers=LOGIN | token, token=False).text
 
 
 def test_a_browser_is_asked_for_the_password_once(proxy: Proxy, browser: Browser) -> None:
@@ -97,3 +97,20 @@ def test_a_browser_is_asked_for_the_password_once(proxy: Proxy, browser: Browser
         page.reload()
         expect(page.locator(".topic")).to_have_text("app.private")
     assert [line for line in proxy.log.read_text().splitlines() if line.startswith("401 - ")] == ["401 - /login/"]
+
+
+def test_a_new_tab_gets_the_token_and_neither_a_log_nor_another_origin_does(proxy: Proxy, browser: Browser) -> None:
+    token = proxy.console.ready["token"]
+    proxied = f"http://{proxy.console.ready['listen']}/open/"
+    with browser.new_context() as context:
+        context.set_default_timeout(TIMEOUT_SECONDS * 1000)
+        first = context.new_page()
+        first.goto(proxy.console.url.replace(proxy.console.url_without_token, proxied))
+        expect(first.locator(".topic")).to_have_text("app.private")
+        with context.expect_page() as opened:
+            first.get_by_role("link", name="Messages").click(button="middle")
+        second = opened.value
+        expect(second.locator(".message .topic")).to_have_text("app.private")
+        assert token not in first.url + second.url + proxy.log.read_text() + str(context.storage_state())
+        second.goto(proxy.console.url_without_token)
+        expect(second.get_by_role("heading")).to_have_text("Token required")

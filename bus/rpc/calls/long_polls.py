@@ -25,8 +25,8 @@ MAX_LONG_POLLS_PER_CALLER = 3_000
 class LongPolls:
     """The running long polls by caller. All read-only users count as one caller.
 
-    A caller that is killed, or that lacks `BusCapability.CANCEL`, does not cancel its polls. Beyond a limit, the oldest
-    poll of the caller with the most is therefore evicted, so that abandoned polls cannot keep new ones out.
+    A caller that is killed, or that never sends `CANCEL`, leaves its polls running. Beyond a limit, the oldest poll of
+    the caller with the most is therefore evicted, so that abandoned polls cannot keep new ones out.
     """
 
     def __init__(self) -> None:

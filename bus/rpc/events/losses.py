@@ -7,8 +7,6 @@ loss, and starts anew with each broker.
 
 from __future__ import annotations
 
-import msgspec
-
 from ...messages import Envelope, Tally
 
 
@@ -19,9 +17,8 @@ class NodeLosses:
         self.is_exact = True
         """False once events may have been lost without being counted."""
         self.epoch = 0
-        """Identifies the current tally, and changes when the broker starts a new one. It is 0 without a tally."""
+        """Identifies the current tally, and changes when the broker starts a new one. It is 0 until the first."""
         self._start: Tally | None = None
-        self._is_confirmed = False
         # These three count from `_start`.
         self._received = self._lost_by_sequence = self._lost_by_tally = 0
         self._lost_elsewhere = 0  # Losses that the current tally does not cover.
@@ -32,20 +29,13 @@ class NodeLosses:
         """The number of lost events. A gap of unknown size counts as at least one."""
         return self._lost_elsewhere + max(self._lost_by_sequence, self._lost_by_tally)
 
-    def confirm(self, tally: Tally | msgspec.UnsetType, is_renewal: bool, is_late: bool) -> None:
+    def confirm(self, tally: Tally, is_late: bool) -> None:
         """Handle a confirmation.
-
-        A broker without `BusCapability.TALLIES` sends no tally, so only `is_renewal` tells that there was an outage.
 
         `is_late` means that the subscriber has been relying on this subscription although it was not confirmed.
         """
-        if tally is msgspec.UNSET:
-            self.is_exact = False
-            if is_renewal and self._is_confirmed:
-                self._restart(None, has_gap=True)
-        elif tally.epoch != self.epoch:
-            self._restart(tally, has_gap=self._is_confirmed or (is_late and tally.has_gap))
-        self._is_confirmed = True
+        if tally.epoch != self.epoch:
+            self._restart(tally, has_gap=self._start is not None or (is_late and tally.has_gap))
 
     def compare(self, tally: Tally) -> None:
         """Count the events of a tally that have not arrived."""
@@ -69,11 +59,11 @@ class NodeLosses:
         elif previous_epoch is not None or not self.is_exact:
             self._lost_by_sequence += gap
 
-    def _restart(self, tally: Tally | None, has_gap: bool) -> None:
+    def _restart(self, tally: Tally, has_gap: bool) -> None:
         self._lost_elsewhere = self.total
         if has_gap:
             self._lost_elsewhere += 1
             self._is_one_assumed, self.is_exact = True, False
         self._start = tally
-        self.epoch = tally.epoch if tally else 0
+        self.epoch = tally.epoch
         self._received = self._lost_by_sequence = self._lost_by_tally = 0

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, repeat
 from typing import Any, TypeVar
@@ -60,7 +60,7 @@ MAX_SOURCES = 20_000
 """Sequence numbers tracked per subscription. The next gap of an evicted source and topic goes undetected."""
 
 TRANSIT_SECONDS = 0.02
-"""Seconds that a subscription may take to another node, or to a broker before 0.3.0, which ignores `sent_at`."""
+"""Seconds that a subscription may take to another node."""
 
 CONFIRM_TIMEOUT_SECONDS = 5.0
 """Seconds a broker may take to confirm a subscription."""
@@ -510,7 +510,6 @@ class Subscriptions:
         self._on_loss = on_loss
         self._by_spec: dict[Subscribe, list[Subscription]] = {}
         self._unresolved: dict[Subscription, str] = {}  # The name of the node that each is waiting for.
-        self._unconfirmed = Counter[Subscribe]()  # The requests of new subscriptions, as opposed to renewals.
         self._local_node = 0
         self._cluster_id = ""
         self._peers_retry: asyncio.TimerHandle | None = None
@@ -562,9 +561,7 @@ class Subscriptions:
                 subscription.peers = set()
                 self._start(subscription, 0)
             else:
-                is_too_old = node.name == ALL_NODES
-                hint = "upgrade the daemon to subscribe to all" if is_too_old else "`covey node ls` lists the nodes"
-                subscription._confirm(UnknownNode(f"unknown node '{node.name}'", hint))
+                subscription._confirm(UnknownNode(f"unknown node '{node.name}'", "`covey node ls` lists the nodes"))
         if node.peers is not msgspec.UNSET:
             for subscription in self._iterate():
                 self._set_peers(subscription, set(node.peers))
@@ -603,7 +600,6 @@ class Subscriptions:
         body = codec.encode_item(spec if missing_since is None else _with_gap(spec, missing_since))
         self._by_spec.setdefault(spec, []).append(subscription)
         self._subscriber_cache.clear()
-        self._unconfirmed[spec] += 1
         self._send_control(SUBSCRIBE, body)
 
     def _detach(self, subscription: Subscription, spec: Subscribe) -> None:
@@ -615,7 +611,6 @@ class Subscriptions:
         self._subscriber_cache.clear()
         if not siblings:
             del self._by_spec[spec]
-            del self._unconfirmed[spec]
             local = (0, self._local_node)  # To the broker, these are one subscription.
             if not (spec.node in local and any(Subscribe(spec.topic, node) in self._by_spec for node in local)):
                 self._send_control(UNSUBSCRIBE, msgspec.msgpack.encode(spec))
@@ -629,7 +624,6 @@ class Subscriptions:
     def resubscribe(self, since: float) -> None:
         """Resubscribe on a new connection, `since` seconds after the last message on the previous one."""
         now = asyncio.get_running_loop().time()
-        self._unconfirmed.clear()
         names = set(self._unresolved.values())
         if any(subscription.peers is not None for subscription in self._iterate()):
             names.add(ALL_NODES)
@@ -667,21 +661,17 @@ class Subscriptions:
         """End all subscriptions with an error, also those that wait for their confirmation."""
         for subscription in (*self._iterate(), *self._unresolved):
             subscription._confirm(error)
-        self._unconfirmed.clear()
         self.close(error)
 
     def handle_confirmation(self, confirmation: Subscribed) -> None:
         """Start to count a subscription's losses from the broker's tally, and confirm it."""
         spec = Subscribe(confirmation.topic, confirmation.node)
-        is_renewal = not self._unconfirmed[spec]
-        if not is_renewal:
-            self._unconfirmed[spec] -= 1
         now, node = asyncio.get_running_loop().time(), self._node_key(spec.node)
         for subscription in self._by_spec.get(spec, ()):
             is_late = now - subscription.started_at > PEERS_CONFIRM_SECONDS
             losses = subscription.losses[node]
             previous_epoch = losses.epoch
-            losses.confirm(confirmation.tally, is_renewal, is_late)
+            losses.confirm(confirmation.tally, is_late)
             if previous_epoch not in (0, losses.epoch):
                 subscription._note_restart(node)
         self.confirm(spec)
@@ -708,7 +698,6 @@ class Subscriptions:
         """Handle the broker's confirmation or rejection of a subscription."""
         subscriptions = list(self._by_spec.get(spec, ()))
         if error and self._by_spec.pop(spec, None):
-            del self._unconfirmed[spec]
             self._subscriber_cache.clear()
         for subscription in subscriptions:
             is_peer = spec != subscription.spec

@@ -487,7 +487,7 @@ class RequestDispatcher:
                 failure = self.error_for_caller(envelope, result)
                 kind, item = ERROR, codec.encode_error(failure, may_have_run=not is_declined(failure))
             elif envelope.ids and envelope.ids[position]:
-                kind, item = REPLY, codec.encode_item(result)
+                kind, item = REPLY, codec.encode_with_secrets(result, envelope.topic)
             else:
                 return  # Nobody wants the result of a one-way request.
         except Exception as error:  # A registered encoder can raise anything.

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import cached_property, lru_cache, partial
 from types import FunctionType, MethodType, UnionType
@@ -21,7 +23,7 @@ from ... import models
 from ...annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
 from ...codec import DECODE_ERRORS, check_body, split_items
 from ...messages import MAX_CONCURRENT_REQUESTS, Envelope, Role, split_address
-from ...pydantic_types import read_default
+from ...pydantic_types import has_secrets, read_default
 from ...streams import START_SUFFIX
 from ..header_context import NO_HEADERS, FrozenHeaders, context_without_headers
 from ..middleware import Middleware
@@ -70,7 +72,7 @@ class Request(msgspec.Struct, frozen=True):
 
 
 def verb(
-    role: Role = Role.LOOK,
+    role: Role = Role.OPERATOR,
     *,
     anywhere: bool = False,
     together: type[msgspec.Struct] | None = None,
@@ -78,6 +80,9 @@ def verb(
     routine: bool = False,
 ) -> Callable[[Function], Function]:
     """Mark an RPC method for callers with at least `role`. `anywhere` also admits callers from other clusters.
+
+    An application counts as an operator for the services in its `calls` and `services`. `Role.LOOK` admits every local
+    user of every node, so give it only to methods that change nothing and return no data of users.
 
     Arguments are passed by name; a parameter named `request` receives the `Request`, unless it is annotated with
     another type. If it is keyword-only, it must have no default, and the method no `**kwargs`.
@@ -215,8 +220,7 @@ def _choose_request_passing(
         return None
     if request.kind is not request.KEYWORD_ONLY:
         return "by position" if request is parameters[0] else "by name"
-    # Releases up to 0.6.0 did not pass the Request to a keyword-only `request`. A handler still worked if the parameter
-    # had a default, or if `**keywords` let callers supply it. Such handlers keep that behaviour.
+    # With a default, or if `**keywords` lets callers supply it, a keyword-only `request` is an ordinary parameter.
     if request.default is not request.empty or takes_any_keyword:
         return None
     return "by name"
@@ -479,6 +483,17 @@ class Service:
         """Whether it takes no new requests."""
         return self.drain_deadline is not None
 
+    @cached_property
+    def secret_arguments(self) -> dict[str, tuple[str, ...]]:
+        """The arguments that are annotated with a secret type of pydantic's, by the topic of their method."""
+        by_topic = {}
+        for topic, method in self._verbs_by_topic.items() if "pydantic" in sys.modules else ():
+            with suppress(Exception):  # An unsupported annotation is reported when the method is called.
+                fields = msgspec.structs.fields(method.signature.arguments)
+                if names := tuple(field.encode_name for field in fields if has_secrets(field.type)):
+                    by_topic[topic] = names
+        return by_topic
+
     def ping(self) -> dict[str, Any]:
         """Check that the service is responsive."""
         return {"service": self.name}
@@ -499,7 +514,7 @@ def find_verb(service: Service, envelope: Envelope, cluster_id: str = "", is_com
         if service.on_denied:
             service.on_denied(envelope, method.name)
         required, actual = method.role.name.lower(), role_of(envelope).name.lower()
-        hint = ""
+        hint = "" if method.role is Role.COMPONENT else f"list the user in `security.roles.{required}` of the node file"
         if method.role is Role.OPERATOR and not is_component:
             hint = f"add '{service.name}' to `calls` in the caller's entry of `applications` in the cluster file"
         raise Denied(f"'{service.name}.{method.name}' needs the role {required}, you have {actual}", hint)

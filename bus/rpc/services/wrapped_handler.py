@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from ....errors import CoveyError
-from ...codec import encode_item
+from ...codec import encode_with_secrets
 from ...messages import Envelope
 from ..contexts import adopt_context
 from ..header_context import FrozenHeaders
@@ -106,7 +106,7 @@ class WrappedHandler:
         if isinstance(result, CoveyError) or self._wrapping.message.kind == "send":
             return result
         try:
-            return msgspec.Raw(encode_item(result))
+            return msgspec.Raw(encode_with_secrets(result, self._envelope.topic))
         except Exception as error:  # A registered encoder can raise anything.
             return report_unsendable(self._envelope, error)
 

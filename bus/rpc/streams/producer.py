@@ -229,7 +229,7 @@ class Producer:
 
     def _encode(self, item: Any) -> bytes:
         try:
-            encoded = codec.encode_item(item)
+            encoded = codec.encode_with_secrets(item)
             if len(encoded) > MAX_ITEM_BYTES:
                 raise TooLarge(f"an item of {len(encoded)} bytes, at most {MAX_ITEM_BYTES} are allowed")
         except Exception as error:  # A registered encoder can raise anything.

@@ -11,14 +11,12 @@ from typing import Any
 
 import msgspec
 
-from ....config.capabilities import BusCapability
 from ....errors import (
     BadArguments,
     Cancelled,
     ConnectionLost,
     CoveyError,
     NoVerb,
-    Refused,
     ServiceDied,
     UsageError,
     declined,
@@ -67,8 +65,7 @@ class ProvidedStreams:
         request, index = found
         if request.is_one_way:
             raise declined(UsageError("a one-way request cannot start a stream", "use bus.stream"))
-        if self.welcome is None or BusCapability.STREAMS.name not in (self.welcome.features or ()):
-            raise declined(Refused("the provider's node is too old for streams", "upgrade and restart its daemon"))
+        assert self.welcome is not None  # The broker routes requests only to a client that it has welcomed.
         execution = executions.setdefault(task, Execution(math.inf))
         stream = _Stream(Producer(request, execution, self._respond), task)
         confirm_start = partial(self._confirm_start, stream, request, request.ids[index], self.welcome)

@@ -144,10 +144,10 @@ class Stream(BaseStream[T]):
         try:
             result = await self._source.start(timeout)
         except NoVerb as error:
-            # A provider from before `BusCapability.STREAMS` takes the suffix for a part of the method's name.
+            # A provider without streams, as in another language, takes the suffix for a part of the method's name.
             if error.message.endswith(f"{START_SUFFIX}'"):
                 error.message = f"the provider of '{self._source.topic}' does not support streams"
-                error.hint = "streams need covey 0.8.0 in the providing program"
+                error.hint = "use bus.call"
             raise
         return models.convert(result, Started, f"the start of the stream '{self._source.topic}'")
 

@@ -408,7 +408,7 @@ class Fanout:
 def make_acceptance(endpoint: Endpoint, node: int, topic: str) -> list[Output]:
     """Return the message `SUBSCRIBING`, which tells a subscriber that `node` has accepted its subscription.
 
-    A subscriber of release 0.6.0 or older does not know this message. It gets none, and waits for `SUBSCRIBED`.
+    A subscriber that has not asked for this message gets none, and waits for `SUBSCRIBED`.
     """
     if SUBSCRIBING not in endpoint.accepts:
         return []

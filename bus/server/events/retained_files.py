@@ -1,11 +1,11 @@
 """Keeps the retained events of programs for the next broker, with writes in proportion to what has changed.
 
-The file `last` is a snapshot, in the format of all releases. Later changes are appended to the journal `last.journal`,
+The file `last` is a snapshot. Later changes are appended to the journal `last.journal`,
 until that is full and a new snapshot replaces both. Neither is synced: they are to survive the broker, not the host.
 
 The journal is a series of MessagePack records, each after its length. The first has the format's version and the
-checksum of the snapshot that the journal continues. So a journal is ignored if its snapshot has been replaced, whether
-just before a crash or by a release before 0.7.0, which knows no journal.
+checksum of the snapshot that the journal continues. So a journal is ignored if its snapshot has been replaced, as
+just before a crash.
 """
 
 from __future__ import annotations
@@ -93,12 +93,6 @@ class RetainedFiles:
         else:
             self._has_failed = False
         self._retained.unsaved.clear()
-
-    def close(self) -> None:
-        """Move everything into the snapshot, where a release before 0.7.0 finds it too."""
-        if self.is_outdated or self._journal_bytes is not None:
-            self._journal_bytes = None
-            self.save()
 
     def _apply(self, changes: Changes) -> None:
         for key in changes.removed:

@@ -66,27 +66,24 @@ class Tallies:
             count.published += envelope.count
             count.at = max(count.at, envelope.at)
 
-    def begin(self, node: int, topic: str) -> Tally | None:
-        """Return the tally from which a new subscriber counts, or None if the other node is older than 0.4.0."""
+    def begin(self, node: int, topic: str) -> Tally:
+        """Return the tally from which a new subscriber counts. Another node must have confirmed the subscription."""
         key = (node, topic)
         if not node:
             now = self.stamp()
             count = self._counts.pop(key, None) or _Count(epoch=now, published=0, at=now)
             count.at = now
             self._store(key, count)
-        return self._make_tally(key, 0) if key in self._counts else None
+        return self._make_tally(key, 0)
 
     def report(self, key: Pattern, undelivered: int) -> Tally | None:
         """Return the tally for a subscriber that may still get `undelivered` of its events, if it can be reported."""
         count = self._counts.get(key)
         return self._make_tally(key, undelivered) if count and count.is_reportable else None
 
-    def follow(self, key: Pattern, tally: Tally | None) -> None:
+    def follow(self, key: Pattern, tally: Tally) -> None:
         """Start from the tally with which another node has confirmed a subscription."""
-        if tally is None:
-            self.remove(key)
-        else:
-            self._store(key, _Count(tally.epoch, tally.published, tally.at, is_reportable=False))
+        self._store(key, _Count(tally.epoch, tally.published, tally.at, is_reportable=False))
 
     def suspend(self, key: Pattern, requests: int = 0) -> None:
         """Report no remote tally until the other node has confirmed `requests` more subscriptions and sent its own."""

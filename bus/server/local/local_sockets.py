@@ -63,7 +63,7 @@ class _Client:
 
 class LocalSockets:
     """The local sockets in `folder`. `on_message(number, envelope, body)` receives each message, `on_end(number)` each
-    disconnect, and `on_malformed(kind)` each protocol error."""
+    disconnect, and `on_malformed(kind)` each protocol error. `admit_plain(uid)` guards `events.sock`."""
 
     def __init__(
         self,
@@ -72,6 +72,7 @@ class LocalSockets:
         on_malformed: Callable[[str], None],
         on_drained: Callable[[], None],
         on_end: Callable[[int], None],
+        admit_plain: Callable[[int], bool],
     ) -> None:
         self.path = str(directory / "bus.sock")
         self.dispatcher = Dispatcher(BROKER_SLICE_SECONDS)
@@ -85,7 +86,7 @@ class LocalSockets:
         self._feeds: dict[Incoming, _Client] = {}
         self._large_messages = LargeMessages(self._on_bus_message, on_drained)
         self._context = new_context()
-        # No ZAP handler: clients of release 0.1.0 do not wait for the handshake, and would never get past its delay.
+        # No ZAP handler: a client that does not wait for the handshake would never get past its delay.
         listener = partial(Listener, self._context, on_close=self._on_close, on_drained=on_drained)
         self._bus: Listener = listener(
             zmq.ROUTER,
@@ -108,7 +109,7 @@ class LocalSockets:
             rcvhwm=READ_AHEAD_MESSAGES,
             subscribe=b"",
         )
-        self.publisher = Publisher(self._context, on_malformed)
+        self.publisher = Publisher(self._context, on_malformed, admit_plain)
         self._unregistered: dict[Listener, dict[Incoming, float]] = {self._bus: {}, self._feed: {}, self._publish: {}}
         self._admission = Admission() if file_limit() <= LOW_LIMIT else None
 

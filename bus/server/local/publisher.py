@@ -1,4 +1,4 @@
-"""The XPUB socket on which any ZeroMQ SUB socket can receive this node's events. See docs/reference/wire.md."""
+"""The XPUB socket on which operators' ZeroMQ SUB sockets receive this node's events. See docs/reference/wire.md."""
 
 from __future__ import annotations
 
@@ -26,11 +26,18 @@ MAX_LARGE_BYTES = 64 * 1024 * 1024
 SUBSCRIPTION_OPTIONS: dict[str, Any] = {"max_frame": 4 * MAX_NAME_LENGTH + 16, "rcvhwm": 16, "xpub_verbose": 1}
 """libzmq processes all queued subscriptions in one call, so the queue is short."""
 
+_SUBSCRIPTION_CHANGES = {b"\x00": zmq.UNSUBSCRIBE, b"\x01": zmq.SUBSCRIBE}
+"""The meaning of the first byte of a subscriber's message."""
+
 
 class Publisher:
-    """Publishes events to plain SUB sockets. libzmq filters by topic prefix and shares one copy among them."""
+    """Publishes events to plain SUB sockets. libzmq filters by topic prefix and shares one copy among them.
 
-    def __init__(self, context: Context, on_malformed: Callable[[str], None]) -> None:
+    `admit(uid)` decides who may connect. libzmq accepts a connection before it reports it, so subscriptions are applied
+    manually. Otherwise a forbidden subscriber could get events until it is disconnected.
+    """
+
+    def __init__(self, context: Context, on_malformed: Callable[[str], None], admit: Callable[[int], bool]) -> None:
         self.blocked: dict[Incoming, int] = {}
         """Every connected subscriber, blocked or not, so this also tells how many there are.
 
@@ -38,14 +45,16 @@ class Publisher:
         report a subscriber's queue, so this serves as an estimate of it.
         """
         self._on_malformed = on_malformed
+        self._admit = admit
         self._large_messages: list[tuple[zmq.MessageTracker, int]] = []
         self.listener = Listener(
             context,
             zmq.XPUB,
             on_open=self._on_open,
-            on_message=lambda *_: None,
+            on_message=self._on_message,
             on_close=self._on_close,
             sndhwm=MAX_QUEUED_MESSAGES,
+            xpub_manual=1,
             **SUBSCRIPTION_OPTIONS,
         )
 
@@ -74,6 +83,15 @@ class Publisher:
             metadata["headers"] = envelope.headers
         self.listener.socket.send([envelope.topic.encode(), codec.encode(metadata), body])
 
+    def disconnect_forbidden(self) -> None:
+        """Disconnect the subscribers whose users are not admitted."""
+        for connection in list(self.blocked):
+            self._disconnect_if_forbidden(connection)
+
+    def _disconnect_if_forbidden(self, connection: Incoming) -> None:
+        if connection.descriptor and not self._admit(connection.descriptor.uid):
+            self.listener.disconnect(connection)
+
     def _track_large_message(self, body: Any) -> zmq.Frame:
         """Return `body` as a tracked frame, and disconnect stuck subscribers if libzmq holds too many large messages.
 
@@ -97,6 +115,13 @@ class Publisher:
         self.blocked[connection] = 0
         if len(self.blocked) > MAX_SUBSCRIBERS:
             self.listener.disconnect(connection)
+        self._disconnect_if_forbidden(connection)
+
+    def _on_message(self, connection: Incoming, frames: list[Any]) -> None:
+        """Apply a subscription or its end. libzmq applies it to the connection of the message that was read last."""
+        change = _SUBSCRIPTION_CHANGES.get(bytes(frames[0][:1]))
+        if change is not None and connection in self.blocked:
+            self.listener.socket.raw.set(change, bytes(frames[0][1:]))
 
     def _on_close(self, connection: Incoming) -> None:
         self.blocked.pop(connection, None)

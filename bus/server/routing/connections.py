@@ -20,6 +20,7 @@ from ...messages import (
     WELCOME,
     Envelope,
     Hello,
+    HelloWithSecrets,
     Kind,
     NodeInfo,
     Resolve,
@@ -45,7 +46,7 @@ from .names import Names, accept_label, check_names
 from .publishing import Publishing
 from .subscriptions import Subscriptions
 
-_hello_decoder = msgspec.msgpack.Decoder(Hello)
+_hello_decoder = msgspec.msgpack.Decoder(HelloWithSecrets)
 
 
 class Connections:
@@ -82,7 +83,10 @@ class Connections:
         return broker_message(endpoint, Envelope(Kind.ERROR, topic=HELLO), codec.encode_error(error))
 
     def hello(self, key: Hashable, hello: Hello, role: Role, uid: int, pid: int, channel: bytes = b"") -> list[Output]:
-        """Register or update a client and its services, or reject it."""
+        """Register or update a client and its services, or reject it. `role` is that of its user."""
+        reading_role = role
+        if hello.read_only:
+            role = Role.LOOK
         client = self.clients.get(key)
         is_returning = client is None and not hello.name and self.names.verify_proof(hello.before, hello.proof)
         # libzmq can deliver a client's new hello before it reports the end of the previous connection.
@@ -113,6 +117,7 @@ class Connections:
         client.label = accept_label(hello.label or "", self._directory.reserved)
         client.accepts = hello.accepts or ()
         client.read_only = bool(hello.read_only)
+        client.reading_role = reading_role
         client.cluster_id = hello.cluster or ""
         self._exchange.pending.register_client(client)
         outputs += self._make_welcome(client) + self._set_services(client, hello)
@@ -221,6 +226,7 @@ class Connections:
         for client in self.clients.values():
             if client.is_suspended_on(self._directory.node):
                 self._fanout.remove_subscriber(client)
+                client.paused.clear()
                 outputs += suspension.suspend(client, self._exchange, self._fanout.retained)
             client.source = f"{client.name}@{self._directory.node.number}"
             self._exchange.pending.register_client(client)
@@ -233,7 +239,7 @@ class Connections:
         return [output for client in followers for output in self._make_resolution(client, ALL_NODES)]
 
 
-def decode_hello(counters: Counter[str], body: bytes | memoryview) -> Hello | None:
+def decode_hello(counters: Counter[str], body: bytes | memoryview) -> HelloWithSecrets | None:
     """Return the hello of a client or a peer. A malformed one is only counted."""
     try:
         if len(body) > codec.MAX_ENVELOPE_BYTES:

@@ -199,8 +199,6 @@ class Exchange:
             return []
         target, node = pending.target, node_of(pending.target.key) if pending.target.port == "link" else None
         if node is not None:
-            # This is a request, because a broker without `BusCapability.CANCEL` would count an unknown control message
-            # as a fault.
             envelope = Envelope(
                 Kind.REQUEST, (), source, f"bus@{node}", CANCEL_METHOD, cluster=self._directory.node.cluster_id
             )

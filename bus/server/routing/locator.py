@@ -1,6 +1,6 @@
 """Service discovery for requests addressed to `service@any`.
 
-Requests are queued while the broker calls `bus.status` on every peer, which all releases support. The first peer that
+Requests are queued while the broker calls `bus.status` on every peer. The first peer that
 lists the service gets them and is cached. A request is sent a second time only if the cached peer's broker rejected it
 with NoService, which proves that no handler saw it. The same call, as a *survey*, finds the peers' balanced workers.
 
@@ -77,7 +77,7 @@ class _Search:
 
 class _Client(msgspec.Struct):
     services: list[str]
-    unresponsive: bool = False  # Releases before 0.7.0 do not report it.
+    unresponsive: bool
 
 
 class _Pool(msgspec.Struct):
@@ -88,7 +88,7 @@ class _Pool(msgspec.Struct):
 
 class _Status(msgspec.Struct):
     clients: list[_Client] = msgspec.field(name="parties")
-    pools: list[_Pool] = []
+    pools: list[_Pool]
 
 
 class Locator:

@@ -12,10 +12,8 @@ The caller's broker knows another node's capacity, but not how many slots other 
 3. When a slot becomes free, that node reserves the slot and *invites* the broker.
 4. The broker offers its oldest balanced request. If it has none, it *passes*, which releases the slot.
 
-A request thus waits only on its caller's node, for whichever worker is free first. There are three special cases:
+A request thus waits only on its caller's node, for whichever worker is free first. There are two special cases:
 
-- A node without `BusCapability.INVITATIONS` never invites, so its local callers could take every free slot. A request
-  that has waited for `PATIENCE_SECONDS` is therefore sent to wait in that node's queue.
 - A node whose last worker *drains* (finishes its work before leaving) reports a capacity of 0. The node keeps inviting
   each broker that has made offers, until that broker passes. Such a broker keeps the requests that were already waiting
   for the draining worker, unless it knows a worker that is not draining. New requests do not wait for a draining node.
@@ -62,9 +60,6 @@ MAX_QUEUED_REQUESTS = 10_000
 MAX_HELD_BYTES = 64 * 1024 * 1024
 """Size of all requests that are waiting, or that are kept in case another node rejects them."""
 
-BUSY_SECONDS = 0.05
-"""How long a node without `BusCapability.INVITATIONS` gets no further offer after it had no free slot."""
-
 INVITATION_WAIT_SECONDS = 5.0
 """How long a node that has promised an invitation gets no further offer. The promise ends with its connection."""
 
@@ -73,9 +68,6 @@ RESERVATION_SECONDS = 0.5
 
 DRAIN_RESERVATION_SECONDS = 2.0
 """The same for a draining worker. It is longer, because that node's requests may get no other chance."""
-
-PATIENCE_SECONDS = 1.0
-"""How long a balanced request waits for a free slot before it joins the queue of a busy node before 0.4.0."""
 
 MAX_FAILED_SENDS = 2
 """How often a balanced request is sent elsewhere because its node could not be reached."""
@@ -114,7 +106,6 @@ class RemoteNode:
     active: dict[JobKey, Job] = field(default_factory=dict)
     link: Connection | None = None
     busy_until: float = 0.0
-    invites: bool = False
     last_turn: int = 0
     is_draining: bool = False
     """Whether it has no capacity, but still invites requests for its last worker."""
@@ -131,8 +122,8 @@ class Pool:
 
     `declined` has the peers that wait for an invitation, each with the turn at which it began to. `reserved` has the
     invited ones, each with the time at which its slot is released. `last_turn` is that of the queues here.
-    `callers` has the peers that have made offers and accept invitations. A *turn* is a number from a counter, which
-    orders the assignments and the waiting peers.
+    `callers` has the peers that have made offers. A *turn* is a number from a counter, which orders the assignments and
+    the waiting peers.
     """
 
     service: str
@@ -385,10 +376,9 @@ class Pools:
 
     def _answer_offer(self, service: str, job: Job, now: float) -> list[Output]:
         pool = self.by_service.get(service)
-        invites = INVITE in job.origin.accepts
-        if pool is None or not (pool.balanced_capacity or (invites and pool.drains_callers)):
+        if pool is None or not (pool.balanced_capacity or pool.drains_callers):
             return self._failures.reject_job(job, NoService(f"no balanced workers of '{service}' on this node"))
-        if invites and job.origin not in pool.callers:
+        if job.origin not in pool.callers:
             pool.callers.append(job.origin)
         pool.reserved.pop(job.origin, None)
         if pool.has_free_slot:
@@ -397,9 +387,8 @@ class Pools:
                 pool.declined.setdefault(job.origin, next(self._turns))
                 outputs += self._dispatch(pool, now)
             return outputs
-        if invites:
-            pool.declined.setdefault(job.origin, next(self._turns))
-        error = NoService(f"all workers of '{service}' are busy", busy=True, invites=invites)
+        pool.declined.setdefault(job.origin, next(self._turns))
+        error = NoService(f"all workers of '{service}' are busy", busy=True, invites=True)  # 0.9.0 reads `invites`.
         if not pool.offer_takers:
             error.details["unresponsive"] = True
         return self._failures.reject_job(job, error)
@@ -457,8 +446,7 @@ class Pools:
             # A node that rejects a request without being busy no longer has workers of this service. A built-in method
             # proves that only as an offer, because a draining node rejects everything else.
             if rejection.details.get("busy"):
-                node.invites = bool(rejection.details.get("invites"))
-                node.busy_until = now + (INVITATION_WAIT_SECONDS if node.invites else BUSY_SECONDS)
+                node.busy_until = now + INVITATION_WAIT_SECONDS
             elif job.is_offer or not job.envelope.topic.endswith(_BUILTIN_METHODS):
                 node.capacity, node.is_draining = 0, False
             self._requeue(pool, key, job)
@@ -542,28 +530,20 @@ class Pools:
             targets: list[Target] = []
             if pool.has_free_slot:
                 targets += [worker for worker in pool.responsive_workers if _is_free(worker, limit)]
-            nodes = [node for node in pool.nodes.values() if _is_free(node, limit)] if pool.balanced_queue else []
             # With no free local worker, only a balanced request can proceed, even if a local one is older.
             if not targets:
                 queue = pool.balanced_queue
-            if queue is pool.balanced_queue:
-                targets += [node for node in nodes if node.busy_until <= now]
-            has_free_slot = bool(targets)
-            older_nodes = [node for node in nodes if not node.invites]
-            if not (has_free_slot or older_nodes):
-                break
-            is_overdue = now - queue[0].arrived_at > PATIENCE_SECONDS
-            # Without local workers or requests elsewhere, no response will prompt another attempt.
-            is_stuck = not (pool.workers or any(node.active for node in pool.nodes.values()))
-            if not (has_free_slot or is_overdue or is_stuck):
+            if queue and queue is pool.balanced_queue:
+                targets += [node for node in pool.nodes.values() if _is_free(node, limit) and node.busy_until <= now]
+            if not targets:
                 break
             job = self._unhold(queue.popleft())
-            target = min(targets or older_nodes, key=_load)
+            target = min(targets, key=_load)
             if isinstance(target, Worker):
                 pool.last_turn = next(self._turns)
                 outputs += self._assign_locally(job, target, now)
             else:
-                outputs += self._assign_remotely(job, pool, target, has_free_slot, now)
+                outputs += self._assign_remotely(job, pool, target, True, now)
         if pool.queued and not pool.responsive_workers:
             outputs += self._dispatch_to_unresponsive(pool, now)
         return outputs + self._invite(pool, before_turn=math.inf, now=now)

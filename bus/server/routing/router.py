@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from ....errors import CoveyError, TooLarge, not_run
+from ....errors import CoveyError, Malformed, TooLarge, not_run
 from ... import codec
 from ...messages import (
     BACKLOG,
@@ -89,7 +89,7 @@ class Router:
         self.grants = Grants(directory.is_reserved_topic)
         self.exchange = Exchange(self.counters, directory, self.grants)
         self.fanout = Fanout(self.counters, directory.is_reserved_topic)
-        self.subscriptions = Subscriptions(self.counters, directory, self.fanout)
+        self.subscriptions = Subscriptions(self.counters, directory, self.fanout, self.grants)
         self.publishing = Publishing(self.counters, directory, self.fanout, self.exchange.failures, self.grants)
         self.connections = Connections(
             self.counters, directory, self.grants, self.exchange, self.fanout, self.subscriptions, self.publishing
@@ -162,6 +162,8 @@ class Router:
             return suspension.refuse(client, self.directory.node, self.counters, self.exchange.failures, envelope)
         kind = envelope.kind
         if kind is REQUEST:
+            if client.read_only and envelope.abouts:
+                return self._forward_separately(client, envelope, body, now)
             outputs = self._forward_request(
                 client, client.source, client.role, client.uid, envelope, body, now, "", try_send
             )
@@ -175,6 +177,15 @@ class Router:
         if kind is EVENT:
             return self.publishing.publish(client, envelope, body)
         return self._handle_client_control(client, envelope, body)
+
+    def _forward_separately(self, client: LocalClient, batch: Envelope, body: Any, now: float) -> list[Output]:
+        """Route each request of a read-only client's mixed batch alone, because its role depends on its method."""
+        try:
+            requests = list(codec.split_message(batch, body))
+        except Malformed as error:
+            return self.exchange.failures.reject(client, client.source, batch, error)
+        key = client.connection.key
+        return [output for envelope, item in requests for output in self.from_client(key, envelope, bytes(item), now)]
 
     def _handle_client_control(self, client: LocalClient, envelope: Envelope, body: Any) -> list[Output]:
         if envelope.topic == READ:

@@ -2,6 +2,10 @@
 
 The `Fanout` knows who has subscribed to what. A *remote* subscription is one to the events of another node. The broker
 makes it once for all its clients, over its own link to that node, and renews it whenever that link has been down.
+
+A node that is rejoining does not know the grants, so it can neither deliver an application's events nor tell that it
+must not. It *pauses* such a subscription: it renews it later as a client does after a reconnection, which reveals the
+losses.
 """
 
 from __future__ import annotations
@@ -41,10 +45,15 @@ from ...peers.endpoints import (
     count_malformed,
 )
 from ...transport.traffic import service_of
-from ..events.fanout import MAX_PEER_SUBSCRIPTIONS, Fanout, make_acceptance
+from ..events.fanout import MAX_PEER_SUBSCRIPTIONS, Fanout, check_topic, make_acceptance
+from ..grants import Grants
 from .directory import Directory
 
-_subscribe_decoder = msgspec.msgpack.Decoder(Subscribed)
+PAUSE_MARGIN_SECONDS = 0.001
+"""How far a paused subscription looks back. `Subscribe.since` must be positive, or the subscription counts as new."""
+
+_subscribe_decoder = msgspec.msgpack.Decoder(Subscribe)
+_confirmation_decoder = msgspec.msgpack.Decoder(Subscribed)
 _tallies_decoder = msgspec.msgpack.Decoder(list[Tally])
 
 
@@ -61,7 +70,8 @@ class _SubscriptionRequest(msgspec.Struct):
 class Subscriptions:
     """Makes, confirms, renews and ends subscriptions."""
 
-    def __init__(self, counters: Counter[str], directory: Directory, fanout: Fanout) -> None:
+    def __init__(self, counters: Counter[str], directory: Directory, fanout: Fanout, grants: Grants) -> None:
+        self._grants = grants
         self._counters = counters
         self._directory = directory
         self._fanout = fanout
@@ -118,6 +128,21 @@ class Subscriptions:
         for spec in self._fanout.remove_subscriber(endpoint):
             if self._link_for(spec.node, spec.topic) in self._open_links:
                 outputs += self._send_to_link(UNSUBSCRIBE, spec.node, Subscribe(spec.topic))
+        return outputs
+
+    def follow_permissions(self, client: LocalClient) -> list[Output]:
+        """Pause or end the subscriptions that a client's role and grant no longer cover, and renew the paused ones."""
+        outputs: list[Output] = []
+        for node, topic in sorted(client.subscriptions):
+            if self._grants.subscription_refusal(client, topic):
+                outputs += self._unsubscribe(client, node, topic)
+                # The client may know this node by its number, and then expects that in an error.
+                for alias in {node, node or self._directory.node.number}:
+                    client.paused[alias, topic] = Subscribe(topic, alias, PAUSE_MARGIN_SECONDS, sent_at=time.time())
+        paused, client.paused = client.paused, {}
+        envelope = Envelope(Kind.CONTROL, topic=SUBSCRIBE)
+        for spec in paused.values():
+            outputs += self.handle_subscription(client, envelope, codec.encode(spec))
         return outputs
 
     # --- changes of the cluster -----------------------------------------------------------------------------
@@ -200,11 +225,11 @@ class Subscriptions:
             spec = msgspec.structs.replace(spec, reader="")
         normalized = Subscribe(spec.topic, node)
         if envelope.topic == UNSUBSCRIBE:
-            was_last = self._fanout.unsubscribe(endpoint, normalized)
-            is_link_open = was_last and self._link_for(node, spec.topic) in self._open_links
-            return self._send_to_link(UNSUBSCRIBE, node, Subscribe(spec.topic)) if is_link_open else []
+            return self._unsubscribe(endpoint, node, spec.topic)
         is_repeat = (node, spec.topic) in endpoint.subscriptions and not spec.reader
         try:
+            if isinstance(endpoint, LocalClient) and not self._admit(endpoint, spec):
+                return []
             # An unconfigured broker knows no peers yet, so it accepts any node.
             if node and node not in self._directory.peers and self._directory.node.number:
                 raise self._directory.unknown_node_error(node)
@@ -222,6 +247,29 @@ class Subscriptions:
                 confirmation += make_acceptance(endpoint, 0, spec.topic)
             return confirmation + self._fanout.initial_events(endpoint, local_spec)
         return self._subscribe_remotely(endpoint, spec, is_first)
+
+    def _admit(self, client: LocalClient, spec: Subscribe) -> bool:
+        """Return whether a subscription can begin now, or else pause it. Raises Denied, UsageError."""
+        refusal = self._grants.subscription_refusal(client, check_topic(spec.topic))
+        if refusal is None:
+            return True
+        key = (spec.node, spec.topic)
+        # A client takes a refusal for all its subscriptions with that key, so a paused one also protects a new one.
+        is_renewal = spec.since > 0 or key in client.paused
+        has_room = len(client.paused) < 2 * MAX_SUBSCRIPTIONS  # A local one has two entries.
+        if not (refusal.details.get("grants_unknown") and is_renewal and has_room):
+            raise refusal
+        client.paused.setdefault(key, msgspec.structs.replace(spec, sent_at=spec.sent_at or time.time()))
+        return False
+
+    def _unsubscribe(self, endpoint: Endpoint, node: int, topic: str) -> list[Output]:
+        """End a subscription, also on its node if no other client here has it."""
+        if isinstance(endpoint, LocalClient):
+            for alias in (node, node or self._directory.node.number):
+                endpoint.paused.pop((alias, topic), None)
+        was_last = self._fanout.unsubscribe(endpoint, Subscribe(topic, node))
+        is_link_open = was_last and self._link_for(node, topic) in self._open_links
+        return self._send_to_link(UNSUBSCRIBE, node, Subscribe(topic)) if is_link_open else []
 
     def _decode_subscription(self, body: Any) -> Subscribe:
         """Return a subscription with the number of its node; raises UsageError, UnknownNode."""
@@ -277,11 +325,10 @@ class Subscriptions:
         return broker_message(peer, Envelope(Kind.ERROR, ids, topic=SUBSCRIBE), codec.encode_error(error))
 
     def _make_confirmation(self, endpoint: Endpoint, spec: Subscribe, has_gap: bool = False) -> list[Output]:
-        confirmed = Subscribed(spec.topic, spec.node)
+        confirmed = Subscribe(spec.topic, spec.node)
         is_local = spec.node == self._directory.node.number or isinstance(endpoint, InboundPeer)
-        if TALLY in endpoint.accepts and (
-            tally := self._fanout.tallies.begin(0 if is_local else spec.node, spec.topic)
-        ):
+        if TALLY in endpoint.accepts:
+            tally = self._fanout.tallies.begin(0 if is_local else spec.node, spec.topic)
             confirmed = Subscribed(spec.topic, spec.node, tally=msgspec.structs.replace(tally, has_gap=has_gap))
         return broker_message(endpoint, Envelope(Kind.CONTROL, topic=SUBSCRIBED), msgspec.msgpack.encode(confirmed))
 
@@ -290,19 +337,19 @@ class Subscriptions:
     def handle_remote_confirmation(self, node: int, body: Any) -> list[Output]:
         """Pass another node's confirmation of a subscription to the local subscribers."""
         try:
-            confirmation = _subscribe_decoder.decode(bytes(body))
+            confirmation = _confirmation_decoder.decode(bytes(body))
         except codec.DECODE_ERRORS:
             count_malformed(self._counters, "body")
             return []
-        topic, tally = confirmation.topic, confirmation.tally or None
+        topic, tally = confirmation.topic, confirmation.tally
         subscribers = self._fanout.exact_subscribers(node, topic)
         if not subscribers or (node, topic) in self._fanout.confirmed:
             self._fanout.tallies.handle_confirmation((node, topic))
             return []
         self._fanout.confirm(node, topic)
         self._fanout.tallies.follow((node, topic), tally)
-        spec, has_gap = Subscribe(topic, node), tally is not None and tally.has_gap
-        return [output for endpoint in subscribers for output in self._make_confirmation(endpoint, spec, has_gap)]
+        spec = Subscribe(topic, node)
+        return [output for endpoint in subscribers for output in self._make_confirmation(endpoint, spec, tally.has_gap)]
 
     def handle_remote_acceptance(self, node: int, body: Any) -> list[Output]:
         """Tell the local subscribers that `node` has accepted their subscription.

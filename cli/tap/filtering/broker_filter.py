@@ -1,6 +1,6 @@
 """Derives the filter for a broker from the user's.
 
-A broker of any release knows only envelopes, with real addresses. It cannot tell that `client-7@1` is `shop`. So it
+A broker knows only envelopes, with real addresses. It cannot tell that `client-7@1` is `shop`. So it
 gets a filter that passes every message that may match, and as few others as possible. The client then decides.
 
 To that end, each comparison has two *bounds* that a broker can evaluate. The upper one is true wherever the comparison

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias, TypeVar
 
 from ....components.client.operations.node_numbers import node_number
 from ....config.utilities.node_names import NodeFormatter
-from ....errors import BadArguments, CoveyError
+from ....errors import CoveyError
 from ...core.session import Session
 
 if TYPE_CHECKING:
@@ -85,16 +85,7 @@ class Brokers:
 
     async def histograms(self, side: Side) -> dict[int, Histograms]:
         """Return the histograms by node."""
-
-        async def fetch(number: int) -> Histograms:
-            if side != "both":
-                try:
-                    return await self._broker(number).latencies(side=side)
-                except BadArguments:  # The broker lacks `BusCapability.LATENCY_SIDES`.
-                    self._warn(number, "runs an older release, so its calls to and from other nodes count twice")
-            return await self._broker(number).latencies()
-
-        return await self._gather(fetch)
+        return await self._gather(lambda number: self._broker(number).latencies(side=side))
 
     async def measure(self, side: Side, seconds: float) -> dict[int, Measurement]:
         """Read the histograms twice, at least `seconds` apart, and return the results by node."""
@@ -126,18 +117,13 @@ class Brokers:
                 self._responded_at[number] = time.monotonic()
             except CoveyError as error:
                 errors.append(error)
-                self._warn(number, f"is left out: {error.message}")
+                self._session.warnings.append(f"node {self._node_names.node(number)} is left out: {error.message}")
 
         await asyncio.gather(*map(store, self._numbers))
         if not results:
             raise errors[0]
         self._numbers = sorted(results)
         return dict(sorted(results.items()))
-
-    def _warn(self, number: int, problem: str) -> None:
-        text = f"node {self._node_names.node(number)} {problem}"
-        if text not in self._session.warnings:
-            self._session.warnings.append(text)
 
 
 def subtract_histograms(after: Histograms, before: Histograms) -> Histograms:

@@ -10,17 +10,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from ....bus.capture.record import RecordedPeriods
 from ....bus.server.interface import BrokerMethods, TapAttached, TapBatch
 from ....components.client.operations.node_numbers import node_number
 from ....components.client.operations.waiting import polling
-from ....config.expressions.expression import quote
-from ....errors import (
-    BadArguments,
-    CoveyError,
-    Denied,
-    NotFound,
-)
+from ....errors import CoveyError, Denied, NotFound
 from ...core.output import print_error
 from ...core.session import OUTAGES, Session
 from ..views.summary import format_count
@@ -49,21 +42,6 @@ NAMES_INTERVAL_SECONDS = 5.0
 
 GIVE_UP_SECONDS = 300.0
 """Default for --timeout: a live capture fails once no broker has responded for this long."""
-
-_BUFFER_ARGUMENTS = ("buffer", "lease")
-"""Arguments that the brokers of the first release reject."""
-
-
-def _select_by_cause(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return tap arguments for a broker of 0.6.0 or older, which rejects the argument `trace`.
-
-    A filter on `cause`, the field with a message's trace id, takes the argument's place.
-    """
-    others = dict(arguments)
-    expression = f"cause == {quote(others.pop('trace'))}"
-    if others.get("filter"):
-        expression += f" && ({others['filter']})"
-    return others | {"filter": expression}
 
 
 class Capture:
@@ -207,31 +185,17 @@ class Capture:
             if not tap.tries_bodies:
                 raise
             tap.tries_bodies = False
+            attached = await self._attach(tap, timeout)
             if "trace" in upstream:
                 self.view.warn(f"warning: finding an OpenTelemetry trace on {self._label(tap)} needs the admin role")
-            return await self._attach(tap, timeout)
-        except BadArguments:  # The broker lacks one of the arguments.
-            if "payload_topics" in upstream:  # It lacks `BusCapability.PAYLOAD_TOPICS`, and would send all bodies.
-                tap.tries_bodies = False
-                return await self._attach(tap, timeout)
-            if "trace" in upstream:  # It lacks `BusCapability.HEADERS`.
-                self.view.warn(f"warning: {self._label(tap)} runs an older release, whose tap does not see headers")
-                tap.selection.upstream = _select_by_cause(tap.selection.upstream)
-                return await self._attach(tap, timeout)
-            if "buffer" not in upstream:
-                raise
-            # It lacks `BusCapability.TAP_BUFFER`.
-            self.view.warn(f"warning: {self._label(tap)} runs an older release, whose tap buffer cannot be resized")
-            tap.selection.upstream = {name: value for name, value in upstream.items() if name not in _BUFFER_ARGUMENTS}
-            return await self._attach(tap, timeout)
+            return attached
         after = time.time()
         offset = attached.at - (before + after) / 2
         tap.clock_offset = 0.0 if tap.target is None or abs(offset) <= (after - before) / 2 else offset
         tap.last_response_at = after
         tap.switch_tap(attached.tap)
-        if reach := attached.reach:
-            periods = attached.periods or RecordedPeriods(reach, reach, reach)  # Up to 0.6.0, they are the same.
-            self.view.report_short_history(self._label(tap), periods)
+        if attached.periods and attached.reach:
+            self.view.report_short_history(self._label(tap), attached.periods)
         elif attached.periods and attached.periods.users < self.arguments["last"]:
             self.view.note_recent_start(self._label(tap), attached.periods)
         return attached

@@ -11,8 +11,6 @@ import os
 import signal
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -25,7 +23,7 @@ from ....bus.server.broker import Broker, BrokerSettings
 from ....bus.server.broker_service import run_broker
 from ....components.client.operations.node_numbers import node_number
 from ....config.utilities.node_names import format_node
-from ....errors import BadArguments, InvalidFile, NotFound
+from ....errors import InvalidFile, NotFound
 from ...core.output import print_note
 from ...core.session import Session
 from ..views.view import View
@@ -123,11 +121,7 @@ async def play_on_node(session: Session, node: str, player: Player) -> None:
 
     async def publish(event: Record, body: bytes) -> bool:
         broker = session.broker(node=number, timeout=10.0)
-        play = partial(broker.tap_play, topic=event.topic, body=body, cause=event.cause)
-        if event.headers:
-            with suppress(BadArguments):  # A broker without `BusCapability.HEADERS` gets the event without them.
-                return await play(headers=event.headers)
-        return await play()
+        return await broker.tap_play(topic=event.topic, body=body, cause=event.cause, headers=event.headers or None)
 
     await player.play(publish)
 

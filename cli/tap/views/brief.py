@@ -83,7 +83,7 @@ class BriefView(View):
         if record.size > MAX_STORED_BODY_BYTES:  # One call can carry the steps of many jobs.
             warning = "steps of jobs are missing, even of small ones: the flight recorder keeps no body over 64 KiB"
         elif record.kind == "request":
-            warning = "jobs are not shown: that needs the admin role, and --payload on a node of 0.7.0"
+            warning = "jobs are not shown: that needs the admin role"
         else:
             return
         if warning not in self._given_warnings:

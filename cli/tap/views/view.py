@@ -15,7 +15,7 @@ from ....config.utilities.control_characters import one_line
 from ....config.utilities.display_units import format_duration
 from ....config.utilities.node_names import NodeFormatter
 from ....config.utilities.timestamps import format_time
-from ....errors import CoveyError, NoVerb
+from ....errors import CoveyError
 from ...core.output import Stream, print_note, to_json, truncate
 from ..model.open_requests import OpenRequests, latency_ms
 from ..model.payload import Payloads
@@ -316,10 +316,7 @@ class View:
 async def fetch_status(broker: BrokerMethods) -> BrokerStatus | None:
     """Return a broker's status. Without it, processes are named only from their responses."""
     with suppress(CoveyError):
-        try:
-            return await broker.tap_status()
-        except NoVerb:  # The broker lacks `BusCapability.TAP_STATUS`.
-            return await broker.status()
+        return await broker.tap_status()
     return None
 
 

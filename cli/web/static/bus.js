@@ -63,14 +63,13 @@ class LiveTap {
 }
 
 export function bus({ filter, node, payload, routine, period, view = payload ? "messages" : "activity", offset }) {
-  const { recording, trusted } = app.about;
+  const { recording } = app.about;
   const brief = view !== "messages";
-  const hint = trusted ? null : "Needs the URL with the token";
   const form = filters([
     searchField("filter", filter, "Filter", 'order.*   or   kind == "error" && source == "shop"'),
     !recording && choice("node", node, "Node", [["", "This node"], ["all", "All nodes"], ...nodeOptions()]),
     !recording && choice("period", period, "Period", [["", "Live"], ["recent", "Recent"]]),
-    !brief && h("label", { title: hint }, h("input", { type: "checkbox", name: "payload", checked: Boolean(payload), disabled: !trusted && !payload }), "Bodies"),
+    !brief && h("label", h("input", { type: "checkbox", name: "payload", checked: Boolean(payload) }), "Bodies"),
     h("label", { title: "Heartbeats, long polls and covey's periodic checks" }, h("input", { type: "checkbox", name: "routine", checked: Boolean(routine) }), "Routine traffic"),
     h("button", "Apply"),
   ], { offset: null, view });
@@ -80,7 +79,6 @@ export function bus({ filter, node, payload, routine, period, view = payload ? "
     heading("Bus", { below: recording && `Recording ${recording}` }),
     tabs("Views", Object.entries(TITLES).map(([name, title]) => [title, changed({ view: name, offset: null }), name === view])),
     form,
-    brief && !trusted && h("p.muted", "Jobs and the messages of errors are shown only with the token."),
     panel(TITLES[view], content, controls),
   ];
 }

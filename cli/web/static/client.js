@@ -6,15 +6,43 @@ const RETRY_MS = 2000;
 const REQUEST_MS = 70000;
 const UNREACHABLE = { code: "web.unreachable", message: "the console's server is not responding" };
 
-/** Keep a token for this tab, or forget it. */
-export const setToken = (token) => (token ? sessionStorage.setItem("token", token) : sessionStorage.removeItem("token"));
+// A proxy may serve several consoles under one origin, each with its own token.
+const TOKEN_KEY = `token ${location.pathname}`;
+const otherTabs = new BroadcastChannel(TOKEN_KEY);
 
-/** Move the token out of the address bar and the history. */
+const storedToken = () => sessionStorage.getItem(TOKEN_KEY);
+
+/** Keep a token for this tab, or forget it. */
+export const setToken = (token) => (token ? sessionStorage.setItem(TOKEN_KEY, token) : sessionStorage.removeItem(TOKEN_KEY));
+
+/** Return the token in a URL, or undefined. */
+export const tokenIn = (url) => /^[^#]*[#?]token=([^#&]*)/.exec(url)?.[1];
+
+/** Move the token out of the address bar and the history. Returns whether there was one. */
 export function takeToken() {
-  const token = new URLSearchParams(location.search).get("token");
-  if (token === null) return;
+  const token = tokenIn(location.href);
+  if (token === undefined) return false;
   setToken(token);
-  history.replaceState(null, "", location.pathname + location.hash);
+  history.replaceState(null, "", location.pathname + location.hash.replace(/^#token=[^#]*/, ""));
+  return true;
+}
+
+/** Ask this console's other tabs for the token. A new tab starts without one, and localStorage would outlive the tabs. */
+export const askOtherTabs = () => otherTabs.postMessage(null);
+
+/** Answer the other tabs, and call `onToken` after taking a token from one. A hidden tab may offer an outdated token. */
+export function shareToken(onToken) {
+  otherTabs.onmessage = async ({ data: offered }) => {
+    if (offered === null) {
+      if (storedToken()) otherTabs.postMessage(storedToken());
+      return;
+    }
+    if (offered === storedToken()) return;
+    const accepted = await request("", AbortSignal.timeout(REQUEST_MS), offered).catch(() => null);
+    if (!accepted) return;
+    setToken(offered);
+    onToken();
+  };
 }
 
 /** Return `path?name=value…` without the empty parameters. */
@@ -23,8 +51,7 @@ export function withQuery(path, parameters = {}) {
   return given.length ? `${path}?${new URLSearchParams(given)}` : path;
 }
 
-async function request(path, signal) {
-  const token = sessionStorage.getItem("token");
+async function request(path, signal, token = storedToken()) {
   const headers = { "X-Requested-With": "covey", ...(token && { "X-Covey-Token": token }) };
   // fetch refuses a relative address if the page was opened as `user:password@host`.
   const response = await fetch(new URL(`api/${path}`, location.origin + location.pathname), { signal, headers });

@@ -1,7 +1,7 @@
 // The frame around the pages: navigation, the status stream, the stale banner and the token prompt.
 
 import { bus } from "./bus.js";
-import { follow, get, setToken, takeToken } from "./client.js";
+import { askOtherTabs, follow, get, setToken, shareToken, takeToken, tokenIn } from "./client.js";
 import { configuration } from "./configuration.js";
 import { h, patch } from "./dom.js";
 import { failover } from "./failover.js";
@@ -21,6 +21,7 @@ const PAGES = new Map(Object.entries({ overview, node, networks, resources, reso
 const SECTIONS = { overview: "Overview", node: "Nodes", networks: "Networks", resources: "Resources", configuration: "Configuration", services: "Services", queues: "Queues", bus: "Bus", registry: "Registry" };
 const PARENTS = { failover: "services", resource: "resources", trace: "bus" };
 const THEMES = ["auto", "light", "dark"];
+const OTHER_TABS_MS = 300; // how long the prompt waits for another tab's token
 
 function takeStatus({ status, stale }) {
   if (status) Object.assign(app, { status: status.data, via: status.node });
@@ -40,19 +41,15 @@ let introductions = 0;
 /** Find out what the server shows and whether it accepts the token. A rejected token is forgotten. */
 async function introduce() {
   const current = ++introductions;
-  for (const attempt of ["stored token", "no token"]) {
-    try {
-      Object.assign(app, { about: await get(""), locked: false });
-      break;
-    } catch (error) {
-      if (current !== introductions) return; // another token may have been entered meanwhile
-      if (error.status !== 401) {
-        setTimeout(introduce, 2000);
-        break;
-      }
-      if (attempt === "no token") app.locked = true;
-      setToken(null);
-    }
+  try {
+    Object.assign(app, { about: await get(""), locked: false });
+  } catch (error) {
+    if (current !== introductions) return; // another token may have been entered meanwhile
+    if (error.status !== 401) return void setTimeout(introduce, 2000);
+    setToken(null);
+    askOtherTabs();
+    await new Promise((resume) => setTimeout(resume, OTHER_TABS_MS));
+    if (current === introductions) app.locked = true;
   }
   app.redraw();
 }
@@ -60,7 +57,8 @@ async function introduce() {
 function tokenPrompt() {
   const onsubmit = (event) => {
     event.preventDefault();
-    setToken(event.currentTarget.elements.token.value.trim().replace(/^.*[?&]token=/, ""));
+    const text = event.currentTarget.elements.token.value.trim();
+    setToken(tokenIn(text) ?? text);
     event.currentTarget.reset();
     introduce();
   };
@@ -74,13 +72,12 @@ function topBar(sections, current) {
   const nextTheme = () => (localStorage.setItem("theme", THEMES[(THEMES.indexOf(theme) + 1) % THEMES.length]), app.redraw());
   const link = (name) => h("a", { href: href(name), "aria-current": name === current && "page" }, SECTIONS[name]);
   const state = app.about.recording ? badge("recording") : app.stale ? badge("stale", "bad") : app.status ? badge("live", "good") : badge("connecting");
-  const access = app.about.trusted ? "With the token: you see what the console's user may see" : "Without the token: no logs and no message bodies";
   return h("header.top",
     h("button.skip", { type: "button", onclick: () => document.querySelector("main").focus() }, "Skip to content"),
     h("a.brand", { href: href(sections[0]) }, h("img", { src: "static/icon.svg", alt: "" }), "covey", h("span.muted", app.status?.name)),
     h("nav", { "aria-label": "Sections" }, sections.map(link)),
     h(".session",
-      h("span.muted.wide-only", { title: access }, app.via && `via ${app.via.name} · `, app.about.trusted ? "token" : "guest"),
+      h("span.muted.wide-only", app.via && `via ${app.via.name}`),
       state,
       h("button", { type: "button", onclick: nextTheme, "aria-label": `Theme: ${theme}`, title: `Theme: ${theme}` }, { auto: "◐", light: "○", dark: "●" }[theme])));
 }
@@ -120,6 +117,7 @@ app.redraw = () => {
 };
 
 addEventListener("hashchange", ({ oldURL, newURL }) => {
+  if (takeToken()) introduce();
   if (oldURL.split("?")[0] !== newURL.split("?")[0]) scrollTo(0, 0);
   app.redraw();
 });
@@ -136,4 +134,6 @@ addEventListener("keydown", (event) => {
 });
 
 takeToken();
+shareToken(introduce);
 introduce();
+app.redraw();

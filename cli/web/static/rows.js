@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { bytes, clip, clock, json, ms } from "./format.js";
-import { app, href, nodeName, withNodeName } from "./state.js";
+import { href, nodeName, withNodeName } from "./state.js";
 import { badge, facts, muted, tone, traceLink } from "./widgets.js";
 
 const KINDS = { request: "accent", error: "bad", event: "event" };
@@ -30,7 +30,7 @@ const outcomeOf = ({ outcome, failed, undelivered, late, attempt, attempts, retr
 export function entryRow(entry, onclick) {
   const { topic, source, id, node, depth, time = clock(entry.at, true) } = entry;
   const filter = `topic == ${JSON.stringify(topic)} && id == ${id} && (source == "${source}" || destination == "${source}")`;
-  const messages = href("bus", { view: "messages", period: "recent", node, filter, payload: app.about.trusted });
+  const messages = href("bus", { view: "messages", period: "recent", node, filter, payload: true });
   const style = `padding-left: ${Math.min(depth ?? 0, 12)}em`;
   return h("details.entry", { "data-key": entry.key },
     h("summary", { onclick },

@@ -91,7 +91,7 @@ function diagram(steps) {
 function stepList(steps, cause) {
   const body = (step, name, size) =>
     name in step ? h("pre", json(step[name], 2)) : muted(`${bytes(size)}, ${whyMissing(step)}`);
-  const whyMissing = (step) => (!app.about.trusted ? "shown only with the token" : step.cause === cause ? "not available here" : "see this step's own trace");
+  const whyMissing = (step) => (step.cause === cause ? "not available here" : "see this step's own trace");
   const bodies = (step) => [
     [step.kind === "request" ? "Request" : "Body", body(step, "body", step.size)],
     step.answer_size != null && ["Response", body(step, "answer_body", step.answer_size)],
@@ -101,7 +101,7 @@ function stepList(steps, cause) {
       cause: entry.cause !== cause && entry.cause, time: `+${ms(step.start)}`, depth: step.depth, bodies: bodies(step) });
   const unexplained = steps.some((step) => step.answer === "error" && !step.error?.message);
   return [
-    h("div", unexplained && h("p.notice.plain", "Error messages and bodies need the URL with the token, and the admin role.")),
+    h("div", unexplained && h("p.notice.plain", "Error messages and bodies need a console that runs with the admin role.")),
     h(".rows", steps.map(item)),
   ];
 }

@@ -47,9 +47,7 @@ export const healthBanner = ({ tone, title, reasons }, figures) =>
     h("dl.figures", figures));
 
 export function failure(error) {
-  const needsToken = error.code === "bus.denied" && !app.about.trusted;
-  const hint = needsToken ? "Open the URL with the token that covey web printed." : error.hint;
-  return h("p.notice", { class: needsToken ? "plain" : "bad" }, h("span.lines", error.message), hint && h("small", hint));
+  return h("p.notice.bad", h("span.lines", error.message), error.hint && h("small", error.hint));
 }
 
 export const warnings = (texts) => [

@@ -32,7 +32,7 @@ from ....bus.rpc.services.service import Offloaded, Service, Sharing, check_conc
 from ....bus.rpc.streams.reader import Stream
 from ....bus.rpc.typed.interface import BlockingCaller
 from ....config.fields.quantity_text import DurationLike
-from ....errors import ConnectionLost, CoveyError, Overloaded
+from ....errors import ConnectionLost, CoveyError, Denied, Overloaded
 from ..connection import Connection, check_hosted_node, make_connection
 from ..registry.api import Registry
 from ..resources import Resources
@@ -382,14 +382,21 @@ class SyncConnection(SyncForm, BlockingCaller):
         return SyncLock(self._loop, lock, interrupt)
 
     def close(self) -> None:
-        """Disconnect, ending all calls, services and subscriptions. A forked child ends only its own."""
+        """Disconnect, ending all calls, services and subscriptions. A forked child ends only its own.
+
+        Then raises Denied if the broker has denied an event since the last `flush`, unless an exception is being
+        handled.
+        """
         loop, bus = self._session.opened
         self._session.queue.close()
-        with suppress(ConnectionLost):
-            loop.run(bus.close)
-        self._session.is_closed = True
-        _process.open_connections.pop(bus, None)
-        loop.close()
+        ignored = (ConnectionLost, Denied) if sys.exception() else (ConnectionLost,)
+        try:
+            with suppress(*ignored):
+                loop.run(bus.close)
+        finally:
+            self._session.is_closed = True
+            _process.open_connections.pop(bus, None)
+            loop.close()
 
 
 def _open(bus: Connection, shared: asyncio.AbstractEventLoop | None = None) -> tuple[LoopThread, Connection]:
@@ -410,7 +417,8 @@ async def _close_dropped(loop: LoopThread, bus: Connection) -> None:
     while bus.holds_leases:  # noqa: ASYNC110  # This is too rare for leases to signal their end.
         await asyncio.sleep(DROPPED_POLL_SECONDS)
     try:
-        await bus.close()
+        with suppress(Denied):  # It has been logged, and nobody is left to catch it.
+            await bus.close()
     finally:
         _process.open_connections.pop(bus, None)
         loop.stop()

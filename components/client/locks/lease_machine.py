@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Literal
 import msgspec
 
 from .... import errors
-from ....errors import BadArguments, CoveyError, LeaseNotFound, LeasesUnavailable, NoVerb
+from ....errors import BadArguments, CoveyError, LeaseNotFound, LeasesUnavailable
 from ...interfaces.registry import LeaseResult, ListResult, WatchResult, WriteResult
 from ...interfaces.registry_keys import check_lease_id, check_ttl
 
@@ -38,7 +38,7 @@ TRANSIENT_RETRY_SECONDS = 10.0
 """Seconds for which transient errors are retried when the caller does not want to wait."""
 
 MAX_UNKNOWN_RELEASE_RETRIES = 10
-"""Retries while a server's release is unknown, which is normal just after the registry has started."""
+"""Retries of a first lease that a primary of 0.9.0 refuses because it has not yet heard from every server."""
 
 TRANSIENT_ERRORS = (
     errors.ConnectionLost,
@@ -216,8 +216,6 @@ class LeaseMachine:
     def _handle_error(self, now: float, error: CoveyError) -> None:
         if isinstance(error, LeaseNotFound) and self.state == "waiting" and not self.adopted:
             self._restart(now)
-        elif isinstance(error, NoVerb):  # This node lacks `RegistryCapability.LEASES`.
-            self.end(LeasesUnavailable("this node runs an older release without leases and locks", "upgrade it"))
         elif isinstance(error, LeasesUnavailable) and "unknown" in error.details and self._unknown_release_retries:
             self._unknown_release_retries -= 1
         elif is_transient(error):

@@ -6,14 +6,12 @@ import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from ....bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
-from ....bus.rpc.typed.results import Maybe
 from ....bus.threads import run_detached
 from ....config.loading.yaml_text import MAX_TEXT_BYTES, decode_text
-from ....errors import InvalidFile, Refused, UsageError
+from ....errors import InvalidFile, UsageError
 from ...interfaces.cluster_file import Applied, Question
 from . import removals
 from .logged import operating, refuse_unconfirmed, require_booleans
@@ -22,7 +20,7 @@ from .overview import Overview, fetch_overview
 from .questions import deletion_question, rollback_question
 from .removals import RemovingChange, removal_question
 from .rollouts import WAIT_TIMEOUT_SECONDS, follow_rollout
-from .settings_change import UPGRADE_HINT, Send, SettingsChange, Unconfirmed, prepare_apply, prepare_rollback
+from .settings_change import Send, SettingsChange, Unconfirmed, prepare_apply, prepare_rollback
 
 TIMEOUT_SECONDS = 60.0
 
@@ -66,7 +64,7 @@ class Cluster:
         prune: bool = False,
         take_over: bool = False,
         undefine: bool = False,
-        if_version: Maybe[int] | None = None,
+        if_version: int | None = None,
         wait: bool = True,
         if_safe: bool = True,
         if_reversible: bool = False,
@@ -84,10 +82,10 @@ class Cluster:
         tells.
         """
         require_booleans(wait=wait, if_safe=if_safe, if_reversible=if_reversible, yes=yes)
+        _check_version_type("if_version", if_version)
         send = await _prepare_file(path, prune=prune, take_over=take_over, undefine=undefine)
         questions: list[Question] = ["deletion"] if prune else []
-        expected_version = _validate_if_version(if_version)
-        change = SettingsChange(send, questions, deletion_question, yes, expected_version, if_safe, if_reversible)
+        change = SettingsChange(send, questions, deletion_question, yes, if_version, if_safe, if_reversible)
         return await self._carry_out(change, undefine, wait, timeout)
 
     async def rollback(
@@ -97,7 +95,7 @@ class Cluster:
         owner: str | None = None,
         plan: bool = False,
         undefine: bool = False,
-        if_version: Maybe[int] | None = None,
+        if_version: int | None = None,
         wait: bool = True,
         if_safe: bool = True,
         if_reversible: bool = False,
@@ -109,6 +107,7 @@ class Cluster:
         It also needs `yes` to cancel a pending removal or, without `owner`, to change entries that have one.
         """
         require_booleans(plan=plan, undefine=undefine, wait=wait, if_safe=if_safe, if_reversible=if_reversible, yes=yes)
+        _check_version_type("if_version", if_version)
         _check_version_type("version", version)
         if version is None and owner is None:
             raise UsageError("a rollback needs a version or an owner", "`covey cluster history` lists the versions")
@@ -123,8 +122,7 @@ class Cluster:
             return ""
 
         send = prepare_rollback(version, owner)
-        expected_version = _validate_if_version(if_version)
-        change = SettingsChange(send, ["change"], describe, yes, expected_version, if_safe, if_reversible)
+        change = SettingsChange(send, ["change"], describe, yes, if_version, if_safe, if_reversible)
         if plan:
             return await self._plan(change, undefine, timeout)
         return await self._carry_out(change, undefine, wait, timeout)
@@ -196,23 +194,8 @@ async def _prepare_file(path: str | os.PathLike[str], *, prune: bool, take_over:
     return await run_detached(prepare, "cluster-file")
 
 
-def _validate_if_version(if_version: Maybe[int] | None) -> int | None:
-    """Return `if_version`, or raise Refused if it is UNSET.
-
-    Callers pass a plan's `current_version`, which a daemon before 0.4.0 leaves UNSET. Treating that as None would
-    silently make the change unconditional.
-    """
-    if if_version is UNSET:  # The daemon lacks `DcmCapability.CONDITIONAL_APPLY`.
-        raise Refused("this node runs an older release without if_version", UPGRADE_HINT)
-    _check_version_type("if_version", if_version)
-    return if_version
-
-
 def _check_version_type(name: str, version: object) -> None:
-    """Raise UsageError unless the argument `name` is an int or None.
-
-    The daemon would reject it too, but with the same error as a daemon that does not know the argument.
-    """
+    """Raise UsageError unless the argument `name` is an int or None."""
     if version is not None and type(version) is not int:
         raise UsageError(f"{name} must be an int, not {type(version).__name__}")
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Literal
 
-from ....errors import CoveyError, Failed, NoService, Refused, UnknownNode, WrongCluster
+from ....errors import CoveyError, Denied, Failed, NoService, Refused, UnknownNode, WrongCluster
 from .operation import Operation
 
 if TYPE_CHECKING:
@@ -260,6 +260,8 @@ async def _ask_failover(
                 effects = await predict(call_maintenance(operation, node=node, timeout=timeout))
                 return describe_effects(each for each in effects if each.is_hazard), effects
         problem = "no node runs the failover component"
+    except Denied:  # The operation itself would be denied too, and a hazard would hide that.
+        raise
     except CoveyError as error:
         problem = error.message
     return [f"the effects on failover services are unknown: {problem}"], []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ....errors import CoveyError, NotFound, NotOnline, NoVerb, from_wire
+from ....errors import CoveyError, NotFound, NotOnline, from_wire
 from ...interfaces.nodes import NodeDefinition, NodeDetails, NodeState, UndefinedNode
 from .hazards import announcing_pending_fencings, guarding
 from .node_numbers import node_number
@@ -82,8 +82,7 @@ async def _read_uses(operation: Operation, number: int) -> tuple[list[str], list
     """Return the hazards and the warnings of an undefine."""
     try:
         uses = await operation.dcm(timeout=USES_TIMEOUT_SECONDS).node_uses(number=number)
-    except (NotFound, NotOnline, NoVerb):
-        # The undefine reports the first two. With NoVerb, the daemon lacks `DcmCapability.NODE_USES`.
+    except (NotFound, NotOnline):  # The undefine reports these.
         return [], []
     except CoveyError as error:
         return [f"it is unknown whether a service stays active on the node: {error.message}"], []

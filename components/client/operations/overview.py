@@ -141,7 +141,7 @@ async def _rollout(operation: Operation, status: ClusterStatus) -> RolloutStatus
     _require_quorum(status)
     try:
         return await operation.resources().rollout_status()
-    except NoVerb:  # This node lacks `ResourcesCapability.ROLLOUTS`.
+    except NoVerb:  # The management features are not installed.
         return None
 
 
@@ -185,7 +185,7 @@ async def _silences(operation: Operation, status: ClusterStatus) -> list[Silence
     _require_quorum(status)
     try:
         silences = await operation.resources().condition_silences()
-    except NoVerb:  # This node lacks `ResourcesCapability.SILENCES`.
+    except NoVerb:  # The management features are not installed.
         return []
     names = {each.node: status.node_names().get(each.node, str(each.node)) for each in silences if each.node}
     return [
@@ -223,5 +223,5 @@ async def has_halted_steps(operation: Operation) -> bool:
     """Return whether a deletion or a restore is known to await a decision."""
     try:
         return bool(await operation.dcm().cluster_halted_steps())
-    except CoveyError:  # For example, the daemon lacks `DcmCapability.HALTED_STEPS`.
+    except CoveyError:  # For example, the caller lacks the operator role.
         return False

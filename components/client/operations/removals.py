@@ -13,9 +13,9 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from ....config.utilities.polling import Poll
 from ....config.utilities.suggestions import format_some
-from ....controllers.schema.key_notation import UNIT_CLASS
-from ....errors import BadArguments, CoveyError, Failed, Refused, Unsupported
+from ....errors import CoveyError, Failed, Refused
 from ...interfaces.cluster_file import KEY_DOES_NOT_FIT, NODE_IS_OFFLINE, NOT_REMOVABLE, Applied, NodeChange, RolledBack
 from ...interfaces.declarations import controller_of
 from ...interfaces.resources import NOT_REMOVED, REMOVING, DeclaredStatus
@@ -24,7 +24,6 @@ from .operation import Operation
 from .settings_change import SettingsChange
 
 TIMEOUT_SECONDS = 600.0
-MAX_CONCURRENT_REMOVALS = 8
 MAX_NAMED_RESOURCES = 10
 POLL_SECONDS = 0.2
 STATUS_TIMEOUT_SECONDS = 15.0
@@ -55,29 +54,21 @@ class RemovingChange:
         if removals := resources_to_undefine(result):
             self._change.undefine = sorted(removals)  # Only a plan with the removals shows their effects and warnings.
             operation.warnings.clear()
-            with suppress(BadArguments, Unsupported):  # `commit` deals with a node before 0.4.0.
-                result = await self._change.plan(operation)
+            result = await self._change.plan(operation)
         self._planned = resources_to_undefine(result)
         return mark_undefined(result, self._planned)
 
     async def commit(self, operation: Operation) -> Applied:
         """Apply the settings, and store the removals for the nodes to carry out."""
-        try:
-            self._change.undefine = sorted(self._planned)
-            result = await self._change.commit(operation)
-        except (BadArguments, Unsupported):  # A node without `ResourcesCapability.ROLLOUTS` cannot remember removals.
-            if self._change.if_reversible:  # The fallback deletes resources without saving them.
-                raise Refused("until all nodes are upgraded, a removal is irreversible; nothing was changed") from None
-            self._change.undefine = []
-            result = await self._change.commit(operation)
-        if self._change.undefine and _has_stored_removals(result):
-            left = _resources_of(row for row in result.node_changes or () if row.removal == "leave")
-            reason = "it can no longer be removed as planned"
-            _raise_failures(dict.fromkeys(self._planned & left, reason), REMOVE_BY_HAND_HINT)
-            self._pending |= self._planned
-        else:
-            await self._remove_directly(operation, result)
+        self._change.undefine = sorted(self._planned)
+        result = await self._change.commit(operation)
         rows = result.node_changes or ()
+        if _has_stored_removals(result):
+            left = self._planned & _resources_of(row for row in rows if row.removal == "leave")
+        else:  # Only those go on that were pending already, and that the result still lists.
+            left = self._planned - resources_to_undefine(result)
+        _raise_failures(dict.fromkeys(left, "it can no longer be removed as planned"), REMOVE_BY_HAND_HINT)
+        self._pending |= self._planned
         self._pending |= _resources_of(row for row in rows if row.is_another_attempt and row.action == "undefine")
         if not self._waits_for_rollout:
             await self.finish(operation)
@@ -97,20 +88,6 @@ class RemovingChange:
                 hint = f"{rollout.message}; {hint}" if rollout.state in ("halted", "stuck") else hint
         _raise_failures(failures, hint)
 
-    async def _remove_directly(self, operation: Operation, result: Applied) -> None:
-        """Undefine the resources that the user has confirmed (`_planned`), with calls from this client.
-
-        This is the fallback if the apply has not stored the removals for the nodes to carry out, as with a node before
-        0.4.0. Raises Failed if any resource remains. A resource that was to be restored to its original state always
-        remains, because a client cannot restore it.
-        """
-        removals = resources_to_undefine(result) & self._planned
-        to_restore = removals & _resources_of(row for row in result.node_changes or () if row.removal == "restore")
-        failures = await _undefine(operation, removals - to_restore)
-        failures |= dict.fromkeys(to_restore, "it cannot be restored until all nodes are upgraded")
-        failures |= dict.fromkeys(self._planned - removals, "its node did not confirm that it is still there")
-        _raise_failures(failures, REMOVE_BY_HAND_HINT)
-
 
 def removal_question(planned: Applied) -> str:
     """Return the question that asks the user to confirm a plan's new removals, or "" if it has none.
@@ -127,8 +104,7 @@ def removal_question(planned: Applied) -> str:
         sentences.append("This destroys the data that was added since.")
     if deleted:
         sentences.append(f"Undefine {_name_resources(_resources_of(deleted))}?")
-    # A plan from 0.6.0 or older lacks `removal` and `is_irreversible`, so assume that data is lost.
-    if any(row.is_irreversible or not row.removal for row in deleted):
+    if any(row.is_irreversible for row in deleted):
         sentences.append("This may destroy data for good.")
     if adopted := list(dict.fromkeys(f"{row.cls} {row.key}" for row in deleted if row.is_adopted)):
         sentences.append(f"covey is not known to have created {format_some(adopted, MAX_NAMED_RESOURCES)}.")
@@ -178,21 +154,7 @@ def require_known_resources(result: Applied) -> None:
 def resources_to_undefine(result: Applied) -> set[Removal]:
     """Return the resources that `--undefine` deletes or restores."""
     rows = [row for row in result.node_changes or () if row.action in ("release", "undefine") and not row.note]
-    return _resources_of(row for row in rows if not _stays_in_place(result, row))
-
-
-def _stays_in_place(result: Applied, row: NodeChange) -> bool:
-    """Return whether a row's resource stays as it is, even with `--undefine`.
-
-    A plan from 0.6.0 or older lacks `row.removal`, so the rules of `removal_table.py` are repeated here for that case.
-    """
-    if row.removal:
-        return row.removal == "leave"
-    if row.cls == UNIT_CLASS:  # A systemd unit is never removed.
-        return True
-    if isinstance(result, RolledBack) and row.is_adopted:  # A rollback deletes only what covey has created.
-        return row.cls != "File"  # Only files are known to be restorable in those releases.
-    return False
+    return _resources_of(row for row in rows if row.removal != "leave")
 
 
 def _resources_of(rows: Iterable[NodeChange]) -> set[Removal]:
@@ -222,11 +184,10 @@ async def _wait_for_removals(operation: Operation, removals: set[Removal]) -> di
     async def wait(node: str) -> None:
         pending = {removal for removal in removals if removal[2] == node}
         try:
-            while True:
+            async for _ in Poll(POLL_SECONDS):
                 items = [item for item in (await fetch_status(node)).items if (item.cls, item.key, node) in pending]
                 if all(item.state != REMOVING for item in items):
                     break
-                await asyncio.sleep(POLL_SECONDS)
         except CoveyError as error:
             failures.update(dict.fromkeys(pending, f"its node did not respond: {error.message}"))
         else:
@@ -235,23 +196,6 @@ async def _wait_for_removals(operation: Operation, removals: set[Removal]) -> di
     online = {node.name for node in (await operation.dcm().cluster_status()).nodes if node.state != "offline"}
     places = {node for _, _, node in removals if node in online or controller_of(node)}
     await asyncio.gather(*map(wait, places))
-    return failures
-
-
-async def _undefine(operation: Operation, removals: set[Removal]) -> dict[Removal, str]:
-    """Remove resources as `covey resource undefine` does, and return the reason for each failure."""
-    nodes, slots = await operation.dcm().node_ls(), asyncio.Semaphore(MAX_CONCURRENT_REMOVALS)
-    failures: dict[Removal, str] = {}
-
-    async def undefine(removal: Removal) -> None:
-        cls, key, node = removal
-        try:
-            async with slots:
-                await operation.resources().undefine(cls=cls, key=key, of_node=number_by_name(nodes, node))
-        except CoveyError as error:
-            failures[removal] = error.message
-
-    await asyncio.gather(*map(undefine, sorted(removals)))
     return failures
 
 

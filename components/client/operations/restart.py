@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from ....bus.rpc.typed.results import Result
-from ....errors import CoveyError, NoService, NoVerb, Refused, RestartPostponed, Timeout
+from ....errors import CoveyError, NoService, Refused, RestartPostponed, Timeout
 from ...interfaces.dcm import call_dcm
 from ...interfaces.failover import SERVICES
 from ...interfaces.health import ClusterStatus
@@ -157,18 +157,12 @@ class Restart:
         failover = call_maintenance(self._bus, node=self._node, timeout=CALL_TIMEOUT_SECONDS)
         try:
             return await failover.pause_for_restart(everywhere=bool(outage))
-        except (NoService, NoVerb) as error:  # Failover is down, or lacks `FailoverCapability.RESTART_PAUSES`.
-            await self._check_without_failover(error)
-            return []
-
-    async def _check_without_failover(self, error: CoveyError) -> None:
-        """Raise Refused if services are defined. The component has no process until there is one."""
-        if not (await call_registry(self._bus).ls(prefix=SERVICES, limit=1)).items:
-            return
-        if isinstance(error, NoVerb):  # The daemon lacks `FailoverCapability.RESTART_PAUSES`.
-            hint = "run `covey failover pause`, restart the unit with systemctl, and run `covey failover resume`"
-            raise Refused("the running daemon is too old to pause its services for a restart", hint)
-        raise Refused(f"the failover component is not running on {self._subject}", "see `covey plugin why failover`")
+        except NoService:
+            pass  # The component has no process until a service is defined.
+        if (await call_registry(self._bus).ls(prefix=SERVICES, limit=1)).items:
+            message = f"the failover component is not running on {self._subject}"
+            raise Refused(message, "see `covey plugin why failover`")
+        return []
 
     async def _wait_for_return(self, number: int, services: list[str] | None) -> str:
         """Return the node's state once it is back, and its services are managed again."""

@@ -1,10 +1,10 @@
-"""Restarts any node by asking its daemon to. `covey node restart` uses systemd instead, which suits every release."""
+"""Restarts any node by asking its daemon to. `covey node restart` uses systemd instead."""
 
 from __future__ import annotations
 
 import asyncio
 
-from ....errors import ConnectionLost, CoveyError, Denied, NoService, NoVerb, Refused, ServiceDied, Timeout, Unreachable
+from ....errors import ConnectionLost, CoveyError, Denied, NoService, Refused, ServiceDied, Timeout, Unreachable
 from ...interfaces.dcm import call_dcm
 from .operation import Operation
 from .restart import CALL_TIMEOUT_SECONDS, FORCE_EFFECT, NO_RETURN_HINT, Restart, Restarted, postpone
@@ -26,9 +26,6 @@ async def restart_by_request(operation: Operation, number: int, *, force: bool) 
     node = None if number == operation.bus.node.number else number
     try:
         await operation.dcm(node=node).restart_check()
-    except NoVerb:  # The daemon lacks `DcmCapability.RESTART`.
-        message = f"{details.name} runs an older release, which cannot restart on request"
-        raise postpone(Refused(message, "run `covey node restart` on its host")) from None
     except (ConnectionLost, NoService, ServiceDied, Unreachable) as error:
         message = f"{details.name} does not respond, and may be down or restarting already: {error.message}"
         raise postpone(Refused(message, "see `covey node ls`")) from None
@@ -76,8 +73,6 @@ async def _wait_for_new_daemon(operation: Operation, node: int | None, previous_
         try:
             if await dcm.daemon_id() != previous_id:
                 return
-        except NoVerb:  # The restart has downgraded the daemon to one without `DcmCapability.RESTART`.
-            return
         except CoveyError as error:
             if operation.bus.closed:
                 raise

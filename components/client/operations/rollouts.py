@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from ....config.utilities.control_characters import one_line
 from ....config.utilities.suggestions import format_some
-from ....errors import CoveyError, Failed, NoQuorum, NoVerb, Timeout
+from ....errors import CoveyError, Failed, NoQuorum, Timeout
 from ...interfaces.cluster_file import Applied, RolledBack
 from ...interfaces.health import ClusterStatus, NodeStatus
 from ...interfaces.hold import HELD
@@ -45,8 +45,6 @@ async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> 
         try:
             rollout = await _fetch_status(operation)
             return replace(applied, rollout=rollout) if rollout.is_open else applied
-        except NoVerb:  # This node lacks `ResourcesCapability.ROLLOUTS`.
-            pass
         except CoveyError as error:  # The settings are already stored, so the apply must not appear to fail.
             operation.warnings.append(f"the state of the rollout is unknown: {error.message}")
     return applied
@@ -54,22 +52,17 @@ async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> 
 
 async def _wait_for_declarations(operation: Operation, applied: Applied) -> Applied:
     context = "the settings were applied, but " if applied.changed else ""
-    try:
-        if isinstance(applied, RolledBack):
-            applied = await _with_unfinished(operation, applied)
-        rollout = await wait_for_rollout(operation, context, list_own_declarations(applied), applied.owner or None)
-    except NoVerb:  # This node lacks `ResourcesCapability.ROLLOUTS`.
-        await wait_until_converged(operation)
-        return applied
-    if names := list_own_declarations(applied):
+    if isinstance(applied, RolledBack):
+        applied = await _with_unfinished(operation, applied)
+    names = list_own_declarations(applied)
+    rollout = await wait_for_rollout(operation, context, names, applied.owner or None)
+    if names:
         # A rollout also succeeds if somebody has rolled this apply back meanwhile, or if a removal was skipped.
         may_have_later_change = applied.revision is None or rollout.revision > applied.revision
         if may_have_later_change or list_removed(applied):
             require_carried_out(applied, names, rollout, await operation.dcm().cluster_history())
     if applied.revision is not None and rollout.revision > applied.revision:
         operation.warnings.append("the declarations were changed again meanwhile, and this is their rollout")
-    if any(row.state == "unsupported" for row in rollout.nodes):  # A rollout ignores nodes before 0.4.0.
-        await wait_until_converged(operation)
     await wait_for_corrections(operation, applied, context)
     return replace(applied, rollout=rollout)
 
@@ -79,27 +72,20 @@ async def _with_unfinished(operation: Operation, rollback: RolledBack) -> Rolled
 
     The rollback neither changes nor retries them, but it has not succeeded while they are unfinished.
     """
-    if not isinstance(rollback.unfinished, dict):  # The rollback waits for all declarations anyway.
-        return rollback
     # The first status is enough, but `poll_until` repeats the call after a transient error.
     rollout = await poll_until(operation, lambda: _fetch_status(operation), lambda _: "", lambda _: True, "the rollout")
-    names = set(rollout.unfinished or ()).difference(list_own_declarations(rollback) or ())
+    names = set(rollout.unfinished or ()).difference(list_own_declarations(rollback))
     if names:
         names &= await list_changed_since(operation, rollback)
     if not names:
         return rollback
-    return replace(rollback, unfinished={**rollback.unfinished, "resources": sorted(names)})
+    return replace(rollback, unfinished={**(rollback.unfinished or {}), "resources": sorted(names)})
 
 
-def list_own_declarations(applied: Applied) -> set[str] | None:
-    """Return the names of the declarations that an apply waits for: those that it changes, retries or removes.
-
-    Return None, which means all declarations, if the daemon lacks `DcmCapability.UNFINISHED` and so cannot list them.
-    """
-    if not isinstance(applied.unfinished, dict):
-        return None
+def list_own_declarations(applied: Applied) -> set[str]:
+    """Return the names of the declarations that an apply waits for: those that it changes, retries or removes."""
     changed = {change.name for change in applied.changes if change.section == "resources"}
-    return changed.union(applied.unfinished.get("resources", ()), list_removed(applied))
+    return changed.union((applied.unfinished or {}).get("resources", ()), list_removed(applied))
 
 
 async def wait_for_rollout(
@@ -242,10 +228,9 @@ async def wait_until_converged(operation: Operation) -> ClusterStatus:
             operation.timeout_hint = "waiting longer does not help until somebody resumes the cluster"
             return cluster, [HELD]
         operation.timeout_hint = TIMEOUT_HINT
-        with suppress(NoVerb):  # This node lacks `ResourcesCapability.ROLLOUTS`.
-            rollout = await _fetch_status(operation)
-            if not _has_reached_online_nodes(rollout):
-                return cluster, [rollout.message]
+        rollout = await _fetch_status(operation)
+        if not _has_reached_online_nodes(rollout):
+            return cluster, [rollout.message]
         found = await asyncio.gather(*map(check_node, cluster.nodes))
         return cluster, [line for lines in found for line in lines]
 

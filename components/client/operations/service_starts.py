@@ -8,7 +8,7 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from ....config.utilities.control_characters import one_line
-from ....errors import CoveyError, Failed, NoQuorum, NoVerb, Timeout
+from ....errors import CoveyError, Failed, NoQuorum, Timeout
 from ...interfaces.cluster_file import Applied
 from ...interfaces.failover import StartOutcome, query_failover
 from .operation import Operation
@@ -64,10 +64,6 @@ async def _wait_while_starting(operation: Operation, names: Collection[str]) -> 
         pending = [outcome for outcome, seconds in PATIENCE_SECONDS.items() if clock() < started_at + seconds]
         return "; ".join(one_line(each.detail) for each in outcomes if each.name in names and each.outcome in pending)
 
-    try:
-        return await poll_until(
-            operation, fetch, describe_pending, lambda each: not describe_pending(each), "the services to start"
-        )
-    except NoVerb:  # This node lacks `FailoverCapability.START_OUTCOMES`.
-        operation.warnings.append("this node's release cannot wait for services to start; see `covey failover ls`")
-        return []
+    return await poll_until(
+        operation, fetch, describe_pending, lambda each: not describe_pending(each), "the services to start"
+    )

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
-from msgspec.structs import replace
 
-from ....errors import BadArguments, ChangedMeanwhile, Refused
 from ...interfaces.cluster_file import Applied, Conditions, Question, RolledBack, VersionDiff
 from .hazards import check_safety, describe_effects
 from .operation import Operation
@@ -24,8 +21,6 @@ Send = Callable[[Operation, bool, Conditions], Awaitable[Applied]]
 """Calls the daemon. The second argument says whether only to plan."""
 
 MAX_WARNED_EFFECTS = 20
-
-UPGRADE_HINT = "nothing was changed; run the command on an upgraded node"
 
 
 class Unconfirmed(Exception):
@@ -68,11 +63,11 @@ class SettingsChange:
     """Halted removals get another attempt. Halted restores always do, once that is confirmed."""
     _attempts: list[str] = field(default_factory=list)
     """The halted steps that the last plan has shown with another attempt."""
-    _confirmed: Applied | None = None
+    _confirmed_digest: str | None = None
 
     async def plan(self, operation: Operation) -> Applied:
         """Return the plan, with another attempt at each halted step that this change may repeat."""
-        planned = await self._call(operation, True, {})
+        planned = await self._call(operation, {}, plan=True)
         actions = ("define", "undefine") if self.repeats_removals else ("define",)
         rows = planned.node_changes or ()
         attempts = [row.halted_step for row in rows if row.halted_step and row.next_action in actions]
@@ -80,32 +75,21 @@ class SettingsChange:
             return planned
         self._attempts = attempts
         operation.warnings.clear()  # The second plan repeats them.
-        return await self._call(operation, True, {})
+        return await self._call(operation, {}, plan=True)
 
     async def commit(self, operation: Operation) -> Applied:
         """Apply the changes, and warn of interruptions that the user was not asked about.
 
         Raises Unconfirmed if the caller must first `review` and `confirm` the plan.
         """
-        if self._confirmed is None and await has_halted_steps(operation):
+        if self._confirmed_digest is None and await has_halted_steps(operation):
             planned = await self.plan(operation)
             if attempt_question(planned) and not self.yes:
                 raise Unconfirmed(planned, operation.warnings)
             operation.warnings.clear()  # The apply repeats the plan's warnings.
         questions = self._questions_to_ask()
-        if self._confirmed is not None and self._confirmed.digest:
-            result = await self._call(operation, False, {"confirmed": self._confirmed.digest})
-        elif self._confirmed is not None:
-            result = await self._commit_on_older_node(operation)
-        elif questions:
-            try:
-                result = await self._call(operation, False, {"ask": questions})
-            except BadArguments:  # The daemon lacks `DcmCapability.CONDITIONAL_APPLY` or `DcmCapability.HAZARDS`.
-                if self.if_safe:
-                    raise Refused("this node runs an older release without --if-safe", UPGRADE_HINT) from None
-                result = await self._commit_on_older_node(operation)
-        else:
-            result = await self._call(operation, False, {})
+        conditions: Conditions = {"confirmed": self._confirmed_digest} if self._confirmed_digest else {"ask": questions}
+        result = await self._call(operation, conditions, plan=False)
         if result.plan:
             raise Unconfirmed(result, operation.warnings)
         if "interruption" not in questions:
@@ -134,42 +118,22 @@ class SettingsChange:
 
     def confirm(self, planned: Applied) -> None:
         """Make `commit` apply this plan or nothing."""
-        self._confirmed = planned
-
-    async def _commit_on_older_node(self, operation: Operation) -> Applied:
-        """Fetch and check the plan just before the apply, for a daemon without `DcmCapability.CONDITIONAL_APPLY`."""
-        planned = await self.plan(operation)
-        if not planned.changed:
-            return replace(planned, plan=False)
-        if self._confirmed is None and planned.raises(self._questions_to_ask()):
-            return planned
-        if self._confirmed is not None and planned.changes != self._confirmed.changes:
-            raise ChangedMeanwhile("the changes are no longer those that were confirmed; nothing was changed")
-        operation.warnings.clear()  # The apply repeats the plan's warnings.
-        return await self._call(operation, False, {})
+        assert planned.digest, "every plan has a digest"
+        self._confirmed_digest = planned.digest
 
     def _questions_to_ask(self) -> list[Question]:
         questions = [] if self.yes else list(self.questions)
         if self.confirms_interruptions and not self.yes:
             questions.append("interruption")
-        # Each hazard is an interruption too. A daemon without `DcmCapability.HAZARDS` knows only that question.
-        if self.if_safe or (self.announces_hazards and "interruption" not in questions):
+        if self.if_safe or self.announces_hazards:
             questions.append("hazard")
         return questions
 
-    async def _call(self, operation: Operation, plan: bool, conditions: Conditions) -> Applied:
-        if self.undefine:
-            conditions = {**conditions, "undefine": list(self.undefine)}
-        if self._attempts:
-            conditions = {**conditions, "attempts": self._attempts}
-        if self.if_reversible:
-            conditions = {**conditions, "if_reversible": True}
-        if self.if_version is None:
-            return await self.send(operation, plan, conditions)
-        try:
-            return await self.send(operation, plan, {**conditions, "if_version": self.if_version})
-        except BadArguments:  # The daemon lacks `DcmCapability.CONDITIONAL_APPLY`.
-            raise Refused("this node runs an older release without --if-version", UPGRADE_HINT) from None
+    async def _call(self, operation: Operation, confirmation: Conditions, *, plan: bool) -> Applied:
+        conditions = Conditions(undefine=list(self.undefine), attempts=self._attempts, if_reversible=self.if_reversible)
+        if self.if_version is not None:
+            conditions["if_version"] = self.if_version
+        return await self.send(operation, plan, conditions | confirmation)
 
 
 def _warn_of_interruptions(result: Applied) -> list[str]:
@@ -189,10 +153,9 @@ def prepare_apply(text: str, file: str, name: str, *, prune: bool, take_over: bo
 
     async def send(operation: Operation, plan: bool, conditions: Conditions) -> Applied:
         arguments = await sources.send(operation)
-        with newer_options(take_over=take_over or None, if_reversible=conditions.get("if_reversible")) as options:
-            result = await operation.dcm().cluster_apply(
-                text=text, file=name, plan=plan, prune=prune, **arguments, **{**conditions, **options}
-            )
+        result = await operation.dcm().cluster_apply(
+            text=text, file=name, plan=plan, prune=prune, take_over=take_over, **arguments, **conditions
+        )
         if undefine and result.kept.get("resources"):
             operation.warnings.append("the declarations that the file omits are kept; add --prune to undefine them")
         return take_warnings(operation, result)
@@ -208,29 +171,11 @@ def prepare_rollback(version: int | None, owner: str | None) -> Send:
 
     async def send(operation: Operation, plan: bool, conditions: Conditions) -> RolledBack:
         nonlocal version
-        with newer_options(owner=owner, if_reversible=conditions.get("if_reversible")) as options:
-            result = await operation.dcm().cluster_rollback(version=version, plan=plan, **{**conditions, **options})
+        result = await operation.dcm().cluster_rollback(version=version, owner=owner, plan=plan, **conditions)
         version = result.version  # The call that follows a plan must apply the same version.
         return take_warnings(operation, result)
 
     return send
-
-
-@contextmanager
-def newer_options(**options: object) -> Iterator[dict[str, Any]]:
-    """Yield the options that are not None, as arguments of a call.
-
-    Raise Refused if the daemon rejects them, as it lacks `DcmCapability.VERSION_DUMPS`, `DcmCapability.OWNERS` or
-    `DcmCapability.IF_REVERSIBLE`.
-    """
-    given = {name: value for name, value in options.items() if value is not None}
-    try:
-        yield given
-    except BadArguments:
-        if not given:
-            raise
-        flags = " or ".join("--" + name.replace("_", "-") for name in given)
-        raise Refused(f"this node runs an older release without {flags}", UPGRADE_HINT) from None
 
 
 def take_warnings(operation: Operation, result: WithWarnings) -> WithWarnings:

@@ -8,11 +8,12 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 from ....bus.threads import run_detached
 from ....controllers.schema.classes import STRUCTURED, ClassDescription
 from ....controllers.schema.content import MAX_CONTENT_BYTES, MAX_STAGED_BYTES, content_reference
-from ....errors import NoVerb, ResourceNotFound, TooLarge
+from ....errors import ResourceNotFound, TooLarge
 from ...interfaces.cluster_file import ContentSource
 from ...interfaces.declarations import (
     PRIVATE_KEY_PATTERN,
@@ -43,7 +44,7 @@ class Sources:
         for place in self._places:
             is_mapping = attribute_type(classes.get(place.cls), place.attribute) in (*STRUCTURED, "any")
             if place.source is not None and place.source not in self._sources and not is_mapping:
-                self._sources[place.source] = self._read_source(place.source)
+                self._sources[place.source] = self._read_source(place.source, place)
         return self._sources
 
     async def send(self, operation: Operation) -> dict[str, Any]:
@@ -53,10 +54,7 @@ class Sources:
         classes = await fetch_classes(operation, self._places)
         if not await run_detached(lambda: self.read(classes), "sources"):
             return {}
-        try:
-            missing = await operation.resources().content_missing(references=list(self.contents))
-        except NoVerb:  # Without `ResourcesCapability.ROLLOUTS`, contents are ordinary mappings.
-            return {}
+        missing = await operation.resources().content_missing(references=list(self.contents))
         contents = [self.contents[reference] for reference in missing]
         if sum(map(len, contents)) > MAX_STAGED_BYTES:
             raise TooLarge(f"the new sources are larger than {MAX_STAGED_BYTES >> 20} MiB", "apply the file in parts")
@@ -64,7 +62,7 @@ class Sources:
             await operation.resources().content_stage(contents=contents[start : start + CONTENTS_PER_REQUEST])
         return {"sources": self._sources}
 
-    def _read_source(self, written: str) -> ContentSource:
+    def _read_source(self, written: str, place: Place) -> ContentSource:
         if self._directory is None and not written.startswith("/"):
             return ContentSource(problem="a source needs an absolute path if the cluster file is standard input")
         path = (self._directory or Path()) / written
@@ -81,7 +79,15 @@ class Sources:
             return ContentSource(problem=f"the source {str(path)!r} {TOO_LARGE}")
         self.contents[reference := content_reference(data)] = data
         has_key = PRIVATE_KEY_PATTERN.search(data) is not None
-        return ContentSource(reference, is_private=not mode & stat.S_IROTH, has_private_key=has_key)
+        # A dump makes all of its files private, so their modes say nothing about their contents.
+        is_private = not mode & stat.S_IROTH and path.name != name_in_dump(place)
+        return ContentSource(reference, is_private=is_private, has_private_key=has_key)
+
+
+def name_in_dump(place: Place) -> str:
+    """Return the name of the file into which `covey cluster dump --files` writes a content."""
+    stem = "@".join(quote(part, safe="") for part in (place.name, place.node) if part)
+    return f"{stem}.{quote(place.attribute, safe='')}"
 
 
 def _read_entries(text: str) -> dict[str, Any]:

@@ -216,7 +216,7 @@ class Queue:
         The subscription is stored, and lasts until `unsubscribe`, also while the queue has no workers. Repeating the
         call changes nothing. While this connection works on the queue, it restores the subscription if that is missing.
 
-        Raises Denied, Refused until all nodes are upgraded, or the error of an outage of 20 s.
+        Raises Denied, or the error of an outage of 20 s.
         """
         if isinstance(topic, str) and (hint := wildcard_hint(topic)):
             warnings.warn(hint, stacklevel=2)

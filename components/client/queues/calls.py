@@ -10,7 +10,7 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.header_context import housekeeping
 from ....bus.rpc.services.execution import remaining_seconds
 from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
-from ....errors import CoveyError, NoService, NoVerb, Refused
+from ....errors import CoveyError, NoService
 from ..queue_start import start_queues
 
 T = TypeVar("T")
@@ -29,15 +29,6 @@ async def start_component_if_missing(bus: Client, call: Awaitable[T]) -> T:
     except NoService:
         await start_queues(bus)
         raise
-
-
-async def require_events(call: Awaitable[T]) -> T:
-    """Await a call that concerns durable events. Raises Refused if the caller's node does not know them."""
-    try:
-        return await call
-    except NoVerb:  # The node lacks `DcmCapability.QUEUE_FORMAT_2`.
-        message = "durable events need all nodes upgraded, and this node runs an older release"
-        raise Refused(message, "upgrade it") from None
 
 
 async def repeat_in_outage(bus: Client, call: Callable[[], Awaitable[T]], seconds: float) -> T:

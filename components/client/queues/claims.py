@@ -18,7 +18,8 @@ from ....bus.rpc.timing.deadlines import STALL_SECONDS
 from ....bus.rpc.timing.wakeups import Signal
 from ....errors import Timeout
 from ...interfaces.queue import Assignment, Claim, Outcome
-from .handler import Attempt, JobHandler, RunningJob
+from .handler import Attempt, JobHandler
+from .job_function import RunningJob
 from .outcomes import failure_outcome, log_late_failure, read_outcome
 
 log = logging.getLogger(f"{__package__}.worker")  # Programs configure their logging by this name.

@@ -16,7 +16,7 @@ from ....bus.rpc.services.service import current_cause
 from ....config.fields.quantity_text import DurationLike
 from ....errors import CoveyError
 from ...interfaces.queue import DURABLE_HEADER, Added, NewEvent, call_queue
-from .calls import CALL_TIMEOUT_SECONDS, require_events
+from .calls import CALL_TIMEOUT_SECONDS
 from .producer import Producer
 
 log = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ class EventProducer(Producer):
             log.warning("the event %r is in its queues, but other subscribers have missed it: %s", topic, error)
 
     async def _add_one(self, arguments: dict[str, Any]) -> Added:
-        return await require_events(call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).publish(**arguments))
+        return await call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).publish(**arguments)
 
     async def _add_all(self, encoded: list[msgspec.Raw]) -> list[bool]:
         events = cast(list[NewEvent], encoded)

@@ -1,19 +1,17 @@
-"""Calls a program's handler for a job: validation of the body, middleware, threads or processes, and cancellation."""
+"""Calls a program's handler for a job: middleware, threads or processes, and cancellation."""
 
 from __future__ import annotations
 
 import asyncio
-import inspect
 import math
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from ....bus.codec import encode_item
 from ....bus.rpc.client import Client
-from ....bus.rpc.header_context import NO_HEADERS, context_without_headers, current_headers
+from ....bus.rpc.header_context import context_without_headers, current_headers
 from ....bus.rpc.middleware import Message, Wrapping, select_middleware
 from ....bus.rpc.services.execution import CANCELLED_DEADLINE, Execution, executions
 from ....bus.rpc.services.exit_signal import is_from_signal
@@ -21,61 +19,20 @@ from ....bus.rpc.services.forked_children import await_ending_children
 from ....bus.rpc.services.handler_threads import HandlerThreads, make_harmless
 from ....bus.rpc.services.service import current_cause
 from ....controllers.api import progress
-from ....errors import Timeout, UsageError
+from ....errors import Timeout
 from ...interfaces.queue import job_trace_id
-from ..handler_signature import BodyDecoder, HandlerSignature
+from .job_function import JobFunction, RunningJob
 from .results import encode_result
 
 if TYPE_CHECKING:
     from .isolation.runner import Isolation
 
 
-class RunningJob(msgspec.Struct, frozen=True):
-    """What a handler's parameter `job` receives. `attempt` counts from 1 up to `attempts`.
-
-    `topic` is that of a durable event, or None for a job from `put`. `redelivered` says that the job has failed an
-    attempt or lost a worker, so that some of its work may be done.
-    """
-
-    queue: str
-    id: str
-    attempt: int = 1
-    attempts: int = 1
-    headers: Mapping[str, str] = NO_HEADERS
-    topic: str | None = None
-    redelivered: bool = False
-
-
-class JobFunction:
-    """A program's function, and how to call it for a job; raises UsageError if it cannot take one."""
-
-    def __init__(self, function: Callable[..., object]) -> None:
-        try:
-            signature = HandlerSignature(function)
-            parameters = list(signature.parameters.values())
-            self._takes_job = any(parameter.name == "job" for parameter in parameters[1:])  # The first gets the body.
-            # This raises TypeError if the function cannot be called with only these arguments.
-            inspect.Signature(parameters).bind(None, **({"job": None} if self._takes_job else {}))
-        except (TypeError, ValueError) as error:
-            hint = "write it as `def handler(body)` or `def handler(body, job)`"
-            raise UsageError(f"{function!r} cannot handle a job: {error}", hint) from None
-        if signature.is_generator:
-            raise UsageError(f"{function!r} cannot handle a job: it is a generator", "return the result")
-        self._decoder = BodyDecoder(signature.annotation(parameters[0].name))
-        self._function = function
-        self.is_async = signature.is_async
-
-    def bind(self, job: RunningJob, encoded_body: bytes) -> Callable[[], Any]:
-        """Validate the body as a request's argument would be, and return the function with its arguments bound."""
-        call = partial(self._function, self._decoder.decode(encoded_body, f"the queue '{job.queue}'"))
-        return partial(call, job=job) if self._takes_job else call
-
-
 class JobHandler:
     """Runs a program's function for the jobs of one queue; raises UsageError if it cannot take a job.
 
     A plain function runs on a thread on either kind of connection, because the event loop must keep renewing the lease.
-    With `isolate`, it runs in a process instead; `isolation.runner` explains how.
+    With `isolate`, it runs in a process instead; the package `isolation` explains how.
     """
 
     def __init__(self, bus: Client, queue: str, function: Callable[..., Any], concurrency: int, isolate: bool) -> None:

@@ -16,11 +16,12 @@ import msgspec
 
 from ....bus.rpc.services.handler_errors import CANCELLED
 from ....bus.rpc.timing.deadlines import clamp_wait
+from ....bus.secret_values import secret_headers
 from ....config.fields.quantity_text import to_seconds
 from ....config.utilities.known_secrets import scrub
 from ....errors import BadArguments, CoveyError, Failed, InternalError, Retry, UsageError
 from ...interfaces.queue import MAX_SECONDS, MAX_TRACEBACK_CHARACTERS, Claim, JobError, Outcome
-from .handler import RunningJob
+from .job_function import RunningJob
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +33,8 @@ def read_outcome(claim: Claim, job: RunningJob, task: asyncio.Task[msgspec.Raw |
     error = RuntimeError(CANCELLED) if task.cancelled() else task.exception()
     if error is not None:
         return failure_outcome(claim, job, error)
-    return Outcome(claim.id, claim.claim, result=task.result())
+    result = task.result()
+    return Outcome(claim.id, claim.claim, result=result, headers=secret_headers(result))
 
 
 def failure_outcome(claim: Claim, job: RunningJob, error: BaseException) -> Outcome:

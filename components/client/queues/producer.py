@@ -20,6 +20,7 @@ from ....bus.rpc.header_context import housekeeping, skips_middleware
 from ....bus.rpc.middleware import Message, Wrapping, select_middleware
 from ....bus.rpc.services.execution import executions, remaining_seconds
 from ....bus.rpc.services.service import current_cause
+from ....bus.secret_values import secret_headers
 from ....config.fields.quantity_text import DurationLike, to_seconds
 from ....errors import CoveyError, Timeout, TooLarge, UsageError, not_run
 from ...interfaces.queue import (
@@ -80,7 +81,7 @@ class Batch:
             with housekeeping():
                 self._accepted = await add_all(jobs)
             self.may_have_run = False  # The response says which jobs it has added.
-        except CoveyError as error:  # Also from a 0.7.0 node, which refuses `only_new`.
+        except CoveyError as error:
             self.may_have_run = error.may_have_run
 
 
@@ -108,7 +109,8 @@ class Producer:
         topic, body = message.topic, message.body
         try:
             async with Wrapping(middleware, "outgoing", message) if middleware else nullcontext():
-                await store(message.headers, self._encode_body(topic, body), seconds)
+                encoded = self._encode_body(topic, body)
+                await store(message.headers | secret_headers(encoded), encoded, seconds)
         except CoveyError as error:
             error.details["id"] = id
             raise
@@ -116,7 +118,7 @@ class Producer:
     def _encode_body(self, topic: str, body: object) -> msgspec.Raw:
         """Return a body as it is sent in every try, however other tasks change it. Raises TooLarge or UsageError."""
         try:
-            encoded = encode_body(topic, body)
+            encoded = encode_body(topic, body, allows_secrets=True)
             if len(encoded) > MAX_VALUE_BYTES:
                 message = f"the body for '{topic}' has {len(encoded)} bytes, at most {MAX_VALUE_BYTES} are allowed"
                 raise TooLarge(message, "store large data in a file, and pass its path")

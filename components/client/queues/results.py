@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from ....bus.codec import encode_item
+from ....bus.codec import encode_with_secrets
 from ....errors import Failed, TooLarge
 from ...interfaces.queue import MAX_VALUE_BYTES
 
@@ -23,7 +23,7 @@ def encode_result(result: object) -> msgspec.Raw | None:
     if result is None:
         return None
     try:
-        data = encode_item(result)
+        data = encode_with_secrets(result)
         if len(data) > MAX_VALUE_BYTES:
             raise TooLarge(f"it has {len(data)} bytes, and at most {MAX_VALUE_BYTES} are allowed")
         msgspec.msgpack.decode(NESTING_MARGIN + data)  # Raises if the result is nested too deeply for its receiver.

@@ -18,7 +18,7 @@ from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....errors import CoveyError, UsageError
 from ...interfaces.queue import RENEW_SECONDS, call_queue
 from ..operations.waiting import polling
-from .calls import CALL_TIMEOUT_SECONDS, RETRY_SECONDS, repeat_in_outage, require_events, start_component_if_missing
+from .calls import CALL_TIMEOUT_SECONDS, RETRY_SECONDS, repeat_in_outage, start_component_if_missing
 from .producer import PUT_SECONDS
 
 log = logging.getLogger(__name__)
@@ -50,7 +50,7 @@ class Subscriptions:
 
     async def _change(self, method: Callable[..., Awaitable[object]], topic: str) -> None:
         async def call() -> None:
-            await require_events(start_component_if_missing(self._bus, method(queue=self._queue, topic=topic)))
+            await start_component_if_missing(self._bus, method(queue=self._queue, topic=topic))
 
         await repeat_in_outage(self._bus, call, PUT_SECONDS)
 

@@ -19,7 +19,7 @@ import logging
 import math
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 
 from ....bus.codec import encode_item
@@ -31,7 +31,7 @@ from ....bus.rpc.services.running_workers import running_worker
 from ....bus.rpc.services.service import current_cause
 from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
 from ....bus.rpc.timing.wakeups import Signal
-from ....errors import BadArguments, CoveyError, Denied, Timeout
+from ....errors import CoveyError, Denied, Timeout
 from ...interfaces.queue import (
     LEASE_SECONDS,
     MAX_WAIT_SECONDS,
@@ -39,7 +39,6 @@ from ...interfaces.queue import (
     RENEW_SECONDS,
     TIMEOUT_GRACE_SECONDS,
     Claim,
-    Exchanged,
     JobDefaults,
     Outcome,
     call_queue,
@@ -295,11 +294,7 @@ class Worker:
         """Once the queue seems empty, make one long poll for a ready job. If there is one, prompt an exchange."""
         await self._changed.until(lambda: not self._claims.may_get_more)
         methods = call_queue(self._bus, timeout=MAX_WAIT_SECONDS + CALL_TIMEOUT_SECONDS)
-        try:
-            has_job = await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS, worker=self._id)
-        except BadArguments:  # A node lacks `DcmCapability.QUEUE_OFFERS`.
-            has_job = await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS)
-        if has_job:
+        if await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS, worker=self._id):
             self._claims.may_get_more = True
             self._changed.notify()
 
@@ -324,10 +319,11 @@ class Worker:
             outcomes=tuple(outcomes.values()),
             take=take,
             leaving=leaving,
+            defaults=self._defaults,
         )
         is_idle = not (self._claims.states or (take and self._claims.may_get_more))
         with polling(self._bus) if is_idle else nullcontext():
-            response = await start_component_if_missing(self._bus, self._call_with_defaults(call))
+            response = await start_component_if_missing(self._bus, call())
         self._renewed_at = sent_at
         if is_idle:
             # A job that has overtaken the long poll must not start in routine traffic. The next exchange omits it,
@@ -351,10 +347,3 @@ class Worker:
             if is_still_claimed and not is_draining:
                 self._claims.start(assignment)
         self._changed.notify()
-
-    async def _call_with_defaults(self, exchange: Callable[..., Awaitable[Exchanged]]) -> Exchanged:
-        """Add the worker's defaults to an exchange, unless a node lacks `DcmCapability.QUEUE_FORMAT_2`."""
-        if self._defaults:
-            with suppress(BadArguments):
-                return await exchange(defaults=self._defaults)
-        return await exchange()

@@ -96,10 +96,8 @@ class Registry:
         With `if_revision`, raises CompareFailed unless that is the key's `mod_revision` (0 for a missing key). The key
         is deleted after `ttl` seconds, or when the lease with the id `lease` ends.
         """
-        # Release 0.1.0 rejects these arguments even if they are None.
-        expiry: dict[str, Any] = {name: given for name, given in (("ttl", ttl), ("lease", lease)) if given is not None}
         registry = call_registry(self._bus, request_id=request_id, timeout=timeout)
-        written = await registry.put(value=value, **expiry, key=key, if_revision=if_revision)
+        written = await registry.put(key=key, value=value, if_revision=if_revision, ttl=ttl, lease=lease)
         return _require_success(written, key, if_revision)
 
     async def delete(

@@ -18,6 +18,7 @@ from ...dcm.node.crash_points import reach_step
 from ...dcm.plugins import dependencies
 from ...dcm.plugins.status import PluginList, PluginReport
 from ...interfaces.plugins import ComponentOverview, ExplainedPlugin, PluginRow, StartedControllers
+from ...interfaces.withheld import WITHHELD, may_see_data
 from .host import ComponentHost
 from .runner import Assignment
 
@@ -38,15 +39,18 @@ class ComponentHandlers:
         self._plugins = plugins
         self._host = host
 
-    @verb(anywhere=True)
+    @verb(Role.LOOK, anywhere=True)
     def local(self, request: Request, *, since: str = "") -> Local:
         """Return this node's local configuration; with `since`, a `nodes_version`, only the nodes that changed.
 
         Plugins' options may contain passwords. Below the admin role they are empty, and `options_withheld` is set.
+        Below operator, so are all the `settings`.
         """
         local = msgspec.convert(self._local_node.local_config(since), Local)
         if request.role >= Role.ADMIN:
             return local
+        if not may_see_data(request):
+            return msgspec.structs.replace(local, settings={}, options_withheld=True)
         settings = local.settings
         emptied = {
             section: {name: {**entry, "options": {}} for name, entry in settings[section].items()}
@@ -113,7 +117,7 @@ class ComponentHandlers:
         """Return whether the components are being stopped only because the node was removed from the view."""
         return self._daemon.machine.is_rejoining
 
-    @verb()
+    @verb(Role.LOOK)
     def stop_extensions(self) -> dict[str, float]:
         """Return the seconds left to each plugin component that has extended its stop."""
         return self._daemon.stop_extensions.remaining()
@@ -152,11 +156,12 @@ class ComponentHandlers:
         about = {name: value for name, value in about.items() if name not in ("who", "what", "outcome", "uid")}
         await self._local_node.audit(who, what, outcome, uid if uid >= 0 else None, **about)
 
-    @verb()
-    def components(self) -> ComponentOverview:
+    @verb(Role.LOOK)
+    def components(self, request: Request) -> ComponentOverview:
         """Return the dependency graphs, the start order and the state of each component."""
         machine = self._daemon.machine
         graphs = self._host.graphs()
+        crashed = dict(sorted(self._daemon.crashed.items()))
         return ComponentOverview(
             **msgspec.structs.asdict(graphs),
             text=dependencies.format_text(graphs),
@@ -164,15 +169,15 @@ class ComponentHandlers:
             ready=sorted(self._daemon.open_functions | self._host.machine.functions),
             running=[*machine.running, *self._host.running()],
             waiting=self._daemon.waiting(),
-            crashed=dict(sorted(self._daemon.crashed.items())),
+            crashed=crashed if may_see_data(request) else dict.fromkeys(crashed, WITHHELD),
         )
 
-    @verb(long_poll=True)
+    @verb(Role.LOOK, long_poll=True)
     async def components_settled(self, *, wait: float) -> None:
         """Wait up to `wait` seconds (at most 60) until no plugin component is loading, starting or stopping."""
         await self._host.settled(clamp_wait(wait, 60.0))
 
-    @verb()
+    @verb(Role.LOOK)
     async def component_wake(self, *, name: str, wait: float = 10.0) -> None:
         """Start a plugin component that waits for demand, and wait up to `wait` seconds (at most 60) for it."""
         wait = clamp_wait(wait, 60.0)
@@ -181,12 +186,13 @@ class ComponentHandlers:
         self._host.wake(name)
         await self._host.settled(wait / 2, [name])
 
-    @verb()
-    def plugins(self) -> list[PluginRow]:
-        """Return every plugin with its state."""
-        return self._plugins.list_rows(self._daemon.crashed, self._daemon.machine.running)
+    @verb(Role.LOOK)
+    def plugins(self, request: Request) -> list[PluginRow]:
+        """Return every plugin with its state. The reasons need the role operator."""
+        rows = self._plugins.list_rows(self._daemon.crashed, self._daemon.machine.running)
+        return rows if may_see_data(request) else [row.without_reason() for row in rows]
 
-    @verb()
+    @verb(Role.OPERATOR)
     def plugin_why(self, *, name: str) -> ExplainedPlugin:
         """Return a plugin's state and load history."""
         return self._plugins.explain(name, self._daemon.crashed, self._daemon.machine.running)

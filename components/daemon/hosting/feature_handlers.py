@@ -9,7 +9,7 @@ from ....bus.messages import Role
 from ....bus.rpc.services.service import verb
 from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....errors import CoveyError
-from ...client.features import advertise_features, has_feature
+from ...client.features import advertise_features
 from ...dcm.lifecycle.rpc_context import RpcContext
 from ...dcm.settings import WATCH_BACKOFF_SECONDS
 from ...interfaces.cluster_file import Contributions
@@ -29,23 +29,18 @@ class FeatureHandlers:
         self._local_node = rpc.local_node
         self._daemon = rpc.daemon
 
-    @verb()
+    @verb(Role.LOOK)
     def version(self) -> str:
         """Return the version of covey that this node is running."""
         return __version__
 
-    @verb()
+    @verb(Role.LOOK)
     async def features(self) -> list[str]:
         """Return the features that this node's components declare."""
         await self._host.loaded(LOAD_WAIT_SECONDS)
         return self.declared_features()
 
-    @verb(Role.COMPONENT)
-    async def has_feature(self, *, feature: str) -> bool:
-        """Return whether every defined node is known to have a feature, for the components below the client API."""
-        return await has_feature(self._local_node.bus, feature)
-
-    @verb()
+    @verb(Role.LOOK)
     async def contributions(self) -> list[Contributions]:
         """Return the features, finding codes and public settings of each component."""
         await self._host.loaded(LOAD_WAIT_SECONDS)

@@ -13,7 +13,6 @@ import logging
 import os
 import signal
 import socket
-import stat
 import sys
 import threading
 import traceback
@@ -32,7 +31,7 @@ from ....bus.server.broker_service import run_broker
 from ....bus.transport.credentials_check import check_peer_credentials
 from ....bus.transport.keys import load_keys
 from ....config.host.host_addresses import usable_addresses
-from ....config.host.parent_death import die_with_parent
+from ....config.host.prctl import die_with_parent, set_process_name
 from ....config.utilities.known_secrets import scrub
 from ....config.utilities.thread_reserve import PoolWithReserve
 from ....errors import CoveyError
@@ -52,7 +51,7 @@ from ..hosting.runner import run_plugin
 from . import printed_output
 from .console import ConsoleLog
 from .queued_log import QueuedLog
-from .signal_state import ignore_signal, set_process_name
+from .signal_state import ignore_signal
 
 log = logging.getLogger(__name__)
 
@@ -83,8 +82,7 @@ def run_child(name: str, parent: int, work: Callable[[], None], channel: int, lo
     try:
         waits = is_plugin(name) and name not in TIME_CRITICAL
         set_up_logging(name, log_file, queued=True, wait_seconds=PLUGIN_LOG_WAIT_SECONDS if waits else 0.0)
-        if stat.S_ISSOCK(os.fstat(channel).st_mode):  # A supervisor of 0.6.0 or earlier passes a pipe.
-            threading.Thread(target=_follow_log_level, args=(channel,), name="log level", daemon=True).start()
+        threading.Thread(target=_follow_log_level, args=(channel,), name="log level", daemon=True).start()
         with printed_output.redirect_to_log():
             work()
     except Exception as error:

@@ -21,7 +21,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from ....config.host.parent_death import die_with_parent
+from ....config.host.prctl import die_with_parent
 from ....controllers.commands.pidfd import pidfd_open
 
 _MAX_REQUEST_BYTES = 1 << 17  # for the command line and the environment

@@ -12,7 +12,7 @@ import os
 import sys
 from pathlib import Path
 
-from ....config.host.parent_death import die_with_parent
+from ....config.host.prctl import die_with_parent
 from ....plugins import log_handlers
 from ....plugins.manager import PluginManager
 from . import child, console
@@ -55,10 +55,9 @@ def _main() -> int:
     # The parent's path lacks editable installs made since it started.
     sys.path[:] = dict.fromkeys([*inherited, *sys.path])
     os.set_inheritable(channel, False)
-    if len(sys.argv) > 3:  # A supervisor of 0.6.0 or earlier has no log settings.
-        level, console.descriptor = json.loads(sys.argv[3])
-        log_handlers.set_node_level(level)
-        os.set_inheritable(console.descriptor, not console.is_json())
+    level, console.descriptor = json.loads(sys.argv[3])
+    log_handlers.set_node_level(level)
+    os.set_inheritable(console.descriptor, not console.is_json())
     try:
         return child.run_child(
             name, parent, lambda: child.component_main(endpoint, PluginManager(), name), channel, Path(log_file)

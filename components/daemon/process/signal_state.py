@@ -6,12 +6,8 @@ therefore blocks none, and catches those that it wants to ignore.
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
-
-_PR_SET_NAME = 15
-_prctl = ctypes.CDLL(None).prctl
 
 _RESTORED = (signal.SIGPIPE, signal.SIGXFSZ)
 """Ignored by Python itself, and restored by `subprocess`."""
@@ -23,11 +19,6 @@ _NOT_CAUGHT = (signal.SIGCHLD, signal.SIGTTIN, signal.SIGTTOU)
 def ignore_signal(number: int) -> None:
     """Make a signal have no effect on this process, without affecting the programs that it runs."""
     signal.signal(number, lambda *_: None)
-
-
-def set_process_name(name: str) -> None:
-    """Set the name that `ps` shows. The kernel limits it to 15 bytes."""
-    _prctl(_PR_SET_NAME, name.encode()[:15], 0, 0, 0)
 
 
 def fork() -> int:

@@ -13,10 +13,10 @@ from collections import deque
 
 from ....bus.rpc.timing.wakeups import wait_for_event
 from ....config.cluster import ClusterSection, Server
+from ....config.utilities.host_port import endpoint
 from ....errors import CoveyError, IdentityUnreadable, SecretFileError
 from ...interfaces.dcm import call_dcm
 from ...interfaces.registry import call_registry
-from ..definitions import endpoint
 from ..endpoints import join_endpoint
 from ..join_token import NONCE_BYTES
 from ..lifecycle.rpc_context import RpcContext

@@ -10,9 +10,9 @@ import msgspec
 
 from ....config.cluster import ClusterSection, Server
 from ....config.cluster_secret import read_secrets
+from ....config.utilities.host_port import endpoint
 from ....errors import LocalDamaged, SecretFileError
 from ...client.registry.listing import read_prefix
-from ..definitions import endpoint
 from ..lifecycle.driver import Daemon
 from ..membership.exclusions import EXCLUDED_PREFIX
 from ..network.resolver import lookup_host

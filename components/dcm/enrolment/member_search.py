@@ -13,8 +13,8 @@ import logging
 from contextlib import suppress
 
 from ....config.cluster import Server
+from ....config.utilities.host_port import endpoint
 from ....errors import CoveyError
-from ..definitions import endpoint
 from ..endpoints import join_endpoint, join_endpoints
 from ..lifecycle.driver import Daemon
 from ..network.resolver import lookup_host

@@ -99,7 +99,7 @@ class Application(msgspec.Struct, frozen=True):
 
 
 class Intent(msgspec.Struct, frozen=True):
-    """Fields that travel in the same map as an `Application`. Release 0.2.0 ignores them, so no proof covers them.
+    """Fields that travel in the same map as an `Application`. No proof covers them.
 
     `server` says that the applicant will make itself a registry server.
     """

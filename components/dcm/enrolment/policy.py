@@ -10,6 +10,7 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
+from ....config.utilities.host_port import host_of
 from ....errors import AlreadyDefined, Busy, Excluded, IdentityClone
 from ..definitions import NodeDefinition
 from .messages import Application
@@ -122,7 +123,7 @@ def _refuse_conflict(application: Application, node: NodeDefinition) -> None:
             f"give it its own {'key' if same_key else 'id (`node: {identity: generated}`)'}; {replace_hint}",
             predecessor=node.definition_id,
         )
-    host = application.endpoint.rpartition(":")[0].strip("[]")
+    host = host_of(application.endpoint)
     if host in node.hosts():
         message = f"the address {host} belongs to {_describe_node(node)}"
         raise AlreadyDefined(message, replace_hint, predecessor=node.definition_id)

@@ -14,11 +14,12 @@ from ....bus.codec import DECODE_ERRORS
 from ....bus.messages import Role
 from ....bus.rpc.services.service import Request, verb
 from ....config.cluster import ClusterSection
+from ....config.utilities.host_port import endpoint
 from ....errors import BadArguments, Busy, CoveyError, EnrolmentRefused, Excluded, NotFound, Refused, SecretFileError
 from ...client.registry.listing import read_prefix
 from ...interfaces.nodes import FORMER_NAMES_PREFIX, ReadmittedNode
 from ...interfaces.registry import Operation, call_registry
-from ..definitions import NodeDefinition, endpoint
+from ..definitions import NodeDefinition
 from ..join_token import Token
 from ..lifecycle.rpc_context import RpcContext
 from ..lifecycle.watcher import Watcher
@@ -51,7 +52,7 @@ class SponsorHandlers:
         self._watcher = watcher
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_ENROLMENTS)
 
-    @verb(anywhere=True)
+    @verb(Role.LOOK, anywhere=True)
     async def enrol(self, request: Request, *, body: bytes, proof: bytes) -> None:
         """Define the calling node, which must prove the cluster's shared secret."""
         section, application, intent, token = await self._verify_application(request.key, body, proof)

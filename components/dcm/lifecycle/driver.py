@@ -108,6 +108,8 @@ class Daemon:
         """Whether a process was blocked, disabled or uninstalled, so that it is not restarted after a crash."""
         self.find_members: Callable[[str], Awaitable[list[str]]] = _find_no_members
         """Returns join endpoints of a cluster's members, for when none of the known nodes responds."""
+        self.check_view: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)
+        """Ends the join if a member of the view runs an outdated release."""
         self._driver = Driver(self.machine, self._enqueue)
         self._effects: asyncio.Queue[lifecycle_events.Effect] = asyncio.Queue()
         self._unfinished_effects = 0
@@ -667,6 +669,8 @@ class Daemon:
 
     async def _discover(self, _effect: lifecycle_events.Discover) -> lifecycle_events.Input:
         self._reach_step("j3")
+        if self.machine.state == "configuring":
+            await _attempt(self.check_view(), "check the releases of the other members")
         resources = call_resources(self.local_node.bus, timeout=DISCOVERY_TIMEOUT_SECONDS)
         await _attempt(resources.discover(), "discover the resources")
         self._reach_step("j8")

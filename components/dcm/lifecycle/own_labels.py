@@ -1,11 +1,8 @@
 """Copies the labels of the node file into this node's definition.
 
 The file is the source, and everything that selects nodes reads the definitions. The two differ after an edit of the
-file, after a restore of the registry, and after a node without `DcmCapability.LABELS` has rewritten the definition
-without the field. So a join stores the labels before any component can act on them, and the `Watcher` stores them
-whenever they differ later.
-
-Such a node ignores stored labels, so only selectors have to wait for an upgrade.
+file, and after a restore of the registry. So a join stores the labels before any component can act on them, and the
+`Watcher` stores them whenever they differ later.
 """
 
 from __future__ import annotations

@@ -22,9 +22,10 @@ from ....bus.rpc.timing.retry_delay import jittered
 from ....bus.rpc.timing.wakeups import wait_for_event
 from ....bus.rpc.typed.interface import Interface
 from ....config.host.adapter_selection import Selection
-from ....errors import CoveyError, Denied, IdentityClone, Malformed, NoVerb, Unreachable
+from ....config.utilities.host_port import endpoint
+from ....errors import CoveyError, Denied, IdentityClone, Malformed, Unreachable
 from ...interfaces.registry import call_registry
-from ..definitions import NodeDefinition, endpoint
+from ..definitions import NodeDefinition
 from ..network.relocation import (
     LOCATION_TTL_SECONDS,
     Location,
@@ -305,9 +306,6 @@ class Relocator:
         try:
             located = await relocator.locate(location=own_location, to=number)
             await self._accept_location(number, located.location)
-        except NoVerb:
-            # A node without `DcmCapability.LOCATE` learns the addresses from the registry.
-            located = None
         except IdentityClone as error:
             # The error may be about the other node, or about a location that this node has left in the meantime.
             if error.details.get("number") == own_location.number and own_location == self._own_location():
@@ -320,8 +318,7 @@ class Relocator:
         # If the addresses changed during the call, the other node has the old ones and must be told again.
         if own_location == self._own_location():
             self._mark_announced(number)
-            if located:
-                self._hints |= {key: endpoints[:MAX_ADDRESSES] for key, endpoints in located.hints.items()}
+            self._hints |= {key: endpoints[:MAX_ADDRESSES] for key, endpoints in located.hints.items()}
         return True
 
     def _mark_announced(self, number: int) -> None:

@@ -14,8 +14,8 @@ import msgspec
 
 from ....bus.messages import REFUSED_TOPIC
 from ....bus.rpc.client import Client
-from ....bus.transport.traffic import host_of
 from ....bus.transport.trust import RateLimit
+from ....config.utilities.host_port import host_of
 from ....errors import CoveyError
 from ...client.registry.listing import read_prefix
 from ...interfaces.nodes import HostClaim
@@ -108,7 +108,7 @@ class StrandedHostRecorder:
     async def record_refusal(self, reason: str, address: str) -> None:
         """Record the address of a connection that the broker refused, if that suggests a stranded host.
 
-        This is the only sign of a host that knows no member's present key, or lacks `DcmCapability.HOST_CLAIMS`.
+        This is the only sign of a host that knows no member's present key.
         """
         local_node = self._local_node
         if reason not in KEY_REFUSALS or not address:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 
 import msgspec
 
+from ....config.capabilities import OLDEST_PEER_RELEASE, is_outdated
 from ....errors import Preflight
 from ...interfaces.health import Finding, NodeReport, ProbeResult, Severity
 
@@ -38,10 +39,13 @@ def compare_versions(node: int | None, subject: str, report: NodeReport, own: No
             f"{subject} uses protocol version {report.protocol}, but this node uses {own.protocol}",
             "install the same covey version on both",
         )
+    elif is_outdated(report.version):
+        message = f"{subject} runs a release older than {OLDEST_PEER_RELEASE}"
+        yield Finding("doctor.version", "error", node, message, f"stop covey there, and upgrade it to {own.version}")
     elif report.version != own.version:
         hint = "this is expected during a rolling upgrade; upgrade all nodes to the same version"
-        version = "0.1.0 or 0.2.0" if report.version == "0.1.0" else report.version  # 0.2.0 calls itself 0.1.0.
-        yield Finding("doctor.version", "warning", node, f"{subject} runs covey {version}, not {own.version}", hint)
+        message = f"{subject} runs covey {report.version}, not {own.version}"
+        yield Finding("doctor.version", "warning", node, message, hint)
 
 
 def check_clock(node: int | None, subject: str, skew: float) -> Iterator[Finding]:
@@ -96,10 +100,8 @@ def _check_mutual_reachability(facts: PreflightFacts) -> Iterator[Finding]:
 
 
 def _check_version_and_clock(facts: PreflightFacts) -> Iterator[Finding]:
-    # Releases without preflight checks send an empty report.
-    if facts.newcomer.protocol:
-        yield from compare_versions(None, "the new node", facts.newcomer, facts.member)
-        yield from check_clock(None, "the new node", facts.skew)
+    yield from compare_versions(None, "the new node", facts.newcomer, facts.member)
+    yield from check_clock(None, "the new node", facts.skew)
 
 
 def _check_subnets(facts: PreflightFacts) -> Iterator[Finding]:

@@ -49,8 +49,7 @@ def without_offline_nodes(report: NodeReport, offline: Iterable[NodeDefinition])
 
 def clock_skew(clock: float, sent_at: float, received_at: float) -> float:
     """Return the minimum skew, in seconds, of a remote clock read between `sent_at` and `received_at`."""
-    # A clock of 0 comes from a node that does not report one, as before 0.1.0.
-    if sent_at <= clock <= received_at or not clock:
+    if sent_at <= clock <= received_at:
         return 0.0
     return clock - sent_at if clock < sent_at else clock - received_at
 

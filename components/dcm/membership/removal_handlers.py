@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from ....bus.messages import Role
 from ....bus.rpc.services.service import Request, verb
+from ....config.utilities.polling import Poll
 from ....config.utilities.suggestions import format_some
 from ....errors import Ambiguous, CoveyError, NotFound, Refused, Timeout
 from ...interfaces.nodes import NodeUses, ReplacedNode
@@ -94,31 +93,26 @@ class RemovalHandlers:
 
     async def _find_successor(self, old: NodeDefinition, endpoint: str | None) -> Successor | None:
         """Return the host that is waiting for a node, at `endpoint` if that is given. Raises Ambiguous."""
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + APPLICATION_WAIT_SECONDS
-        while True:
+        async for _ in Poll(POLL_SECONDS, timeout=APPLICATION_WAIT_SECONDS):
             waiting = await replacement.read_successors(self._bus, replacement.WAITING_PREFIX)
             found = [each for each in waiting if each.predecessor == old.definition_id]
             found = [each for each in found if endpoint is None or endpoint in each.endpoints]
             if len(found) > 1:
                 hosts = ", ".join(map(str, found))
                 raise Ambiguous(f"several hosts are waiting to replace {old.name}: {hosts}", "add its address")
-            if found or endpoint or clock() >= deadline:
-                return next(iter(found), None)
-            await asyncio.sleep(POLL_SECONDS)
+            if found or endpoint:
+                break
+        return next(iter(found), None)
 
     async def _grant(self, old: NodeDefinition, successor: Successor) -> NodeDefinition:
         """Store the grant, and wait until some member has admitted the successor."""
         await replacement.record_grant(self._bus, successor)
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + replacement.GRANT_TTL_SECONDS
-        while clock() < deadline:
+        async for _ in Poll(POLL_SECONDS, timeout=replacement.GRANT_TTL_SECONDS):
             entry = (await read_global(self._bus, self._local_node.cluster_id)).entry(old.number)
             if entry is None:
                 raise Refused(f"{old.name} was undefined meanwhile", "see `covey node ls`")
             if entry.definition.definition_id != old.definition_id:
                 return entry.definition
-            await asyncio.sleep(POLL_SECONDS)
         message = f"{successor} has not taken the place of {old.name}"
         raise Timeout(message, "`covey cluster status` on that host says why; then run this command again")
 

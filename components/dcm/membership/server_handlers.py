@@ -13,13 +13,11 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.services.service import Request, verb
-from ....config.capabilities import RegistryCapability
 from ....errors import BadArguments, CoveyError, NoQuorum, ReadOnly, Refused, Timeout
-from ...client.features import require_feature
 from ...interfaces.dcm import call_dcm
 from ...interfaces.registry import RegistryMethods, ServersResult, call_registry
 from ...interfaces.registry_keys import QUOTA_KEY
-from ...registry.settings import DEFAULT_QUOTA_BYTES, GIB, MAX_QUOTA_BYTES, MIB, MIN_QUOTA_BYTES
+from ...registry.settings import GIB, MAX_QUOTA_BYTES, MIB, MIN_QUOTA_BYTES
 from ..definitions import Replica
 from ..lifecycle.rpc_context import RpcContext
 from ..settings import SERVER_CHANGE_TIMEOUT_SECONDS
@@ -101,10 +99,6 @@ class ServerHandlers:
             self._local_node.require_replica()
             if (await call_registry(bus).status()).engine == "etcd":
                 raise Refused("this registry is limited by etcd's quota", "set etcd's --quota-backend-bytes instead")
-            # A primary before 0.3.0 enforces no quota. Raising it must still be possible during an upgrade, because a
-            # registry may already be larger than the default.
-            if quota_bytes < DEFAULT_QUOTA_BYTES:
-                await require_feature(bus, RegistryCapability.QUOTA.name, "a quota below the default")
             await call_registry(bus).put(key=QUOTA_KEY, value=quota_bytes)
 
     async def _change_servers(

@@ -20,11 +20,11 @@ from contextlib import asynccontextmanager, suppress
 from msgspec.structs import replace
 
 from ....bus.rpc.driver import Background
-from ....errors import CoveyError, Failed, NoService, Refused
-from ...client.features import require_feature
+from ....config.utilities.polling import Poll
+from ....errors import CoveyError, Failed, NoService
 from ...client.stop_extensions import follow_stop_extensions
 from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import SERVICES, STATES, FailoverCapability, query_failover
+from ...interfaces.failover import SERVICES, STATES, query_failover
 from ...interfaces.health import ClusterStatus
 from ...interfaces.nodes import ErrorSummary, NodeOutcome
 from ...interfaces.registry import call_registry
@@ -80,13 +80,12 @@ class Shutdown:
 
     async def _await_election(self) -> ClusterStatus:
         """Return the cluster's status. An online node waits a little for a quorum, as a server may have just died."""
-        deadline = self._clock() + ELECTION_TIMEOUT_SECONDS
-        while True:
+        async for _ in Poll(POLL_SECONDS, timeout=ELECTION_TIMEOUT_SECONDS):
             status = await call_dcm(self._bus).cluster_status()
             is_writable = status.quorate and status.registry.writable
-            if is_writable or status.node_state != "online" or self._clock() >= deadline:
-                return status
-            await asyncio.sleep(POLL_SECONDS)
+            if is_writable or status.node_state != "online":
+                break
+        return status
 
     # --- services ---------------------------------------------------------------------------------------------
 
@@ -106,26 +105,19 @@ class Shutdown:
         if not status.quorate:
             self._warnings.append("the cluster has no quorum, so it is unknown whether failover services have stopped")
             return False
-        deadline = self._clock() + ELECTION_TIMEOUT_SECONDS
-        while True:
+        async for _ in Poll(POLL_SECONDS, timeout=ELECTION_TIMEOUT_SECONDS):
             try:
-                return await self._store_key_if_needed(status)
+                return await self._store_key_if_needed()
             except CoveyError as error:
-                if error.code == Refused.code or self._clock() >= deadline:
-                    self._warnings.append(
-                        f"failover services were not stopped first ({error.message}), {AS_NODES_LEAVE}"
-                    )
-                    return False
-            await asyncio.sleep(POLL_SECONDS)
+                problem = error.message
+        self._warnings.append(f"failover services were not stopped first ({problem}), {AS_NODES_LEAVE}")
+        return False
 
-    async def _store_key_if_needed(self, status: ClusterStatus) -> bool:
-        """Return whether there are services. Raises Refused if an online node would ignore the key."""
+    async def _store_key_if_needed(self) -> bool:
+        """Return whether there are services."""
         registry = call_registry(self._bus, timeout=READ_TIMEOUT_SECONDS)
         if not (await registry.ls(prefix=(SERVICES, STATES), limit=1)).items:
             return False
-        # An offline node takes over no service, so its release does not matter.
-        exempt = {node.name: True for node in status.nodes if node.state == "offline"}
-        await require_feature(self._bus, FailoverCapability.SHUTDOWN.name, "that", component="failover", known=exempt)
         await self._store_key()
         return True
 

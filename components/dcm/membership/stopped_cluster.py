@@ -16,7 +16,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.services.service import Request, verb
-from ....errors import CoveyError, NodeOnline, NoVerb, Refused, WrongCluster
+from ....errors import CoveyError, NodeOnline, WrongCluster
 from ...interfaces.dcm import call_dcm
 from ...interfaces.health import ClusterStatus, NodeStatus
 from ...interfaces.nodes import ErrorSummary, UndefinedCluster, UndefinedMember
@@ -91,10 +91,10 @@ class StoppedCluster:
             require_none_online(replica, active)
         reachable = [number for number in others if activities[number] in ("active", "idle")]
         for number in (*reachable, own_number):
-            await self._check(number, force)
+            await self._request_erasure(number, force, plan=True)
         for number in (*active, own_number):
             await self._rpc.forward(number, lambda dcm: dcm.node_offline(wait=True), waits_for_stop=True)
-        await self._check(own_number, force)
+        await self._request_erasure(own_number, force, plan=True)
         warnings = await self._describe_abandoned_services([*reachable, own_number]) if force else []
         report = {number: UndefinedMember(number, replica.name_of(number), erased=False) for number in others}
         # The servers go last, so that the command can be repeated for as long as possible.
@@ -126,16 +126,6 @@ class StoppedCluster:
     async def _request_erasure(self, number: int, force: bool, plan: bool) -> None:
         dcm = call_dcm(self._local_node.bus, node=number, timeout=CONTROL_TIMEOUT_SECONDS)
         await dcm.cluster_erase(cluster_id=self._local_node.cluster_id, force=force, plan=plan)
-
-    async def _check(self, number: int, force: bool) -> None:
-        try:
-            await self._request_erasure(number, force, plan=True)
-        except NoVerb:  # The node lacks `DcmCapability.ERASE`.
-            name = self._local_node.require_replica().name_of(number)
-            raise Refused(
-                f"the cluster has no quorum, and {name} runs a release that needs one to delete it",
-                "run `covey cluster online`, and then this command with --force",
-            ) from None
 
     async def _erase(self, number: int, force: bool) -> UndefinedMember:
         name = self._local_node.require_replica().name_of(number)

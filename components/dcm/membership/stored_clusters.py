@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from ....config.utilities.host_port import endpoint
 from ....errors import NotFound, UsageError
 from ...registry.administration import StoredCluster
-from ..definitions import endpoint
 
 
 def was_served_by(cluster: StoredCluster, id: str, key: str, endpoints: Collection[str]) -> bool:

@@ -66,7 +66,7 @@ class TrustHandlers:
 
     # --- for other DCMs ---------------------------------------------------------------------------------------
 
-    @verb(anywhere=True)
+    @verb(Role.LOOK, anywhere=True)
     async def join_message(self, request: Request, *, body: bytes) -> bytes:
         """Handle a define message on the join port. The caller must prove a join token."""
         # Only the join port authenticates a caller's key, so a request without one came another way.
@@ -82,7 +82,7 @@ class TrustHandlers:
             raise Denied("this node is in mode curve: define it through its join port with a join token")
         return await self._definer.handle_message(body, "")
 
-    @verb(anywhere=True)
+    @verb(Role.LOOK, anywhere=True)
     async def verdict(
         self, request: Request, *, cluster_id: str, definition_id: str, claim: HostClaim | None = None
     ) -> DefinitionStatus:
@@ -100,7 +100,7 @@ class TrustHandlers:
             await self._stranded_hosts.record_claim(StrandedHost(key, claim))
         return status
 
-    @verb(anywhere=True)
+    @verb(Role.LOOK, anywhere=True)
     async def definition_gone(self, request: Request, *, cluster_id: str) -> Erasure:
         """Notify this node that it was undefined. It erases its data only after the cluster confirms."""
         await self._rpc.require_peer(request, cluster_id)

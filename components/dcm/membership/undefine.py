@@ -15,6 +15,7 @@ from itertools import compress
 from typing import Protocol
 
 from ....bus.rpc.driver import Background
+from ....config.utilities.polling import Poll
 from ....errors import (
     Busy,
     ConnectionLost,
@@ -245,14 +246,11 @@ class Undefiner:
 
     async def _wait_until_left(self, number: int) -> None:
         """Wait until the view does not list the node."""
-        try:
-            async with asyncio.timeout(UNDEFINE_LEAVE_TIMEOUT_SECONDS):
-                # The view belongs to another process, so it must be polled.
-                while number in await online_members(self._local_node.bus):  # noqa: ASYNC110
-                    await asyncio.sleep(0.1)
-        except TimeoutError:
-            name = self._local_node.require_replica().name_of(number)
-            raise NodeOnline(f"node {name} did not leave the view", "check it with `covey node show`") from None
+        async for _ in Poll(0.1, timeout=UNDEFINE_LEAVE_TIMEOUT_SECONDS):
+            if number not in await online_members(self._local_node.bus):
+                return
+        name = self._local_node.require_replica().name_of(number)
+        raise NodeOnline(f"node {name} did not leave the view", "check it with `covey node show`")
 
     async def notify(self, node: NodeDefinition) -> bool:
         """Notify an undefined node, whichever cluster it is in now. Return whether it erased its data."""

@@ -31,13 +31,13 @@ class BalanceHandlers:
 
     # --- called on the node, in whichever cluster it is ---------------------------------------------------------
 
-    @verb(anywhere=True)
+    @verb(Role.LOOK, anywhere=True)
     async def whereabouts(self, request: Request, *, cluster_id: str) -> Whereabouts:
         """Report this node's current cluster to a member of one of its clusters."""
         await self._rpc.require_peer(request, cluster_id)
         return self._whereabouts()
 
-    @verb(anywhere=True)
+    @verb(Role.LOOK, anywhere=True)
     async def called(self, request: Request, *, cluster_id: str, to: str) -> MoveSummary:
         """Start moving to a cluster at the request of a member of one of this node's clusters."""
         await self._rpc.require_peer(request, cluster_id)
@@ -60,7 +60,7 @@ class BalanceHandlers:
 
     # --- called on a member ------------------------------------------------------------------------------------
 
-    @verb()
+    @verb(Role.LOOK)
     async def cluster_places(self, *, numbers: list[int]) -> list[NodePlacement]:
         """Return the current cluster, state and move progress of the given nodes."""
         replica = self._local_node.require_replica()

@@ -10,6 +10,7 @@ import asyncio
 
 from ....bus.threads import run_detached
 from ....config.host.host_addresses import resolve_host
+from ....config.utilities.host_port import join_host_port, split_host_port
 from ....errors import NotFound
 
 
@@ -20,11 +21,10 @@ async def lookup_host(name: str) -> list[str]:
 
 async def resolve_endpoint(endpoint: str) -> str:
     """Replace an endpoint's host name by its address, because links connect only to addresses."""
-    host, _, port = endpoint.rpartition(":")
+    host, port = split_host_port(endpoint)
     try:
-        address_info = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), int(port))
+        address_info = await asyncio.get_running_loop().getaddrinfo(host, port)
     except (OSError, UnicodeError) as error:
         # UnicodeError means that the text is not a valid DNS name.
         raise NotFound(f"cannot resolve the host {host!r}: {error}", "give the node's address instead") from error
-    address = str(address_info[0][4][0])
-    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+    return join_host_port(str(address_info[0][4][0]), port)

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from ....bus.messages import Peer, SubnetRoute
-from ..definitions import SubnetDefinition, endpoint
+from ....config.utilities.host_port import endpoint
+from ..definitions import SubnetDefinition
 from .address_order import Candidate, order_candidates
 from .topology import DEFAULT_NETWORK, Networks
 

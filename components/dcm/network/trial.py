@@ -47,11 +47,10 @@ class Route(NamedTuple):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """The paths of one node that worked. `error` says why there is no result; `too_old` that it cannot try any."""
+    """The paths of one node that worked. `error` says why there is no result."""
 
     working: frozenset[Path] = frozenset()
     error: str = ""
-    too_old: bool = False
 
 
 class Trial:
@@ -90,12 +89,11 @@ class Trial:
 
     def evaluate(self, reports: Mapping[int, Report]) -> list[str]:
         """Return warnings about what is unknown, given a report for each request. Raises Refused."""
-        too_old = sorted(number for number, report in reports.items() if report.too_old)
         silent = {number: report.error for number, report in sorted(reports.items()) if report.error}
         if broken := [
             route
             for route in self.routes
-            if route.origin not in (*too_old, *silent) and route.paths.isdisjoint(reports[route.origin].working)
+            if route.origin not in silent and route.paths.isdisjoint(reports[route.origin].working)
         ]:
             raise Refused(
                 f"the new routes do not work: {self._describe(broken)}",
@@ -106,17 +104,14 @@ class Trial:
                 f"{self._names(silent)} could not try the new routes ({next(iter(silent.values()))})",
                 "try again; a change that only enables a network is always accepted",
             )
-        confirmed = [number for number in self._servers if number not in too_old]
-        if len(confirmed) < self._quorum:
+        if len(self._servers) < self._quorum:
             raise Refused(
-                f"{self._quorum} registry servers must confirm the new routes, but only {len(confirmed)} can",
-                "bring the other servers online, and upgrade those that run an older release",
+                f"{self._quorum} registry servers must confirm the new routes, but only {len(self._servers)} can",
+                "bring the other servers online",
             )
-        return [
-            f"it is unknown whether the new routes work for {self._names(numbers)} ({reason})"
-            for numbers, reason in ((too_old, "older release"), (self._offline, "not online"))
-            if numbers
-        ]
+        if not self._offline:
+            return []
+        return [f"it is unknown whether the new routes work for {self._names(self._offline)} (not online)"]
 
     def _peers_of(self, origin: int) -> list[int]:
         servers = [number for number in self._servers if number != origin]

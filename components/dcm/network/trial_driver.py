@@ -14,10 +14,10 @@ from contextlib import suppress
 from ....bus.peers.endpoints import with_source
 from ....bus.rpc.client import Client
 from ....bus.server.interface import call_broker
-from ....errors import CoveyError, NoVerb, Refused
+from ....config.utilities.host_port import endpoint
+from ....errors import CoveyError, Refused
 from ...interfaces.dcm import call_dcm
 from ...interfaces.liveness import call_liveness
-from ..definitions import endpoint
 from .topology import Networks
 from .trial import Path, Report, Trial
 
@@ -57,8 +57,6 @@ async def _request_report(bus: Client, networks: Networks, number: int, paths: C
         working = await call_dcm(bus, node=number, timeout=REPORT_TIMEOUT_SECONDS).network_try(
             targets=sorted(by_target)
         )
-    except NoVerb:  # The node lacks `DcmCapability.ROUTE_TRIALS`.
-        return Report(too_old=True)
     except CoveyError as error:
         return Report(error=error.message)
     return Report(frozenset(by_target[target] for target in working))
@@ -71,8 +69,8 @@ async def responding_targets(bus: Client, targets: Collection[str]) -> list[str]
     async def responds(target: str) -> bool:
         try:
             await call_broker(bus, node=target, timeout=PATH_TIMEOUT_SECONDS).echo(data=payload)
-        except CoveyError as error:
-            return isinstance(error, NoVerb)  # A broker without `BusCapability.ECHO` has received the request too.
+        except CoveyError:
+            return False
         return True
 
     results = await asyncio.gather(*map(responds, targets))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from operator import attrgetter
 from typing import Any, Unpack
 
@@ -249,9 +249,7 @@ async def _call_verdict(bus: Client, target: str, cluster_id: str, node: NodeDef
     """Ask one member for a definition's status. The claim lets its `doctor` name a node that it does not know."""
     dcm = call_dcm(bus, node=target, timeout=PEER_TIMEOUT_SECONDS)
     claim = HostClaim(node.name, tuple(node.endpoints()[:MAX_CLAIMED_ENDPOINTS]))
-    with suppress(BadArguments):  # The member may lack `DcmCapability.HOST_CLAIMS`.
-        return await dcm.verdict(cluster_id=cluster_id, definition_id=node.definition_id, claim=claim)
-    return await dcm.verdict(cluster_id=cluster_id, definition_id=node.definition_id)
+    return await dcm.verdict(cluster_id=cluster_id, definition_id=node.definition_id, claim=claim)
 
 
 async def find_running_clone(

@@ -97,6 +97,12 @@ class Removed(Input, frozen=True):
     reason: str = "the other nodes declared this node failed"
 
 
+class JoinRefused(Input, frozen=True):
+    """A member runs a release beside which this node must not join."""
+
+    reason: str
+
+
 class CloneDetected(Input, frozen=True):
     """Liveness or another node rejected this boot because the node is already online under another boot id."""
 

@@ -7,12 +7,10 @@ from typing import Any
 
 from ....config.host.adapter_selection import Selection
 from ....config.host.host_addresses import scan_addresses
+from ....config.utilities.host_port import endpoint
 from ....errors import CoveyError
 from ....plugins.hookspecs import IdentitySource
-from ..definitions import (
-    Replica,
-    endpoint,
-)
+from ..definitions import Replica
 from ..identity.sources import read_original_id
 
 

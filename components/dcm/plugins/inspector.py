@@ -9,7 +9,7 @@ import asyncio
 import os
 import signal
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from pkgutil import resolve_name
@@ -18,7 +18,7 @@ from typing import TypeVar, get_type_hints
 import msgspec
 
 from ....bus.threads import run_on_daemon_thread, thread_policy
-from ....config.host.parent_death import die_with_parent
+from ....config.host.prctl import die_with_parent
 from ....config.host.priority import drop_priority
 from ....errors import PluginError
 from ....plugins.manager import PluginManager
@@ -99,20 +99,14 @@ class ThreadInspector:
         return _TIMED_OUT
 
 
-def answer_request(moved_modules: Mapping[str, str]) -> None:
-    """Call the function that the request on standard input names.
-
-    A DCM before 0.5.0 may name a module that has moved.
-    """
+def _answer_request() -> None:
+    """Call the function that the request on standard input names."""
     drop_priority()
-    # A DCM of 0.6.0 or earlier does not pass its pid, so only the alarm helps if it has died already.
-    parent = int(sys.argv[1]) if len(sys.argv) > 1 else os.getppid()
-    if not die_with_parent(parent):
+    if not die_with_parent(int(sys.argv[1])):
         return
     signal.alarm(int(2 * INSPECT_TIMEOUT_SECONDS))
     sys.path[:], target, data = msgspec.json.decode(sys.stdin.buffer.read())
-    module, _, name = target.partition(":")
-    function = resolve_name(f"{moved_modules.get(module, module)}:{name}")
+    function = resolve_name(target)
     request = msgspec.convert(data, get_type_hints(function)["request"])
     with os.fdopen(os.dup(1), "wb") as output:
         # Keep anything that the plugin prints out of the result.
@@ -121,4 +115,4 @@ def answer_request(moved_modules: Mapping[str, str]) -> None:
 
 
 if __name__ == "__main__":
-    answer_request({})
+    _answer_request()

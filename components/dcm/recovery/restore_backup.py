@@ -18,11 +18,9 @@ import msgspec
 
 from ....bus.codec import DECODE_ERRORS
 from ....bus.transport.keys import load_keys
-from ....config.capabilities import ResourcesCapability
 from ....config.host.host_addresses import addresses_of
 from ....errors import AlreadyDefined, BackupDamaged, CoveyError
 from ....plugins.hookspecs import IdentitySource
-from ...client.features import FEATURES_PREFIX
 from ...interfaces.declarations import DECLARATIONS_PREFIX
 from ...interfaces.failover import RESTORED_KEY, SERVICES
 from ...interfaces.hold import HOLD_KEY, RESET_KEYS, Hold
@@ -156,14 +154,6 @@ def record_restore(backup: Backup, restore: Restore, *, hold: bool) -> list[Oper
 def has_anything_to_hold(backup: Backup) -> bool:
     """Return whether the backup has declared resources or failover services."""
     return any(True for prefix in (DECLARATIONS_PREFIX, SERVICES) for _ in backup.store.ls(prefix))
-
-
-def find_nodes_without_hold(backup: Backup, plan: RestorePlan) -> list[str]:
-    """Return the other nodes that did not support a hold when the backup was taken."""
-    advertised = [unpack_value(item.value) for _, item in backup.store.ls(FEATURES_PREFIX)]
-    supporting = {each["definition_id"] for each in advertised if ResourcesCapability.ROLLOUTS.name in each["features"]}
-    supporting.add(plan.replica.node.definition_id)
-    return [node.name for node in plan.replica.nodes.nodes.values() if node.definition_id not in supporting]
 
 
 def _read_cluster(backup: Backup) -> tuple[ClusterDefinition, dict[int, NodeEntry], list[int]]:

@@ -260,8 +260,7 @@ class AbsenceMonitor:
         seems_down = assess_absence(node, departure, False, wall_time).state == "down"
         may_be_elsewhere = probe and (seems_down or maintain) and len(self._absences) <= MAX_LOCATED_NODES
         if probe and seems_down:
-            # Its daemon may still run. A release before 0.3.0 records no departure, and neither does a node without
-            # quorum.
+            # Its daemon may still run. A node without a quorum records no departure.
             with suppress(CoveyError):
                 details = await call_dcm(self._bus, node=node.number, timeout=PROBE_TIMEOUT_SECONDS).node_show()
                 may_be_elsewhere = False

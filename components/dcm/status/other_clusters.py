@@ -69,7 +69,7 @@ class OtherClusters:
         is_arriving = response.move.to == response.cluster
         return "" if is_arriving else response.move.to or ""
 
-    @verb(anywhere=True)
+    @verb(Role.LOOK, anywhere=True)
     async def moved_away(self, request: Request, *, cluster_id: str, definition_id: str) -> None:
         """Ask a node where it is, because it reports being online in another cluster."""
         await self._rpc.require_peer(request, cluster_id)

@@ -60,10 +60,6 @@ class Layout:
         self.boot_log = self.logs / "boot.log"
         self.node_log = self.logs / "node.log"
 
-    @property
-    def directories(self) -> tuple[Path, ...]:
-        return (self.state_dir, self.run, self.dcm, self.configuration, self.logs)
-
     def cluster(self, cluster_id: str) -> ClusterLayout:
         return _cluster_layout(self.state_dir, check_id(cluster_id))
 

@@ -7,8 +7,11 @@ from __future__ import annotations
 
 import fcntl
 import os
-import time
+from contextlib import suppress
 from pathlib import Path
+
+from ....config.utilities.polling import Poll
+from .store import make_directory
 
 LOCK_TIMEOUT_SECONDS = 2.0
 """Seconds to wait for the processes of a daemon that was just killed."""
@@ -28,18 +31,17 @@ class StateLock:
         return f"stop it first: kill {self.holder}" if self.holder else "stop it first"
 
     def __enter__(self) -> StateLock:
-        self._path.parent.mkdir(parents=True, exist_ok=True)
+        make_directory(self._path.parent, is_open=True)
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-        deadline = time.monotonic() + LOCK_TIMEOUT_SECONDS
-        while True:
-            try:
+        for _ in Poll(0.02, timeout=LOCK_TIMEOUT_SECONDS):
+            with suppress(BlockingIOError):
                 fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
-            except BlockingIOError:
-                if time.monotonic() > deadline:
-                    self.holder = _parse_pid(os.pread(self._fd, 32, 0))
-                    return self
-                time.sleep(0.02)
+        else:
+            self.holder = _parse_pid(os.pread(self._fd, 32, 0))
+            return self
+        with suppress(OSError):  # Whatever the umask is, `covey doctor` of any user can then name a hung daemon.
+            os.fchmod(self._fd, 0o644)
         os.ftruncate(self._fd, 0)
         os.pwrite(self._fd, f"{os.getpid()}\n".encode(), 0)
         return self

@@ -21,6 +21,7 @@ def quarantine(layout: Layout, cluster_id: str, definition_id: str) -> Path:
     """
     source = layout.cluster(cluster_id).directory
     target = layout.state_dir / "quarantine" / f"{cluster_id}-{check_id(definition_id, 'definition id')[:8]}"
+    make_directory(target.parent)
     for directory, _, names in os.walk(source):
         destination = target / Path(directory).relative_to(source)
         make_directory(destination)

@@ -57,13 +57,17 @@ def encode_document(kind: str, content: Any) -> bytes:
     return msgspec.json.format(_encode(document), indent=2) + b"\n"
 
 
-def make_directory(directory: Path) -> None:
-    """Create a directory and its missing parents, durably."""
+def make_directory(directory: Path, *, is_open: bool = False) -> None:
+    """Create a directory durably, if it is missing. It is private, unless it `is_open` for all users to enter.
+
+    Missing parents are open whatever the umask is, because they may lead to the sockets.
+    """
     if directory.is_dir():
         return
-    if not directory.parent.is_dir():
-        make_directory(directory.parent)
-    directory.mkdir(exist_ok=True)
+    make_directory(directory.parent, is_open=True)
+    directory.mkdir(0o700, exist_ok=True)
+    if is_open:
+        directory.chmod(0o755)
     sync_directory(directory.parent)
 
 
@@ -141,7 +145,8 @@ class Store:
 
     def create_directories(self) -> None:
         """Create the directories that every daemon needs."""
-        for directory in self.layout.directories:
+        make_directory(self.layout.run, is_open=True)
+        for directory in (self.layout.dcm, self.layout.configuration, self.layout.logs):
             make_directory(directory)
 
     # --- the list of clusters ---------------------------------------------------------------------------------

@@ -1,8 +1,7 @@
 """Registry data for conditions: definitions and per-resource records.
 
-Records are written with a revision check, so each transition is recorded once. Nodes of 0.1.0 decode every record and
-accept only `fired` and `rearmed`, so the other ways in which an alert ends are stored as `rearmed`, with the real
-state in a separate field.
+Records are written with a revision check, so each transition is recorded once. A stored state is `fired` or
+`rearmed`. Any other is stored as `rearmed`, with the real state in a separate field.
 
 An alert's *start* is the notification that it has fired, and its *end* the notification that it no longer holds. A
 response that was given the start and not yet the end is *open*. One is *due* while it has a transition to deliver.
@@ -16,12 +15,12 @@ from datetime import datetime, timedelta
 from typing import Any, Literal, get_args
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
-from ....config.built_in_conditions import DEFINITIONS
 from ....controllers.schema.classes import CLUSTER_SCOPE
 from ...interfaces.conditions import Failure
 from ...resources.model.health_classes import CLUSTER_NODE, NODE_HEALTH
+from .models.built_in_conditions import DEFINITIONS
 
 CONDITIONS_PREFIX = "/conditions/"
 RESPONSES_PREFIX = "/responses/"
@@ -60,7 +59,7 @@ MAX_RESPONSE_ATTEMPTS = 3
 ABANDONED_OUTCOME = f"abandoned: interrupted {MAX_RESPONSE_ATTEMPTS} times by a node or Resource Manager exit"
 
 EVERY_CLASS = "*"
-"""The `class` of a condition that applies to all resources. Release 0.1.0 has no such class, and ignores it."""
+"""The `class` of a condition that applies to all resources."""
 
 StoredStatus = Literal["fired", "rearmed"]
 Status = Literal["fired", "rearmed", "gone", "not_evaluable", "cleared"]
@@ -273,6 +272,12 @@ class Record(msgspec.Struct, frozen=True):
     recovered_at: int = 0
     sent_with: dict[str, tuple[str, str]] = {}
 
+    def __post_init__(self) -> None:
+        # Releases before 0.4.0 stored no `notified`. They gave every transition to every response.
+        if self.notified is None:
+            started = (*self.last[-1].due, *self.last[-1].outcomes) if self.last and self.is_unresolved else ()
+            force_setattr(self, "notified", started)
+
     @property
     def number(self) -> int:
         """The total number of transitions."""
@@ -297,10 +302,7 @@ class Record(msgspec.Struct, frozen=True):
     @property
     def open_responses(self) -> tuple[str, ...]:
         """The responses that were given the alert's start, and not yet its end."""
-        if self.notified is not None:
-            return self.notified
-        # A release before 0.4.0 wrote the record. It gives every transition to every response.
-        return (*self.last[-1].due, *self.last[-1].outcomes) if self.last and self.is_unresolved else ()
+        return self.notified or ()
 
     @property
     def is_settled(self) -> bool:

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import covey
 
-from ....config.capabilities import BackupsCapability, list_features
-
 SCHEDULES_PREFIX = "/backups/"
 
 FINDINGS = {
@@ -33,7 +31,6 @@ def covey_component() -> covey.Component:
         offers={"backups": needs, "section.backups": needs, "doctor.backups": needs},
         data=("dcm", "registry"),
         on_demand=SCHEDULES_PREFIX,
-        features=list_features(BackupsCapability),
         findings=FINDINGS,
         in_use=(SCHEDULES_PREFIX,),
         sections=("covey.components.management.backups.section:BackupSection",),

@@ -10,7 +10,6 @@ import covey
 import msgspec
 from pydantic import AfterValidator, Field
 
-from ....config.capabilities import BackupsCapability
 from ....config.fields.quantities import format_seconds
 from ....config.fields.setting_marks import PUBLIC
 from ....config.fields.strict_model import StrictModel
@@ -74,10 +73,6 @@ class BackupSection(covey.Section):
         if len(draft.after) > MAX_SCHEDULES:
             draft.error((), f"there would be {len(draft.after)} schedules; the limit is {MAX_SCHEDULES}")
             return
-        try:
-            await covey.require_feature(self._context.bus, BackupsCapability.SCHEDULES.name, "the section `backups`")
-        except covey.Refused as error:
-            draft.error((), error.message, error.hint)
         local = await self._context.refresh()
         if len(local.nodes) == 1:
             draft.warn("the cluster has one node, so copy its backups to another host")

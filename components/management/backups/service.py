@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import covey
+from msgspec.structs import replace
 
+from ...interfaces.withheld import WITHHELD, may_see_data, withhold
 from . import SCHEDULES_PREFIX
 from .interface import NodeReport, Schedule, ScheduleReport, call_backups
 from .policy import check_schedule, choose_writers, summarize
@@ -42,9 +44,12 @@ class BackupService:
                         self._writers[name] = Writer(self._context, name, schedule, self._clock)
                         running[name] = tasks.create_task(self._writers[name].run())
 
-    @covey.verb()
-    async def ls(self) -> list[ScheduleReport]:
-        """Return each schedule with the age of its newest verified backup, and what each of its writers has."""
+    @covey.verb(covey.Role.LOOK)
+    async def ls(self, request: covey.Request) -> list[ScheduleReport]:
+        """Return each schedule with the age of its newest verified backup, and what each of its writers has.
+
+        A caller below operator gets no directories, files or error messages.
+        """
         bus, local = self._context.bus, await self._context.refresh()
 
         async def query(number: int, name: str, schedule: Schedule) -> NodeReport:
@@ -61,12 +66,13 @@ class BackupService:
             writers = choose_writers(local.nodes, local.servers)
             return summarize(name, schedule, await asyncio.gather(*(query(each, name, schedule) for each in writers)))
 
-        return await asyncio.gather(*map(collect, await bus.registry.ls(SCHEDULES_PREFIX)))
+        reports = await asyncio.gather(*map(collect, await bus.registry.ls(SCHEDULES_PREFIX)))
+        return reports if may_see_data(request) else [_status_of(report) for report in reports]
 
-    @covey.verb()
-    async def findings(self) -> list[covey.Finding]:
+    @covey.verb(covey.Role.OPERATOR)
+    async def findings(self, request: covey.Request) -> list[covey.Finding]:
         """Return the findings for `covey doctor`."""
-        return [finding for report in await self.ls() for finding in check_schedule(report)]
+        return [finding for report in await self.ls(request) for finding in check_schedule(report)]
 
     @covey.verb(covey.Role.COMPONENT)
     async def report(self, *, name: str, directory: str) -> NodeReport:
@@ -85,3 +91,8 @@ async def main(context: covey.ComponentContext) -> None:
     async with context.bus.serve(SERVICE, service), BackupSection(context).serve(context):
         await context.ready(SERVICE, "doctor.backups")
         await service.follow_schedules()
+
+
+def _status_of(report: ScheduleReport) -> ScheduleReport:
+    nodes = tuple(replace(node, error=withhold(node.error), files=()) for node in report.nodes)
+    return replace(report, directory=f"({WITHHELD})", nodes=nodes)

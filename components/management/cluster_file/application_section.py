@@ -15,14 +15,13 @@ from ....bus.messages import MAX_NAME_LENGTH, Role, topic_matches
 from ....bus.rpc.calls.fan_out import call_each, without_errors
 from ....bus.rpc.services.service import verb
 from ....bus.server.routing.names import RESERVED_PREFIXES, SERVICE_NAME
-from ....config.capabilities import DcmCapability
-from ....config.fields.setting_marks import PUBLIC, Setting
+from ....config.fields.setting_marks import PUBLIC
 from ....config.host.local_users import uids_of
 from ....config.loading.error_messages import validation_error
 from ....config.loading.findings import quoted
-from ....errors import BadKey, CoveyError, Refused
+from ....errors import BadKey, CoveyError
 from ....plugins.discovery import RESERVED
-from ...client.features import QUERY_TIMEOUT_SECONDS, require_feature
+from ...client.features import QUERY_TIMEOUT_SECONDS
 from ...dcm.lifecycle.watcher import Watcher
 from ...dcm.node.applications import APPLICATIONS_PREFIX
 from ...dcm.node.config_file import roles_by_uid
@@ -60,7 +59,7 @@ def _validate_prefix(text: str) -> str:
         raise validation_error("bad_value", f"{quoted(text)} is not under {USER_PREFIX}", example)
     if "*" in text:
         raise validation_error("bad_value", f"{quoted(text)} must be a prefix, not a pattern", example)
-    if _overlap(f"{text}*", f"{LOCKS_PREFIX}*"):
+    if _overlap(f"{text.removesuffix('/')}/*", f"{LOCKS_PREFIX}*"):
         message = f"{quoted(text)} reaches the locks under {LOCKS_PREFIX}"
         raise validation_error("bad_value", message, f"{example}; list locks by name, under `locks`")
     try:
@@ -113,7 +112,7 @@ def _list_field(description: str) -> Any:
 
 
 class ApplicationEntry(BaseModel, extra="forbid", frozen=True):
-    """What the users of an application may do besides reading."""
+    """What the users of an application may do besides reading status."""
 
     users: Annotated[tuple[_Text, ...], PUBLIC] = Field(
         min_length=1,
@@ -122,10 +121,10 @@ class ApplicationEntry(BaseModel, extra="forbid", frozen=True):
         examples=[["shop"]],
     )
     keys: Annotated[tuple[_Prefix, ...], PUBLIC] = _list_field(
-        "Prefixes of the keys that they may write, such as `/app/shop/`."
+        "Keys that they may read and write, with all keys below them, such as `/app/shop/`."
     )
     locks: Annotated[tuple[_Lock, ...], PUBLIC] = _list_field(
-        "Locks that they may hold: names, or patterns such as `shop.*`."
+        "Locks that they may hold and read: names, or patterns such as `shop.*`."
     )
     services: Annotated[tuple[_Service, ...], PUBLIC] = _list_field(
         "Services that they may serve and call: names or patterns."
@@ -133,9 +132,11 @@ class ApplicationEntry(BaseModel, extra="forbid", frozen=True):
     calls: Annotated[tuple[_Service, ...], PUBLIC] = _list_field(
         "Services that they may call but not serve: names or patterns."
     )
-    topics: Annotated[tuple[_Pattern, ...], PUBLIC] = _list_field("Topics that they may publish: names or patterns.")
-    queues: Annotated[tuple[_Queue, ...], Setting(public=True, since=queue.SERVICE)] = _list_field(
-        "Queues whose jobs they may add, work on, retry and remove: names or patterns."
+    topics: Annotated[tuple[_Pattern, ...], PUBLIC] = _list_field(
+        "Topics that they may publish and subscribe to: names or patterns."
+    )
+    queues: Annotated[tuple[_Queue, ...], PUBLIC] = _list_field(
+        "Queues whose jobs they may add, read, work on, retry and remove: names or patterns."
     )
 
 
@@ -145,7 +146,7 @@ class ApplicationSection(Section):
     name = APPLICATIONS_SECTION
     entry = ApplicationEntry
     prefix = APPLICATIONS_PREFIX
-    omit_if_empty = True  # A node without `DcmCapability.APPLICATIONS` could not apply a dump that has this section.
+    omit_if_empty = True
     left_to_the_cluster = "the users, and the names that the plugins of the nodes reserve"
 
     def __init__(self, local_node: LocalNode, plugins: PluginList) -> None:
@@ -160,15 +161,11 @@ class ApplicationSection(Section):
         if len(draft.after) > MAX_APPLICATIONS:
             draft.error((), f"there would be {len(draft.after)} applications; the limit is {MAX_APPLICATIONS}")
             return
-        try:
-            await require_feature(self._local_node.bus, DcmCapability.APPLICATIONS.name, f"the section `{self.name}`")
-        except Refused as error:
-            draft.error((), error.message, error.hint)
         _check_patterns(draft, changed, await self._component_names())
         user_warnings = await asyncio.to_thread(self._check_users, changed)
         for warning in (
             *user_warnings,
-            *_warn_of_open_prefixes(changed),
+            *_warn_of_partial_segments(changed),
             *_warn_of_shared_services(draft.after, changed),
         ):
             draft.warn(warning)
@@ -177,7 +174,7 @@ class ApplicationSection(Section):
     def check_file(cls, draft: SectionDraft) -> None:
         """Check the patterns against the names of the core components."""
         _check_patterns(draft, draft.entries, ())
-        for warning in _warn_of_open_prefixes(draft.entries):
+        for warning in _warn_of_partial_segments(draft.entries):
             draft.warn(warning)
 
     async def _component_names(self) -> set[str]:
@@ -217,11 +214,11 @@ def _check_patterns(draft: SectionDraft, entries: dict[str, ApplicationEntry], c
                     draft.error((name, field, index), message, f"use a narrower pattern, such as '{name}.*'")
 
 
-def _warn_of_open_prefixes(entries: dict[str, ApplicationEntry]) -> Iterator[str]:
+def _warn_of_partial_segments(entries: dict[str, ApplicationEntry]) -> Iterator[str]:
     for name, entry in entries.items():
         for prefix in entry.keys:
-            if prefix[-1].isalnum():
-                yield f"the prefix {prefix} of the application {name} also covers {prefix}2; did you mean {prefix}/?"
+            if prefix.endswith(("-", "_", ".", ":")):
+                yield f"{prefix} of the application {name} does not cover {prefix}2: `keys` matches whole segments"
 
 
 def _warn_of_shared_services(entries: dict[str, Any], changed: Iterable[str]) -> Iterator[str]:

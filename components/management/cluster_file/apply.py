@@ -44,7 +44,7 @@ from ...interfaces.resources import call_resources
 from ...registry.settings import MAX_OPERATIONS
 from ...sections import versions
 from ...sections.owners import entry_path, list_affected
-from ...sections.plan import MAX_AUDITED_CHANGES, OLDER_NODES_RETRY, ClusterFile, Plan, Planner
+from ...sections.plan import MAX_AUDITED_CHANGES, ClusterFile, Plan, Planner
 from ...sections.service import TIMEOUT_SECONDS
 from ..declared.apply.halted_plan import read_halts
 from ..declared.model.declaration import FILE_CLASS
@@ -208,7 +208,7 @@ class ClusterFileHandlers:
             raise InvalidFile(error.message, "; ".join(filter(None, (error.hint, advice))), **error.details) from None
         if plan and if_version is None:  # A later version may have changed a section that this plan leaves out.
             applied = msgspec.structs.replace(applied, current_version=compared_version)
-        releases = [row for row in applied.node_changes or () if row.action == "release"]
+        releases = [row for row in applied.node_changes if row.action == "release"]
         planned_paths = {row.key for row in releases if row.cls == FILE_CLASS}
         known_paths = _file_paths(wanted) | _file_paths(current) | planned_paths
         skipped = await self._warn_of_skipped_files(version, owner, known_paths)
@@ -261,7 +261,7 @@ class ClusterFileHandlers:
             version = await self._read_version(conditions)
             planned = await self._plan_file(msgspec.structs.replace(file, version=version), planners)
             if conditions.if_reversible:
-                _require_reversible(planned, file)
+                require_reversible_rows(planned.node_changes, file.undefine)
             if request.role < planned.role:
                 planned.warnings.append(f"applying these changes requires the role {planned.role.name.lower()}")
             result = _apply_result(planned, file, None, version, plan=True)
@@ -432,7 +432,7 @@ class ClusterFileHandlers:
             plan = await self._plan_file(msgspec.structs.replace(file, version=version), planners)
             record.update(_audit_details(plan))
             if conditions.if_reversible:  # Even an apply that writes nothing may resume a pending removal.
-                _require_reversible(plan, file)
+                require_reversible_rows(plan.node_changes, file.undefine)
             if not (plan.all_changes or plan.cancelled_removals or plan.must_commit):
                 return None, plan
             _require_role(request, plan)
@@ -531,12 +531,6 @@ def require_reversible_rows(rows: Sequence[NodeChange], undefine: Sequence[tuple
     if steps := _list_irreversible(rows, undefine):
         message = f"the plan has irreversible steps for {format_some(steps)}; nothing was changed"
         raise Refused(message, "to see them, use --plan instead of --if-reversible")
-
-
-def _require_reversible(plan: Plan, file: ClusterFile) -> None:
-    require_reversible_rows(plan.node_changes, file.undefine)
-    if OLDER_NODES_RETRY in plan.warnings:
-        raise Refused(f"{OLDER_NODES_RETRY}; nothing was changed", "upgrade all nodes first")
 
 
 def _list_irreversible(rows: Sequence[NodeChange], undefine: Sequence[tuple[str, str, str]]) -> list[str]:

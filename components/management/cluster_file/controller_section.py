@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
-from ....config.capabilities import DcmCapability, ResourcesCapability
 from ....config.loading.error_locator import Problem
 from ....config.loading.error_messages import suggestion_hint
 from ....config.loading.findings import Finding, quoted
 from ....config.utilities.suggestions import format_some
 from ....controllers.runtime.options import known_options
 from ....controllers.runtime.trial import SECTION, OptionProblem, read_section
-from ....errors import CoveyError, Refused
+from ....errors import CoveyError
 from ....plugins.manager import PluginManager
-from ...client.features import require_feature
 from ...dcm.node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, as_entry
 from ...dcm.node.cluster_queries import online_members
 from ...dcm.node.state import LocalNode
@@ -26,7 +24,6 @@ from ...dcm.settings import INSPECT_TIMEOUT_SECONDS
 from ...interfaces import failover
 from ...interfaces.cluster_file import Change, Effect
 from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import FailoverCapability
 from ...sections.plan import GUARDS, ClusterFile, Plan, PlannedClass
 from ...sections.section import Section, SectionPlanner, locate_problems
 from ...sections.service import read_stored
@@ -102,11 +99,6 @@ class ControllerPlanner(SectionPlanner):
 
     async def _check_with_nodes(self, file: ClusterFile, changes: list[Change], plan: Plan) -> list[Problem]:
         """Add what the nodes report to the plan, and return the problems that refuse the file."""
-        try:
-            for feature, subject in _needed_features(changes):
-                await require_feature(self._bus, feature, subject)
-        except Refused as error:
-            return [Problem((SECTION,), "cluster.refused", error.message, error.hint, at_key=True)]
         if file.role < Role.ADMIN:
             plan.warnings.append("the controller settings were not tried on the nodes, which needs the role admin")
             plan.has_untried_controllers = True
@@ -192,42 +184,6 @@ async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) ->
                 hint = "correct the class, or install what it needs on that node first"
                 problems.append(Problem((SECTION,), "cluster.in_use", message + planned.unreadable, hint, at_key=True))
     return await locate_problems(file, problems)
-
-
-def _needed_features(changes: Sequence[Change]) -> Iterator[tuple[str, str]]:
-    """Yield each feature that the changes need on every node, and what needs it. Removing an entry needs none."""
-    if any(change.action != "delete" for change in changes):
-        yield DcmCapability.CONTROLLERS.name, f"the section `{SECTION}`"
-    if any(map(_sets_check_level, changes)):
-        yield FailoverCapability.CHECK_LEVEL.name, "`check_level`"
-    if any(change.name == "postgresql" and change.action != "delete" for change in changes):
-        yield FailoverCapability.REPLICATION.name, "the controller postgresql"
-    exec_format = max(map(_exec_format, changes), default=0)
-    if exec_format >= 6:
-        yield ResourcesCapability.CLASS_FORMAT_6.name, "an `exec` class with `replace`"
-    if exec_format >= 5:
-        yield ResourcesCapability.CLASS_FORMAT_5.name, "an `exec` class with keys of format 5"
-    if exec_format >= 4:
-        yield ResourcesCapability.ROLLOUTS.name, "an `exec` class with keys of format 4, such as `set`,"
-
-
-def _sets_check_level(change: Change) -> bool:
-    """A node before 0.4.0 would refuse the options, and lose all of its OCF resources at its next start."""
-    if change.name != "ocf":
-        return False
-    options = (change.after or {}).get("options") or {}
-    agents = options.get("agents") or {}
-    return any("check_level" in agent for agent in agents.values())
-
-
-def _exec_format(change: Change) -> int:
-    """A node that does not know this format would refuse the options, and lose all of its `exec` classes."""
-    if change.name != "exec":
-        return 0
-    from ....controllers.builtin.exec.description import inline_format
-
-    options = (change.after or {}).get("options") or {}
-    return inline_format(options.get("classes"))
 
 
 def _report_problems(controller: str, trials: Mapping[str, NodeTrial], warnings: list[str]) -> list[Problem]:

@@ -110,7 +110,7 @@ class ControllerSettingsHandlers:
             if self._switch_error:
                 await retry.wait()
 
-    @verb()
+    @verb(Role.OPERATOR)
     def settings_status(self) -> SettingsStatus:
         """Return the cluster's section `controllers` as this node runs it, and how the node departs from it."""
         entries = self._settings.cluster_controllers

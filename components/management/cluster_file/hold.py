@@ -11,9 +11,7 @@ import msgspec
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.services.service import Request, verb
-from ....config.capabilities import ResourcesCapability
-from ....errors import ChangedMeanwhile, CoveyError, Denied, NoService, Refused
-from ...client.features import require_feature
+from ....errors import ChangedMeanwhile, CoveyError, Denied, NoService
 from ...client.registry.listing import read_prefix
 from ...dcm.compare_and_swap import submit_transaction
 from ...dcm.lifecycle.rpc_context import RpcContext
@@ -45,15 +43,10 @@ async def describe_hold(bus: Client) -> str:
     hold = await read_hold(bus)
     if hold is None:
         return ""
-    text = (
+    return (
         f"the cluster has been held since a restore at {hold.since}: "
         "it changes no declared resource, and starts no service"
     )
-    try:
-        await require_feature(bus, ResourcesCapability.ROLLOUTS.name, "the hold")
-    except Refused as error:
-        return f"{text}; but {error.message}"
-    return text
 
 
 class HoldHandlers:
@@ -104,7 +97,7 @@ class HoldHandlers:
         declared = await self._files.cluster_apply(
             request, text=UNCHANGED_DECLARATIONS, plan=True, if_reversible=if_reversible
         )
-        node_changes = [*(declared.node_changes or ()), *await self._plan_removals()]
+        node_changes = [*declared.node_changes, *await self._plan_removals()]
         if if_reversible:
             require_reversible_rows(node_changes)
         services = await self._plan_services(probe=not plan)

@@ -14,8 +14,6 @@ from typing import Any
 import msgspec
 
 from ....config.cluster_file import Sections, read_outline
-from ....config.conditions import ConditionSection, FileWithConditions, ResponseSection, condition_problems
-from ....config.declared_resources import DeclarationEntry
 from ....config.loading.error_locator import Problem
 from ....config.loading.error_messages import suggestion_hint
 from ....config.loading.findings import Finding
@@ -40,9 +38,11 @@ from ...dcm.node.state import new_id
 from ...dcm.plugins.declaration import COMPONENTS_GROUP
 from ...dcm.plugins.loading import read_declaration
 from ...interfaces.cluster_file import ContentSource
+from ...sections.declaration_entry import DeclarationEntry
 from ...sections.plan import APPLICATIONS_SECTION, BUILT_IN_SECTIONS, FUNCTION, ClusterFile, PlannedClass
 from ...sections.section import Section, check_without_cluster, unverified
 from ..alerts.health.classes import load_descriptions
+from ..alerts.models.conditions import ConditionSection, FileWithConditions, ResponseSection, condition_problems
 from ..declared.apply.local_check import check_declarations
 from .application_section import ApplicationSection
 from .apply import without_duplicates

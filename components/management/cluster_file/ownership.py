@@ -9,12 +9,9 @@ from collections.abc import Collection, Iterator
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
-from ....config.capabilities import DcmCapability
 from ....config.loading.error_locator import Problem
 from ....config.loading.findings import Finding
 from ....config.utilities.suggestions import closest_match, format_some
-from ....errors import Refused
-from ...client.features import require_feature
 from ...sections import versions
 from ...sections.owners import Owners, entry_path, list_affected
 from ...sections.plan import GUARDS, ClusterFile, OwnersUpdate, Plan
@@ -53,8 +50,6 @@ async def plan_owners(
     _describe(file, plan, listed)
     _warn_of_similar_owner(file, plan)
     await _warn_of_former_owners(history, file, plan)
-    if marked and after.owners:
-        problems += await _check_nodes(bus, plan)
     return await locate_problems(file, problems)
 
 
@@ -148,14 +143,3 @@ async def _warn_of_former_owners(history: SettingsHistory, file: ClusterFile, pl
                 origins[path] = f"{path} (from {change.previous_owner} in version {summary.version})"
     if taken := [origins[path] for path in sorted(deleted & origins.keys())]:
         plan.warnings.append(f"this deletes entries that were taken over: {format_some(taken)}")
-
-
-async def _check_nodes(bus: Client, plan: Plan) -> list[Problem]:
-    """Refuse to give an entry an owner while some node would ignore that. Other changes must stay possible."""
-    try:
-        await require_feature(bus, DcmCapability.OWNERS.name, "`owner`")
-    except Refused as error:
-        if plan.owners.after.items() - plan.owners.before.items():
-            return [Problem(("owner",), "cluster.refused", error.message, error.hint, at_key=True)]
-        plan.warnings.append(f"{error.message}; an apply or a rollback on such a node ignores the owners")
-    return []

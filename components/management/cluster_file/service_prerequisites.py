@@ -2,7 +2,7 @@
 
 A service's new definition counts at once, while declarations reach the nodes in turns. A *newcomer* is a node that an
 apply adds to a service's `nodes`. With a selector, it must first apply the `Prerequisites` that are stored here. A list
-of names has always counted at once, and releases before 0.6.0 read it too, so that only gets a warning.
+of names counts at once, so that only gets a warning.
 
 The *hold* is the time after a restore in which the cluster changes nothing by itself. `covey cluster resume` ends it.
 """

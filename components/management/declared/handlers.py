@@ -16,6 +16,7 @@ from ...interfaces.cluster_file import Change
 from ...interfaces.health import Finding
 from ...interfaces.resources import DeclaredChange, DeclaredStatus, DeclaredValues, KeptResource, call_resources
 from ...interfaces.rollouts import RolloutStatus
+from ...interfaces.withheld import OPERATOR_HINT, WITHHELD, may_see_data, withhold
 from ...resources.effects import EffectRunner
 from ...resources.messages import DescribeClass
 from ...resources.rpc.change_router import audit
@@ -50,21 +51,25 @@ class DeclaredHandlers:
     _contents: ContentStore
     _section: DeclarationSection
 
-    @verb()
-    async def declared(self, *, fresh: bool = False, wait: Seconds = 5.0, actor: str = "") -> DeclaredStatus:
+    @verb(Role.LOOK)
+    async def declared(
+        self, request: Request, *, fresh: bool = False, wait: Seconds = 5.0, actor: str = ""
+    ) -> DeclaredStatus:
         """Compare this node's resources with the cluster file's declarations: `{count, items, corrected}`.
 
         `items` has `{name, class, key, state, attributes, message, hint}` for each one that is missing, different,
         failed, invalid, unknown, or pending in a rollout. `fresh` first runs a discovery, for up to `wait` seconds.
-        With `actor`, the node that acts for that controller responds.
+        With `actor`, the node that acts for that controller responds. A caller below operator gets no messages.
         """
         if actor:
             node = await self._cluster.actors.require(actor, MAX_POLL_SECONDS)
             # The timeout leaves the other node ample time to wait for its discovery.
-            return await call_resources(self._bus, node=node, timeout=2 * wait + 1).declared(fresh=fresh, wait=wait)
-        return await self._declared.status(fresh, clamp_wait(wait, MAX_POLL_SECONDS))
+            status = await call_resources(self._bus, node=node, timeout=2 * wait + 1).declared(fresh=fresh, wait=wait)
+        else:
+            status = await self._declared.status(fresh, clamp_wait(wait, MAX_POLL_SECONDS))
+        return status if may_see_data(request) else _differences_without_messages(status)
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def declaration(self, *, cls: str, resource: str) -> DeclaredValues | None:
         """Return `{name, values, difference}` for the id of a resource on this node, or None if it is not declared."""
         return await self._declared.for_class(cls).describe(cls, resource)
@@ -77,10 +82,14 @@ class DeclaredHandlers:
         """
         return await self._declared.own.rollouts.plan_after_hold(names, nodes)
 
-    @verb()
-    async def rollout_status(self) -> RolloutStatus:
-        """Describe the last rollout of declarations: `{state, id, started, revision, declarations, nodes, message}`."""
-        return await self._declared.own.rollouts.status()
+    @verb(Role.LOOK)
+    async def rollout_status(self, request: Request) -> RolloutStatus:
+        """Describe the last rollout of declarations: `{state, id, started, revision, declarations, nodes, message}`.
+
+        A caller below operator gets no messages.
+        """
+        status = await self._declared.own.rollouts.status()
+        return status if may_see_data(request) else _rollout_without_messages(status)
 
     @verb(Role.COMPONENT)
     async def rollout_findings(self) -> list[Finding]:
@@ -131,7 +140,7 @@ class DeclaredHandlers:
         """Compare this node's declared resources with a new discovery, and retry failed changes now."""
         self._declared.start_over()
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def content(self, request: Request, *, reference: str) -> bytes:
         """Return the bytes of a declared value `sha256:HEX` of `type: content`."""
         if request.role >= Role.COMPONENT:  # A controller also validates the contents that are only staged.
@@ -188,3 +197,18 @@ class DeclaredHandlers:
         # No file is being applied, so the review gets an empty one.
         review = await Review.load(self._bus, self._cluster.variants, ClusterFile(""), entries)
         return {name: without_key_order(review.spell_out_units(entry)) for name, entry in entries.items()}
+
+
+def _differences_without_messages(status: DeclaredStatus) -> DeclaredStatus:
+    """A message may quote a declared value or a found one. So may a key that no resource has yet."""
+    replace = msgspec.structs.replace
+    items = [replace(each, key="", message=f"{each.state}; {WITHHELD}", hint="") for each in status.items]
+    corrected = [replace(each, message=WITHHELD) for each in status.corrected]
+    return DeclaredStatus(status.count, items, corrected)
+
+
+def _rollout_without_messages(status: RolloutStatus) -> RolloutStatus:
+    replace = msgspec.structs.replace
+    nodes = [replace(each, message=withhold(each.message)) for each in status.nodes]
+    message = f"the state of the rollout is {status.state}; {WITHHELD}"
+    return replace(status, nodes=nodes, message=message, hint=OPERATOR_HINT, failures=msgspec.UNSET)

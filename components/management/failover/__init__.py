@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import covey
 
-from ...interfaces.failover import FailoverCapability
-
 FINDINGS = {
     "doctor.failover_blocked": "A failover service could not be stopped, so no node starts it. Stop its resources on "
     "that node, then run `covey failover clear NAME`.",
@@ -39,7 +37,7 @@ FINDINGS = {
 def covey_component() -> covey.Component:
     """Declare the component."""
     # Every process of failover imports this package, and a keeper does not need this module.
-    from ...interfaces.failover import DEVICES, PREFIX, SERVICES, STATES, VERSION
+    from ...interfaces.failover import DEVICES, PREFIX, SERVICES, STATES
 
     needs = ("registry.writes", "resources")
     return covey.Component(
@@ -51,7 +49,6 @@ def covey_component() -> covey.Component:
         options="covey.components.management.failover.component.options:Options",
         stop_timeout=10.0,
         on_demand=PREFIX,
-        features=(*(f"failover.{version}" for version in range(2, VERSION + 1)), FailoverCapability.SHUTDOWN.name),
         findings=FINDINGS,
         in_use=(SERVICES, STATES, DEVICES),
         sections=(

@@ -1,8 +1,8 @@
 """Backup files: the full registry state in one self-describing file.
 
 A file is a header line, `covey-backup FORMAT DIGEST {…}`, followed by a snapshot record. The format is the store's: 1
-until the cluster grants its first lease, then 2. A stale backup adds 100, so that a release before 0.3.0, which cannot
-warn about it, refuses it. The digest covers the header's JSON, which holds the record's size and digest.
+until the cluster grants its first lease, then 2. A stale backup adds 100. The digest covers the header's JSON, which
+holds the record's size and digest.
 
 The file is written under a temporary name and then hard-linked, because a link never replaces an existing file.
 """

@@ -26,7 +26,7 @@ from .. import messages
 from ..messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
 from ..raft.states import STALE_HINT
 from ..requests.announcer import Announcer
-from ..settings import NEWEST_FORMAT, Settings
+from ..settings import Settings
 from . import layout, progress, seeding, status
 from .connection import Connection, EtcdLeaseNotFound, RevisionCompacted
 from .faults import Fault
@@ -51,8 +51,6 @@ SHORT_WAIT_SECONDS = 1.0
 class EtcdEngine:
     """Implements `Engine` on etcd."""
 
-    name = "etcd"
-    format = NEWEST_FORMAT
     needs_request_ids = True
     damage = None
 
@@ -287,9 +285,7 @@ class EtcdEngine:
         primary = self._primary
         if isinstance(request, TransactionBatch):
             self._submit_batch(request.transactions, cause, on_result)
-        elif (
-            isinstance(request, messages.Get | messages.List | messages.StaleBackup) and request.consistency == "stale"
-        ):
+        elif isinstance(request, messages.Get | messages.List | messages.Backup) and request.consistency == "stale":
             if self._mirror is None:
                 on_result(NotPrimary(f"node {self._names[self._node]} has no data: {self.read_only_reason}", primary=0))
             else:
@@ -354,13 +350,13 @@ class EtcdEngine:
         text = f"node {self._names[self._node]} is not the primary registry server; {detail}"
         return NotPrimary(text, primary=primary, in_doubt=in_doubt)
 
-    async def _read_stale(self, request: messages.Get | messages.List | messages.StaleBackup) -> Any:
+    async def _read_stale(self, request: messages.Get | messages.List | messages.Backup) -> Any:
         if self._primary is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SHORT_WAIT_SECONDS):
                     await self._primary.fence.wait_for_mirror()
         assert self._mirror is not None
-        if isinstance(request, messages.StaleBackup):
+        if isinstance(request, messages.Backup):
             return await take_snapshot(self._mirror)
         return await self._reads.query(self._mirror, request, self._mirror.epoch)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from ....bus.rpc.client import Client
-from ....errors import CoveyError, NotFound, NotPrimary, NoVerb, Refused
+from ....errors import CoveyError, NotFound, NotPrimary, Refused
 from ...interfaces.registry import ServersResult, call_registry
 from ...interfaces.registry_keys import SERVERS_KEY, unpack_value
 from ..messages import ChangeServers
@@ -84,8 +84,6 @@ class Servers:
         async def ask(number: int) -> None:
             try:
                 is_reluctant = await call_registry(self._bus, node=number, timeout=timeout).avoids_leadership()
-            except NoVerb:  # The node lacks `RegistryCapability.RELUCTANCE`.
-                is_reluctant = False
             except CoveyError:
                 return
             (reluctant if is_reluctant else willing).append(number)
@@ -136,8 +134,6 @@ class Servers:
             return
         try:
             engines = await call_registry(self._bus, node=number, timeout=PROBE_TIMEOUT_SECONDS).engines()
-        except NoVerb:  # The node lacks `RegistryCapability.ENGINES`.
-            engines = []
         except CoveyError:
             return  # An offline node may be added. It remains a learner until it connects.
         if "etcd" not in engines:

@@ -23,7 +23,7 @@ What the paper does not have:
 - An entry's *digest* is a hash of the entry and the previous digest, so equal digests imply equal logs up to there.
 - *Log time* is the number of milliseconds for which the cluster has had a leader. Each entry is stamped with it, so
   that all replicas agree on the age of what they retain without consulting a clock.
-- *Leases* are the clients' leases on keys, which need a newer log format. There are no leader leases.
+- *Leases* are the clients' leases on keys. There are no leader leases.
 
 `INV-n` refers to the list in `docs/internals/invariants.md`.
 """

@@ -10,7 +10,6 @@ from mmap import mmap
 
 import msgspec
 
-from ..settings import BASE_FORMAT
 from ..state.jobs import Job
 from .byte_window import ByteWindow
 
@@ -83,7 +82,6 @@ class Progress(msgspec.Struct):
     snapshot: SnapshotTransfer | None = None
     snapshot_cheaper_since: float = float("inf")  # Since when it has lacked far more log than a snapshot would take.
     is_catching_up: bool = False  # It is being sent a snapshot or the entries after it, so compaction waits for it.
-    format: int = BASE_FORMAT  # The newest log format that it reads.
 
     @property
     def sent_index(self) -> int:

@@ -65,7 +65,6 @@ class RaftNode(Protocol):
     is_reluctant: bool
     leader: int
     leader_status: LeaderStatus
-    upgraded_servers: tuple[int, ...]
     log: Log
     unsynced: UnsyncedWrites
     write_latency: WriteLatency

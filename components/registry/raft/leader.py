@@ -25,7 +25,6 @@ import msgspec
 
 from ....errors import Busy, NotFound, Refused
 from ..messages import ChangeServers
-from ..settings import BASE_FORMAT, LEASE_FORMAT
 from ..state import entries
 from ..state.store import Store
 from . import membership, peer_messages
@@ -68,10 +67,6 @@ class Leadership:
         # By server, the errors of the full disks that prevent any commit.
         self.blocking_full_disks: dict[int, str] = {}
         self.followers: dict[int, Progress] = {}
-        # The format that a follower must be able to read to get entries; otherwise it gets only heartbeats. This is a
-        # placeholder: `RegistryMachine` sets it from the log after the election, and raises it with the first lease.
-        self.format = BASE_FORMAT
-        self._record_format(raft.node, LEASE_FORMAT)
         assert raft.state_machine is not None
         self._log_time_at_election = raft.state_machine.log_time()
         self._elected_at = now
@@ -147,11 +142,12 @@ class Leadership:
     def on_configuration_changed(self, now: float) -> None:
         """Track the followers of the current membership."""
         log = self._raft.log
-        servers = [server for server in membership.all_servers(log.configuration) if server != self._raft.node]
+        self._servers = tuple(sorted(membership.all_servers(log.configuration)))
         last_index = log.last_index
         self.followers = {
             server: self.followers.get(server) or Progress(next_index=last_index + 1, tracked_since=now)
-            for server in sorted(servers)
+            for server in self._servers
+            if server != self._raft.node
         }
         voters = log.configuration.voters
         self._other_voters = [server for server in voters if server != self._raft.node]
@@ -327,8 +323,6 @@ class Leadership:
         """Send a follower the entries or the snapshot that it needs, as far as flow control allows."""
         log = self._raft.log
         settings = self._raft.settings
-        if progress.format < self.format:  # It lacks `RegistryCapability.LEASES`, so it cannot read the entries.
-            return
         if self._needs_snapshot(progress):
             self._maybe_send_snapshot(now, server, progress)
             return
@@ -390,7 +384,7 @@ class Leadership:
                 phase=raft.leader_status.phase,
                 writable=raft.leader_status.writable,
                 acknowledged_index=acknowledged_index,
-                upgraded_servers=raft.upgraded_servers,
+                servers=self._servers,
                 is_heartbeat=is_heartbeat,
             ),
         )
@@ -448,15 +442,7 @@ class Leadership:
         if not is_rebuild and not progress.accept_response(message.run_id, message.round, self.round):
             return None
         progress.last_response_at = now
-        if not isinstance(message, peer_messages.InstallSnapshotResponse):
-            progress.format = message.format
-            self._record_format(source, message.format)
         return progress
-
-    def _record_format(self, server: int, format: int) -> None:
-        """Add a server to `upgraded_servers` if it reads the log format that has client leases, or else remove it."""
-        if (server in self._raft.upgraded_servers) != (format >= LEASE_FORMAT):
-            self._raft.upgraded_servers = tuple(sorted({*self._raft.upgraded_servers} ^ {server}))
 
     def _update_confirmed_round(self) -> None:
         """Advance `confirmed_round` to the newest round that a quorum of intact voters has answered."""
@@ -504,7 +490,6 @@ class Leadership:
             server in log.configuration.learners
             and not progress.damaged
             and not progress.probing
-            and progress.format >= self.format
             and log.last_index - progress.match_index <= self._raft.settings.max_promotion_lag
             and log.configuration_index <= log.commit_index
             and self._raft.state in ESTABLISHED
@@ -525,8 +510,6 @@ class Leadership:
     def _maybe_send_snapshot(self, now: float, server: int, progress: Progress) -> None:
         """Start a snapshot transfer once a suitable snapshot exists, unless one is in progress."""
         raft = self._raft
-        if progress.format < self.format:
-            return
         if not progress.run_id or (progress.damaged and raft.state not in ESTABLISHED):
             # A snapshot is addressed to a run id, and a `ReplicaDamaged` entry must wait for this term's first commit.
             return

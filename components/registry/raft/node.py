@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 from ....bus.machine import Effect, ImpossibleTransition, Notify, Send
-from ..settings import NEWEST_FORMAT, Settings
+from ..settings import Settings
 from ..state import entries, records
 from . import membership, peer_messages
 from .interfaces import LeaderStatus, RandomSource, StateMachine
@@ -52,7 +52,6 @@ class Raft:
         self.is_reluctant = False  # It votes as usual, but wants to lead only if no other server can.
         self.leader = 0
         self.leader_status = LeaderStatus()
-        self.upgraded_servers: tuple[int, ...] = (node,)  # The servers known to support client leases.
         self.leadership: Leadership | None = None
         self.state_machine: StateMachine | None = None
         self.effects: list[Effect] = []
@@ -378,13 +377,9 @@ class Raft:
         self._follow_leader(now, source, message.term)
         if self.leader_status != (message.phase, message.writable):
             self.leader_status = LeaderStatus(message.phase, message.writable)
-        self.upgraded_servers = message.upgraded_servers
         if self.state is State.DAMAGED:
             self.send(
-                source,
-                peer_messages.RebuildRequest(
-                    message.generation, message.term, self.run_id, message.round, NEWEST_FORMAT
-                ),
+                source, peer_messages.RebuildRequest(message.generation, message.term, self.run_id, message.round)
             )
             return
         try:
@@ -473,7 +468,6 @@ class Raft:
             match_digest=b"",
             commit_index=self.log.commit_index,
             disk_full_reason=disk_full_reason,
-            format=NEWEST_FORMAT,
             write_seconds=self.write_latency.seconds,
             is_reluctant=self.is_reluctant,
         )
@@ -507,7 +501,6 @@ class Raft:
             match_digest=hint.digest,
             commit_index=log.commit_index,
             disk_full_reason=self.disk_full_reason,
-            format=NEWEST_FORMAT,
             write_seconds=self.write_latency.seconds,
             is_reluctant=self.is_reluctant,
         )

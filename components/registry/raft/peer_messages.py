@@ -3,7 +3,8 @@
 Any message may be lost or duplicated. `generation` increases with each restore or forced recovery, and a message from
 an older one is rejected. `run_id` is a random number drawn at each server start, which distinguishes responses sent
 before and after a crash. `round` is the leader's heartbeat round, which a response echoes. `format` is the newest log
-format that the sender reads. `tag` and `field(name=...)` give the names on the wire, which must not change.
+format that the sender reads, without which a leader of 0.9.0 would send it no entries. `tag` and `field(name=...)` give
+the names on the wire, which must not change.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from msgspec import field
 from ....bus.machine import Address, Message
 from ...interfaces.registry import Phase
 from ..messages import SERVICE
-from ..settings import BASE_FORMAT
+from ..settings import NEWEST_FORMAT
 
 
 @cache
@@ -70,8 +71,8 @@ class AppendEntries(Message, frozen=True, tag="Append"):
 
     `prev_log_digest` takes the place of the paper's prevLogTerm. The response echoes the heartbeat `round`, which
     confirms leadership for reads. `phase` and `writable` describe the leader. `acknowledged_index` is the highest
-    committed index that the recipient acknowledged; a replica that lacks it is damaged. `upgraded_servers` are known to
-    support client leases, and are listed so that the next leader knows them even if they are down by then.
+    committed index that the recipient acknowledged; a replica that lacks it is damaged. A follower of 0.9.0 that
+    becomes the leader grants the first lease only if each server has responded to it, or was listed in `servers`.
     """
 
     generation: int = field(name="gen")
@@ -84,7 +85,7 @@ class AppendEntries(Message, frozen=True, tag="Append"):
     phase: Phase = "stale"
     writable: bool = False
     acknowledged_index: int = field(name="held", default=0)
-    upgraded_servers: tuple[int, ...] = field(name="upgraded", default=())
+    servers: tuple[int, ...] = field(name="upgraded", default=())
     is_heartbeat: bool = field(name="beat", default=False)
 
     @property
@@ -110,9 +111,9 @@ class AppendEntriesResponse(Message, frozen=True, tag="Appended"):
     match_digest: bytes = field(name="chain")
     commit_index: int = field(name="committed")
     disk_full_reason: str = field(name="no_room", default="")
-    format: int = BASE_FORMAT
+    format: int = NEWEST_FORMAT
     write_seconds: float | None = None
-    is_reluctant: bool = field(name="reluctant", default=False)  # Servers before 0.9.0 omit and ignore it.
+    is_reluctant: bool = field(name="reluctant", default=False)
 
 
 class RebuildRequest(Message, frozen=True, tag="Refill"):
@@ -122,7 +123,7 @@ class RebuildRequest(Message, frozen=True, tag="Refill"):
     term: int = field(name="epoch")
     run_id: int = field(name="life")
     round: int
-    format: int = BASE_FORMAT
+    format: int = NEWEST_FORMAT
 
 
 class InstallSnapshot(Message, frozen=True, tag="Part"):

@@ -6,46 +6,15 @@ from collections import Counter
 from typing import Any
 
 from ....bus.messages import Role
-from ....errors import BadArguments, Denied, LeaseNotFound, LeasesUnavailable, Overloaded, TooLarge
+from ....errors import BadArguments, Denied, LeaseNotFound, Overloaded, TooLarge
 from ...interfaces.registry import LeaseDetails, LeaseResult, LeaseSummary
 from ...interfaces.registry_keys import check_lease_id, check_ttl
 from ..messages import Caller, GrantLease, LeasedTransact, LeaseQuery, ListLeases, RenewLease, RevokeLease, ShowLease
-from ..raft import membership
-from ..raft.node import Raft
 from ..settings import MAX_KEYS_PER_LEASE, RESERVED_LEASES, Settings
 from ..state.entries import LeaseGrant, LeaseRevocation
 from ..state.lease_table import Lease, LeaseTable
 from .lease_timers import LeaseTimers
 from .validation import check_request_id
-
-
-def check_supported(now: float, raft: Raft) -> None:
-    """Raise LeasesUnavailable unless every server is known to read the log entries of leases."""
-    assert raft.leadership is not None
-    not_upgraded = [
-        server for server in membership.all_servers(raft.log.configuration) if server not in raft.upgraded_servers
-    ]
-    outdated = [server for server in not_upgraded if raft.leadership.responded_recently(now, server)]
-    require_upgraded(outdated, not_upgraded)
-
-
-def require_upgraded(outdated: list[int], unknown: list[int]) -> None:
-    """Raise LeasesUnavailable if any servers run a release without leases, or one that is not known."""
-    if outdated:
-        raise LeasesUnavailable(
-            f"leases and locks need all registry servers upgraded; an older release runs on {_format_nodes(outdated)}",
-            "finish the upgrade, then try again",
-        )
-    if unknown:
-        raise LeasesUnavailable(
-            f"leases and locks need all registry servers upgraded; the release on {_format_nodes(unknown)} is unknown",
-            "bring that server online, or remove it with `covey registry undefine-server`",
-            unknown=unknown,
-        )
-
-
-def _format_nodes(numbers: list[int]) -> str:
-    return f"node{'s' if len(numbers) > 1 else ''} {', '.join(map(str, numbers))}"
 
 
 def grant_entry(request: GrantLease, leases: LeaseTable, settings: Settings) -> LeaseGrant:

@@ -13,7 +13,6 @@ from ..messages import Leading
 from ..raft import membership
 from ..raft.node import Raft
 from ..raft.states import ESTABLISHED, READ_ONLY_REASONS, State
-from ..settings import BASE_FORMAT
 from ..state.store import Store
 from ..storage.contents import Damage
 from .quota import count_usage, read_quota
@@ -68,6 +67,7 @@ def build_report(
     is_intact = raft.state is not State.DAMAGED
     servers = raft.log.configuration
     return RegistryStatus(
+        engine="embedded",
         phase=leading.phase,
         writable=leading.writable,
         closed_because=reason or None,
@@ -160,11 +160,6 @@ def _describe_server(now: float, raft: Raft, number: int) -> ServerStatus:
     ):
         state = "learner"
     leadership = raft.leadership
-    outdated: Maybe[bool] = UNSET
-    if leadership and leadership.format > BASE_FORMAT and state != "offline" and number not in raft.upgraded_servers:
-        outdated = True
-    if leadership and leadership.format == BASE_FORMAT and state == "offline" and number in raft.upgraded_servers:
-        outdated = False  # The first lease need not wait for this server.
     far_behind: Maybe[bool] = UNSET
     if leadership and state == "follower" and leadership.is_far_behind(now, number):
         far_behind = True
@@ -174,7 +169,7 @@ def _describe_server(now: float, raft: Raft, number: int) -> ServerStatus:
         voter=number not in servers.learners,
         incarnation=None if match_index is None else _log_position(raft, match_index),
         lag=None if match_index is None or state == "offline" else log.last_index - match_index,
-        outdated=outdated,
+        outdated=False if leadership and state == "offline" else UNSET,
         disk_full=disk_full_reason or UNSET,
         write_seconds=UNSET if write_seconds is None else round(write_seconds, 6),
         far_behind=far_behind,

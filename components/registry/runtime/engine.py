@@ -25,20 +25,12 @@ class Engine(Protocol):
     """A running registry server. It reports each change of `leading` to the callback that it was opened with."""
 
     @property
-    def name(self) -> str:
-        """`embedded` or `etcd`."""
-
-    @property
     def leading(self) -> Leading:
         """The primary, as far as this server knows."""
 
     @property
     def index(self) -> int:
         """The highest index that this server knows to be committed."""
-
-    @property
-    def format(self) -> int:
-        """The data format that a new server must be able to read."""
 
     @property
     def needs_request_ids(self) -> bool:

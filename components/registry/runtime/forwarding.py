@@ -28,7 +28,6 @@ from ....bus.rpc.timing.retry_delay import jittered
 from ....bus.rpc.timing.wakeups import Signal
 from ....config.utilities.node_names import NodeNames
 from ....errors import (
-    BadArguments,
     Busy,
     ConnectionLost,
     CoveyError,
@@ -36,7 +35,6 @@ from ....errors import (
     NoQuorum,
     NoService,
     NotPrimary,
-    NoVerb,
     Overloaded,
     ReadOnly,
     Refused,
@@ -52,8 +50,7 @@ from .. import messages
 from ..messages import SERVICE, AnyMessage, FindPrimary, Leading, RegistryRequest
 from ..raft.peer_messages import DirectEndpoints, PeerMessage
 from ..requests import status
-from ..settings import LEASE_FORMAT, Settings
-from . import older_nodes
+from ..settings import Settings
 from .engine import Engine
 from .leader_discovery import LeaderDiscovery, OtherNodesChanged, PollNow, ReplicaClosed, ReplicaOpened, ReplicaReported
 from .remote_call import ForwardedCall, RequestIds
@@ -172,29 +169,15 @@ class RequestRouter:
         """Return direct-link traffic by network."""
         return self.local_engine.traffic() if self.local_engine else []
 
+    async def fetch(self, request: RegistryRequest[T], rpc: Request, result_type: type[T]) -> T:
+        """Like `execute`, but return a `result_type` from whichever node."""
+        return models.convert(await self.execute(request, rpc), result_type, f"the result of '{request.method}'")
+
     def execute(self, request: RegistryRequest[Any], rpc: Request) -> Awaitable[Any]:
         """Route a request. Raises CoveyError. Local requests create no task, which would double the cost of a read.
 
         Another node's result is passed on as plain data. Use `fetch` to read it.
         """
-        defines_server = type(request) is messages.ChangeServers and request.change == "define"
-        if defines_server and self.local_engine is not None and self.local_engine.format >= LEASE_FORMAT:
-            return self._define_server(request, rpc)
-        return self._route(request, rpc)
-
-    async def fetch(self, request: RegistryRequest[T], rpc: Request, result_type: type[T]) -> T:
-        """Like `execute`, but return a `result_type` from whichever node."""
-        return models.convert(await self.execute(request, rpc), result_type, f"the result of '{request.method}'")
-
-    async def check_lease_support(self, rpc: Request) -> None:
-        """Raise LeasesUnavailable unless all servers can store leases."""
-        await older_nodes.check_lease_support(self._bus, await self.fetch(messages.Status(), rpc, RegistryStatus))
-
-    async def _define_server(self, request: Any, rpc: Request) -> Any:
-        await older_nodes.check_new_server(self._bus, request.server, self.names[request.server])
-        return await self._route(request, rpc)
-
-    def _route(self, request: RegistryRequest[Any], rpc: Request) -> Awaitable[Any]:
         engine, node = self.local_engine, self.discovery.node
         if (rpc.service == SERVICE and rpc.node != node) or isinstance(request, messages.AppendSystem):
             if engine is None:
@@ -434,8 +417,6 @@ class RequestRouter:
         except TimeoutError:
             old, new = self.names[primary], self.names[self.leading.primary]
             raise NotPrimary(f"node {old} did not respond; the primary is now node {new}", in_doubt=True) from None
-        except (NoVerb, BadArguments) as error:  # The primary may lack `RegistryCapability.LEASES`.
-            raise older_nodes.explain_rejection(call.request, self.names[primary], error) from None
         finally:
             self._remote_calls.pop(timeout, None)
             self._prompt_calls -= is_prompt
@@ -567,8 +548,8 @@ class RequestRouter:
                 remote_report = replace(remote_report, closed_because=reason)
                 local_report = local_report and replace(local_report, closed_because=reason)
         if local_report is None:
-            self.engine_name = remote_report.engine or "embedded"  # Release 0.1.0 has only this engine.
-            return replace(remote_report, engine=self.engine_name)
+            self.engine_name = remote_report.engine
+            return remote_report
         report = replace(local_report, servers=remote_report.servers, tolerates=remote_report.tolerates)
         if not primary:
             return report
@@ -581,7 +562,7 @@ class RequestRouter:
             writable=leading.writable,
             closed_because=remote_report.closed_because,
             watches=remote_report.watches,
-            quota_bytes=remote_report.quota_bytes or None,  # A primary before 0.3.0 enforces none.
+            quota_bytes=remote_report.quota_bytes,
         )
 
     async def _fetch_status(

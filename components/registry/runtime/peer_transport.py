@@ -29,7 +29,6 @@ from ....bus.machine import Message, Send
 from ....bus.messages import CUT_TOPIC, REFUSED_TOPIC, TAP_TOPIC, Envelope, Kind, NodeInfo, Peer, Role
 from ....bus.peers.direct_links import DirectLinks
 from ....bus.peers.endpoints import count_malformed
-from ....bus.peers.outbound import endpoint
 from ....bus.rpc.client import Client
 from ....bus.rpc.component_context import Local
 from ....bus.rpc.driver import Background, Outbox
@@ -38,6 +37,7 @@ from ....bus.server.interface import call_broker
 from ....bus.transport.compression import compress
 from ....bus.transport.keys import Keys, load_keys
 from ....bus.transport.trust import Refusal
+from ....config.utilities.host_port import endpoint
 from ....config.utilities.node_names import NodeNames
 from ....errors import CoveyError, KeyMismatch, Malformed, UsageError
 from ...interfaces.registry import DirectLink

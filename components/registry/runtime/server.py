@@ -57,7 +57,6 @@ DISK_FULL_LOG_INTERVAL_SECONDS = 10.0
 class EmbeddedEngine:
     """The embedded `Engine`: `open`, `run`, then `close`. `on_leading` is called when the primary changes."""
 
-    name = "embedded"
     needs_request_ids = False
 
     def __init__(
@@ -178,11 +177,6 @@ class EmbeddedEngine:
         return self.machine.leading
 
     @property
-    def format(self) -> int:
-        """The format of the replicated state."""
-        return self.machine.store.format
-
-    @property
     def damage(self) -> CoveyError | None:
         """Why the replica must be rebuilt, if it must."""
         return self.machine.damaged[0].error() if self.machine.damaged else None
@@ -218,7 +212,7 @@ class EmbeddedEngine:
         """Return this replica's status, including its direct links."""
         report: RegistryStatus = await self.execute(request, rpc)
         links, refusals = self._transport.link_status(), self._transport.refusal_counts()
-        return msgspec.structs.replace(report, engine=self.name, direct=links, direct_refused=refusals)
+        return msgspec.structs.replace(report, direct=links, direct_refused=refusals)
 
     def link_loads(self, peer: int) -> list[LinkLoad]:
         """Return the load of the direct links."""

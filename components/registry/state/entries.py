@@ -48,7 +48,7 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LeasedTransaction(Transaction, frozen=True, array_like=True):
-    """A transaction whose branches attach keys to leases, given as `(key, lease id)`. Never batched. Format 2."""
+    """A transaction whose branches attach keys to leases, given as `(key, lease id)`. Never batched."""
 
     then_leases: tuple[tuple[str, str], ...] = ()
     otherwise_leases: tuple[tuple[str, str], ...] = ()
@@ -62,7 +62,7 @@ class LeaseGrant(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LeaseRevocation(msgspec.Struct, frozen=True, array_like=True):
-    """Ends leases, on request or because they expired. Each one's keys are deleted in one revision. Format 2."""
+    """Ends leases, on request or because they expired. Each one's keys are deleted in one revision."""
 
     id: str
     leases: tuple[str, ...]

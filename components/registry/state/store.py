@@ -89,7 +89,7 @@ class WatchBatch(msgspec.Struct, frozen=True):
 class Image(msgspec.Struct, array_like=True, frozen=True):
     """The full state as stored in a snapshot. It excludes the watch history.
 
-    Release 0.1.0 ignores the fields from `format` on. It rejects format 2, because it counts toward the state hash.
+    The snapshots of release 0.1.0 lack the fields from `format` on.
     """
 
     cluster_id: str

@@ -16,11 +16,9 @@ from typing import NamedTuple
 
 from ....bus.lease_clock import lease_clock
 from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....config.capabilities import ResourcesCapability
 from ....controllers.runtime.interface import ControllerMethods, call_controller
 from ....errors import CoveyError
 from ...client.connection import Connection
-from ...client.features import require_feature
 from ...client.locks.client import Lock
 from ...interfaces.resources import ACTOR_LOCKS, CandidateStatus
 from ..effects import EffectRunner
@@ -133,7 +131,6 @@ class _Candidacy:
 
     async def _contend(self, classes: frozenset[str]) -> None:
         """Queue once, and serve the term. Raises CoveyError."""
-        await require_feature(self._bus, ResourcesCapability.ACTORS.name, "`scope: cluster`")
         self.status = CandidateStatus()
         name = ACTOR_LOCKS + self._controller
         lock = self._bus.lock(name, LEASE_SECONDS, value=self._node, on_renew=lambda _: self._renewed.set())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from ....bus.rpc.client import Client
+from ....config.utilities.polling import Poll
 from ....errors import CoveyError, Retry
 from ...client.locks.client import read_holders
 from ...client.locks.queue import LockHolder, lock_prefix
@@ -65,13 +66,11 @@ class ActorDirectory:
 
     async def require(self, controller: str, wait: float = 0.0) -> int:
         """Return the number of a controller's actor, waiting up to `wait` seconds for one. Raises CoveyError."""
-        clock = asyncio.get_running_loop().time
-        ends_at = clock() + min(wait, MAX_WAIT_SECONDS)
-        while (actor := await self.describe(controller)).node is None:
-            if clock() >= ends_at:
-                raise Retry(_describe_vacancy(actor), f"nothing was done; see `covey plugin why {controller}`")
-            await asyncio.sleep(POLL_SECONDS)
-        return actor.node
+        async for _ in Poll(POLL_SECONDS, timeout=min(wait, MAX_WAIT_SECONDS)):
+            actor = await self.describe(controller)
+            if actor.node is not None:
+                return actor.node
+        raise Retry(_describe_vacancy(actor), f"nothing was done; see `covey plugin why {controller}`")
 
     async def find_holder(self, controller: str) -> int | None:
         """Return the node that has a controller's lock, whether or not it responds. Raises CoveyError."""

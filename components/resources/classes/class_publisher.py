@@ -101,5 +101,5 @@ class ClassPublisher:
                 details = None
             if details is None or details.to_description().fingerprint != fingerprint:
                 return {"name": name, "version": version, "attributes": []}
-            self._peer_descriptions[name, fingerprint] = to_wire(details)
+            self._peer_descriptions[name, fingerprint] = to_wire(details.to_description())
         return self._peer_descriptions[name, fingerprint]

@@ -34,11 +34,7 @@ def carry_over(description: ClassDescription, reported: Collection[str], record:
     before = {name: before[name] for name in before if name in settable and name not in reported}
     if not record.get("gone") and record.get("version") == description.version:
         attributes |= check_reported(description, before)[0]
-    if "set" in record:
-        entries = apply_renames(description, _as_mapping(record["set"]))
-    else:  # Release 0.1.0 wrote it, so assume that an operator set every value that is not the default.
-        changed = (name for name in before if before[name] not in (None, declared[name].default))
-        entries = {name: {"value": before[name], "unit": declared[name].unit} for name in changed}
+    entries = _read_entries(description, record, before)
     unapplied = {}
     for name, entry in entries.items():
         if name in reported:
@@ -50,6 +46,23 @@ def carry_over(description: ClassDescription, reported: Collection[str], record:
         else:
             unapplied[name] = value
     return CarriedValues({name: attributes[name] for name in attributes if name not in reported}, entries, unapplied)
+
+
+def _read_entries(
+    description: ClassDescription, record: Mapping[str, Any], values: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the entries under `set` in a registry value, whose settable attributes have these `values`.
+
+    Release 0.1.0 stored no `set`, so assume that an operator has set every value that is not the default.
+    """
+    if "set" in record:
+        return apply_renames(description, _as_mapping(record["set"]))
+    declared = {attribute.name: attribute for attribute in description.attributes}
+    return {
+        name: {"value": value, "unit": declared[name].unit}
+        for name, value in values.items()
+        if value not in (None, declared[name].default)
+    }
 
 
 def _values_from_creation(description: ClassDescription, record: Mapping[str, Any]) -> dict[str, Any]:

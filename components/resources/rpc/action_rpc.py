@@ -13,8 +13,9 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.services.service import Request, Seconds, verb
 from ....bus.rpc.timing.deadlines import clamp_wait
 from ....controllers.schema.queries import Progress
-from ....errors import CoveyError, Denied, NotFound, NoVerb
+from ....errors import CoveyError, Denied, NotFound
 from ...interfaces.resources import ActionListing, ActionRun
+from ..change_roles import as_forwarded
 from ..messages import SERVICE, ChangeRequest
 from ..peers import PeerMethods, call_peer
 from ..settings import Settings
@@ -88,10 +89,7 @@ class ActionHandlers:
     async def detach_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> ActionRun:
         """Submit a detached action forwarded by another node's Resource Manager."""
         self._require_peer(request)
-        # A node without `ResourcesCapability.CHANGE_ROLES` has checked only for the role of an operator.
-        if change.role is None:
-            change = msgspec.structs.replace(change, role=Role.OPERATOR)
-        return await self._changes.detach(change, who, uid, request)
+        return await self._changes.detach(as_forwarded(change), who, uid, request)
 
     @verb(Role.COMPONENT)
     def withdraw_local(self, request: Request, *, run: str) -> None:
@@ -154,11 +152,8 @@ class ActionHandlers:
         timeout = self._settings.peer_deadline
         outcomes = await call_each(nodes, lambda node: list_runs(call_peer(self._bus, node=node, timeout=timeout)))
         for node, outcome in outcomes.items():
-            name = self._cluster.names[node]
-            if isinstance(outcome, NoVerb):  # The node lacks `ResourcesCapability.ACTION_RUNS`.
-                warnings.append(f"node {name} runs an older release that does not list its actions")
-            elif isinstance(outcome, CoveyError):
-                warnings.append(f"node {name}: its actions are missing: {outcome.message}")
+            if isinstance(outcome, CoveyError):
+                warnings.append(f"node {self._cluster.names[node]}: its actions are missing: {outcome.message}")
             else:
                 items.extend(outcome)
         return items, sorted(warnings)

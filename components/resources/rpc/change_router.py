@@ -28,7 +28,7 @@ from ....bus.rpc.typed.interface import OneWay
 from ....controllers.runtime.interface import call_controller
 from ....controllers.schema.key_notation import key_text
 from ....controllers.schema.queries import Row
-from ....errors import BadAttribute, CoveyError, Denied, NoVerb, Overloaded, ResourceManaged, Unsupported
+from ....errors import BadAttribute, CoveyError, Denied, Overloaded, ResourceManaged
 from ...interfaces.dcm import call_dcm
 from ...interfaces.resources import ActionOutcome, ActionRun
 from ..change_roles import needs_role_check, require_role
@@ -120,16 +120,12 @@ class ChangeRouter:
         node = await self._find_actor(request, change) or node
         if self._choose_peer(node, change) is None:
             return await self.detach(change, request.source, request.uid, request)
-        try:
-            async with self._forwarding(request, node, change) as (methods, forwarded):
-                return await methods.detach_local(change=forwarded, who=request.source, uid=request.uid)
-        except NoVerb:  # The node lacks `ResourcesCapability.ACTION_RUNS`.
-            text = f"node {self._cluster.names[node]} runs an older release that cannot detach actions"
-            raise Unsupported(text, "nothing was run; upgrade that node, or do not detach") from None
+        async with self._forwarding(request, node, change) as (methods, forwarded):
+            return await methods.detach_local(change=forwarded, who=request.source, uid=request.uid)
 
     async def execute(self, change: ChangeRequest, caller: str, uid: int, request: Request) -> Outcome:
         """Apply a change locally and return its outcome."""
-        await self._check(change, self._node, caller, uid)
+        await self._check(change, caller, uid)
         run, outcome = self._submit(_Pending(change, caller, uid, request.headers, detached=False), request.cause)
         try:
             return await _unwrap(outcome)
@@ -139,7 +135,7 @@ class ChangeRouter:
 
     async def detach(self, change: ChangeRequest, caller: str, uid: int, request: Request) -> ActionRun:
         """Submit an action locally and return its summary without waiting."""
-        await self._check(change, self._node, caller, uid)
+        await self._check(change, caller, uid)
         if sum(pending.detached for pending in self._pending.values()) >= MAX_DETACHED_RUNS:
             text = f"node {self._cluster.names[self._node]} already has {MAX_DETACHED_RUNS} unfinished detached actions"
             raise Overloaded(text, "nothing was run; see `covey resource actions --running`")
@@ -183,8 +179,6 @@ class ChangeRouter:
         self, request: Request, node: int, change: ChangeRequest
     ) -> AsyncIterator[tuple[PeerMethods, ChangeRequest]]:
         """Yield a peer and the change to send it, and withdraw the change if the call is cancelled."""
-        # A node without `ResourcesCapability.CHANGE_ROLES` does not check for itself.
-        await self._check(change, node, request.source, request.uid)
         change = msgspec.structs.replace(change, run=change.run or _new_id(), values=msgspec.to_builtins(change.values))
         try:
             with headers(request.headers):
@@ -194,12 +188,12 @@ class ChangeRouter:
                 await call_peer(OneWay(self._bus), node=node).withdraw_local(run=change.run)
             raise
 
-    async def _check(self, change: ChangeRequest, node: int, caller: str, uid: int) -> None:
+    async def _check(self, change: ChangeRequest, caller: str, uid: int) -> None:
         try:
             if needs_role_check(change):
                 for variant in await self._cluster.variants.fetch_variants(change.cls):
                     require_role(change, variant.description)
-            await check_against_failover(self._bus, self._cluster, change, node)
+            await check_against_failover(self._bus, self._cluster, change, self._node)
         except (Denied, ResourceManaged) as error:
             await audit(
                 self._bus, caller, uid, f"resource_{change.what}", error.code, _audit_details(change, change.id)

@@ -5,9 +5,7 @@ During an upgrade, a class can have several *variants*, each with its own attrib
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Iterable
-from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec import UNSET
@@ -16,6 +14,7 @@ from ....bus.rpc.calls.fan_out import call_each, without_errors
 from ....bus.rpc.client import Client
 from ....config.expressions.predicate import Predicate
 from ....config.utilities.node_names import NodeNames
+from ....config.utilities.polling import Poll
 from ....config.utilities.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.queries import Row
@@ -65,17 +64,15 @@ class ClassVariants:
 
     async def wait_for_reports(self) -> None:
         """Give the nodes that have not reported their classes a moment to do so."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(CLASS_REPORT_TIMEOUT_SECONDS):
-                while self.table.unreported_nodes:  # noqa: ASYNC110  (the table has no event)
-                    await asyncio.sleep(CLASS_REPORT_POLL_SECONDS)
+        async for _ in Poll(CLASS_REPORT_POLL_SECONDS, timeout=CLASS_REPORT_TIMEOUT_SECONDS):
+            if not self.table.unreported_nodes:
+                return
 
     async def wait_for_own(self, descriptions: Collection[ClassDescription]) -> None:
         """Give this node a moment to list the classes that one of its controllers has just started with."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(OWN_CLASSES_TIMEOUT_SECONDS):
-                while not all(map(self._is_listed_here, descriptions)):  # noqa: ASYNC110  (the table has no event)
-                    await asyncio.sleep(OWN_CLASSES_POLL_SECONDS)
+        async for _ in Poll(OWN_CLASSES_POLL_SECONDS, timeout=OWN_CLASSES_TIMEOUT_SECONDS):
+            if all(map(self._is_listed_here, descriptions)):
+                return
 
     def _is_listed_here(self, description: ClassDescription) -> bool:
         variants = self.table.variants().get(description.name, {})

@@ -18,7 +18,7 @@ from ....config.expressions.predicate import Predicate
 from ....controllers.schema.classes import CLUSTER_SCOPE, ClassDescription, is_cluster_id
 from ....controllers.schema.queries import LocalSelection, Row, RowListing
 from ....controllers.schema.selection import compile_selection
-from ....errors import BadExpression, CoveyError, NoQuorum, NoVerb, ResourceNotFound, Unreachable, WrongCluster
+from ....errors import BadExpression, CoveyError, NoQuorum, ResourceNotFound, Unreachable, WrongCluster
 from ...client.registry.listing import read_prefix
 from ...interfaces.dcm import call_dcm
 from ...interfaces.health import Finding
@@ -100,12 +100,9 @@ class ClusterQueries:
         responses = await call_each(queried, lambda node: self._select_on_node(node, cls, select, fresh))
         rows: list[Row] = []
         stored_only = {node for node in defined if node not in queried and of_node in (None, node)}
-        older_release = set()
         for node, response in responses.items():
             name = self.names[node]
-            if isinstance(response, BadExpression) and isinstance(compiled.get(node), Predicate):
-                older_release.add(node)  # It fits the node's class, so its release lacks the syntax.
-            elif isinstance(response, BadExpression):
+            if isinstance(response, BadExpression):
                 first_line = response.message.partition("\n")[0]
                 warnings.append(f"node {name} skipped, its {cls} class differs: {first_line}")
             elif isinstance(response, ResourceNotFound):
@@ -118,12 +115,11 @@ class ClusterQueries:
                 warnings += [f"node {name}: {reason}" for reason in response.reasons]
                 if response.undiscovered:  # Only the registry knows its resources.
                     stored_only.add(node)
-        if stored_only or older_release:
-            predicates = {node: compiled.get(node, default) for node in stored_only | older_release}
+        if stored_only:
+            predicates = {node: compiled.get(node, default) for node in stored_only}
             items, _ = await self._read_class(cls)
-            stored = [row for row in stored_rows(items) if row.node in predicates]
-            warnings += await self._add_dynamic(cls, [row for row in stored if row.node in older_release], fresh, ())
-            _mark_unavailable(row for row in stored if row.node in stored_only)
+            stored = [row for row in stored_rows(items) if row.node in stored_only]
+            _mark_unavailable(stored)
             rows += self._select_rows(stored, predicates, warnings)
         return RowListing(sort_rows(rows), warnings + await self._annotate_rows(cls, rows))
 
@@ -234,11 +230,8 @@ class ClusterQueries:
     async def _fetch_deadline(self, node: int, cls: str, ids: tuple[str, ...], action: str = "") -> float:
         if node == self._node:
             return float(await self._runner.request(LocalDeadline(cls, ids, action)))
-        try:
-            peer = call_peer(self._bus, node=node, timeout=self._settings.peer_deadline)
-            return await peer.deadline_local(cls=cls, ids=ids, action=action)
-        except NoVerb:  # Without `ResourcesCapability.DEADLINES`, resources have no timeouts of their own.
-            return self._settings.read_deadline
+        peer = call_peer(self._bus, node=node, timeout=self._settings.peer_deadline)
+        return await peer.deadline_local(cls=cls, ids=ids, action=action)
 
     async def _select_on_node(self, node: int, cls: str, select: str, fresh: bool) -> LocalSelection:
         wait = await self._fetch_deadline(node, cls, ()) if fresh else 0.0

@@ -1,7 +1,7 @@
 """Find and purge orphans: stored resources that no plugin installed on their node provides any more.
 
 A plugin that is blocked, disabled or failing is still installed, so its resources are not orphans. Neither are those of
-a node that does not respond. Each stored resource names its controller, unless release 0.1.0 wrote it.
+a node that is offline. Each stored resource names its controller, unless release 0.1.0 wrote it.
 """
 
 from __future__ import annotations
@@ -11,15 +11,13 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from msgspec import UNSET
-
 from ....bus.rpc.calls.fan_out import call_each, without_errors
 from ....bus.rpc.client import Client
 from ....config.utilities.node_names import NodeNames
 from ....controllers.api.base import GROUP
 from ....controllers.schema.classes import CLUSTER_SCOPE, is_cluster_id
 from ....controllers.schema.queries import Row
-from ....errors import CoveyError, NotFound, Refused
+from ....errors import CoveyError, NotFound, NotOnline, Refused
 from ...client.registry.listing import read_prefix
 from ...interfaces.dcm import call_dcm
 from ...interfaces.plugins import PluginRow
@@ -75,10 +73,15 @@ class Orphans:
         self._settings = settings
 
     async def plugins(self, nodes: Collection[int]) -> dict[int, Plugins]:
-        """Return the controllers of the nodes that respond."""
-        timeout = self._settings.peer_deadline
-        outcomes = await call_each(nodes, lambda node: call_dcm(self._bus, node=node, timeout=timeout).plugins())
-        return {node: [row for row in rows if row.group == GROUP] for node, rows in without_errors(outcomes).items()}
+        """Return the controllers of the nodes that respond and are not offline."""
+
+        async def list_controllers(node: int) -> Plugins:
+            dcm = call_dcm(self._bus, node=node, timeout=self._settings.peer_deadline)
+            if not (await dcm.local()).boot_id:
+                raise NotOnline("a node learns of the cluster file's classes only when it joins")
+            return [row for row in await dcm.plugins() if row.group == GROUP]
+
+        return without_errors(await call_each(nodes, list_controllers))
 
     async def find(self, classes: Iterable[str], plugins: Mapping[int, Plugins]) -> list[Orphan]:
         """Return the orphans of some classes on the nodes in `plugins`."""
@@ -194,9 +197,7 @@ def _may_provide(row: PluginRow, plugin: str) -> bool:
     """Whether a controller that does not report a class could still be its owner. `plugin` is the owner, if known."""
     if row.state == "failed" and row.name == plugin:  # It may have described only some of its classes.
         return True
-    # Nodes before 0.3.0 omit `idle`.
-    is_idle = row.reason.startswith("nothing to do") if row.idle is UNSET else row.idle
-    if row.classes or row.state in ("running", "shadowed") or is_idle:
+    if row.classes or row.state in ("running", "shadowed") or row.idle:
         return False
     if plugin:
         return row.name == plugin

@@ -15,8 +15,8 @@ from ....bus.messages import Role
 from ....bus.rpc.calls.large_results import LargeResults
 from ....bus.rpc.services.service import Request, Seconds, verb
 from ....bus.rpc.timing.deadlines import clamp_wait
-from ....controllers.schema.classes import for_peer, to_wire
 from ....controllers.schema.key_notation import Key, to_key_text
+from ....controllers.schema.metric_values import exported_class, exported_row
 from ....controllers.schema.queries import (
     ClassDetails,
     ControllerSummary,
@@ -37,7 +37,9 @@ from ...interfaces.resources import (
     LocalChanges,
     StoredEvents,
 )
+from ...interfaces.withheld import may_see_data, require_operator, withhold
 from ..actors.candidacy import Candidacies
+from ..change_roles import as_forwarded
 from ..effects import EffectRunner
 from ..messages import (
     SERVICE,
@@ -100,7 +102,7 @@ class ResourceHandlers(ActionHandlers):
     _large_results: LargeResults
     _candidacies: Candidacies
 
-    @verb()
+    @verb(Role.LOOK)
     async def classes(self) -> ClassListing:
         """List the classes of the cluster: `items` of `{class, version, controller, nodes}`, and `warnings`.
 
@@ -110,19 +112,24 @@ class ResourceHandlers(ActionHandlers):
         items = sorted([*result.items, *await self._health_classes.classes()], key=lambda item: item.cls)
         return msgspec.structs.replace(result, items=items)
 
-    async def describe_class(self, *, cls: str, here: bool = False, of_node: int | None = None) -> ClassDetails:
+    async def describe_class(
+        self, request: Request, *, cls: str, here: bool = False, of_node: int | None = None
+    ) -> ClassDetails:
         """Return a class description and the `nodes` that have it. `of_node` picks that node's version.
 
-        `here` searches only this node.
+        `here` searches only this node. A caller below operator must pass it, and gets only what metrics export.
         """
         if here:
-            return msgspec.convert(for_peer(to_wire(await self._runner.request(DescribeClass(cls)))), ClassDetails)
+            description = await self._runner.request(DescribeClass(cls))
+            visible = description if may_see_data(request) else exported_class(description)
+            return ClassDetails(**msgspec.structs.asdict(visible))
+        require_operator(request, "describing a class")
         if await self._health_classes.includes(cls):
             return self._health_classes.describe(cls)
         nodes = self._cluster.variants.require_nodes(cls)
         return ClassDetails(**msgspec.structs.asdict(await self._cluster.variants.describe(cls, of_node)), nodes=nodes)
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def ls(
         self, *, cls: str, of_node: int | None = None, fresh: bool = False, select: str = "", gone: bool = False
     ) -> RowListing:
@@ -139,15 +146,16 @@ class ResourceHandlers(ActionHandlers):
             return self._large_results.return_or_store(await self._cluster.select(cls, select, of_node, fresh))
         return self._large_results.return_or_store(await self._cluster.ls(cls, of_node, fresh, gone))
 
-    @verb()
+    @verb(Role.LOOK)
     async def part(self, *, token: str, index: int) -> bytes:
         """Return a part of a listing that was too large. The error's details have `token` and the number of `parts`.
 
-        Fetch them in order from 0, within a minute. Joined, they are the listing in msgpack.
+        Fetch them in order from 0, within a minute. Joined, they are the listing in msgpack. The token cannot be
+        guessed, so a caller gets only a listing that it was allowed to request.
         """
         return self._large_results.part(token, index)
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def deadline(self, *, cls: str = "", key: Key = "", of_node: int | None = None, action: str = "") -> float:
         """Return the seconds that an action or a fresh read may take, or without `cls`, a discovery on this node.
 
@@ -162,13 +170,13 @@ class ResourceHandlers(ActionHandlers):
             return max([self._settings.change_deadline, *(each.description.change_deadline or 0 for each in variants)])
         return await self._cluster.deadline(cls, to_key_text(cls, key), of_node, action)
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def show(self, *, cls: str, key: Key, of_node: int | None = None, fresh: bool = False) -> Row:
         """Return one resource by id or key. Give a composite key as a mapping, VALUE,… or NAME=VALUE,…"""
         queries = self._health_classes if await self._health_classes.includes(cls) else self._cluster
         return await queries.show(cls, to_key_text(cls, key), of_node, fresh)
 
-    @verb(long_poll=True)
+    @verb(Role.OPERATOR, long_poll=True)
     async def watch(
         self,
         *,
@@ -187,11 +195,13 @@ class ResourceHandlers(ActionHandlers):
             select = ""
         return await self._cluster.watch(cls, from_revision, wait, select, of_node)
 
-    @verb()
-    async def controllers(self) -> list[ControllerSummary]:
+    @verb(Role.LOOK)
+    async def controllers(self, request: Request) -> list[ControllerSummary]:
         """Return `{name, state, reason, classes, resources}` for each controller on this node."""
         statuses: list[ControllerSummary] = await self._runner.request(ListControllers())
-        return statuses
+        if may_see_data(request):
+            return statuses
+        return [msgspec.structs.replace(each, reason=withhold(each.reason)) for each in statuses]
 
     @verb(Role.OPERATOR)
     async def refresh(self, request: Request, *, wait: Seconds = 0.0) -> list[DiscoveryOutcome]:
@@ -298,7 +308,7 @@ class ResourceHandlers(ActionHandlers):
             return await self._changes.route_detached(request, row.node, change)
         return await self._changes.route(request, row.node, change, ActionOutcome)
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def read_local(
         self, *, cls: str, ids: tuple[str, ...] = (), fresh: bool = False, wait: Seconds = 2.0
     ) -> list[DynamicValues]:
@@ -306,21 +316,34 @@ class ResourceHandlers(ActionHandlers):
         rows: list[DynamicValues] = await self._runner.request(ReadLocal(cls, ids, fresh, wait))
         return self._large_results.return_or_store(rows)
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def deadline_local(self, *, cls: str, ids: tuple[str, ...] = (), action: str = "") -> float:
         """Return the seconds that an action or fresh reads of this node's resources may take."""
         return float(await self._runner.request(LocalDeadline(cls, ids, action)))
 
-    @verb()
-    async def select_local(self, *, cls: str, select: str, fresh: bool = False, wait: Seconds = 2.0) -> LocalSelection:
+    @verb(Role.LOOK)
+    async def select_local(
+        self, request: Request, *, cls: str, select: str, fresh: bool = False, wait: Seconds = 2.0
+    ) -> LocalSelection:
         """Return this node's resources that match an expression, as `{items, reasons}`.
 
-        With `undiscovered` or `partial`, the registry may have further resources from before a restart.
+        With `undiscovered` or `partial`, the registry may have further resources from before a restart. A caller below
+        operator may only select `true`, since an expression tests any value, and gets only what metrics export.
         """
+        if select != "true":
+            require_operator(request, "selecting resources by an expression")
         result: LocalSelection = await self._runner.request(SelectLocal(cls, select, fresh, wait))
+        if not may_see_data(request):
+            result = msgspec.structs.replace(result, items=await self._exported_rows(cls, result.items), reasons=[])
         return self._large_results.return_or_store(result)
 
-    @verb(long_poll=True)
+    async def _exported_rows(self, cls: str, rows: list[Row]) -> list[Row]:
+        if not rows:  # This node may not have the class.
+            return []
+        description = await self._runner.request(DescribeClass(cls))
+        return [exported_row(description, row) for row in rows]
+
+    @verb(Role.OPERATOR, long_poll=True)
     async def watch_local(
         self, request: Request, *, cls: str, select: str = "", token: str = "", since: int = 0, wait: Seconds = 10.0
     ) -> LocalChanges:
@@ -354,7 +377,7 @@ class ResourceHandlers(ActionHandlers):
         result: LocalChanges = await self._runner.long_poll(WatchLocal(cls, select, token, since, wait))
         return result
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def actors(self) -> list[ActorStatus]:
         """Return `{controller, classes, node, node_name, token, reason, warnings}` for each controller that has
         cluster-scoped classes. If no node acts for it, `node` is null and `reason` says why."""
@@ -369,10 +392,7 @@ class ResourceHandlers(ActionHandlers):
     async def change_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> object:
         """Apply a change forwarded by another node's Resource Manager, and return its row or its action's outcome."""
         self._require_peer(request)
-        # A node without `ResourcesCapability.CHANGE_ROLES` has checked only for the role of an operator.
-        if change.role is None:
-            change = msgspec.structs.replace(change, role=Role.OPERATOR)
-        return await self._changes.execute(change, who, uid, request)
+        return await self._changes.execute(as_forwarded(change), who, uid, request)
 
     @verb(Role.COMPONENT)
     async def message(self, request: Request, *, body: bytes) -> None:
@@ -396,4 +416,4 @@ class ResourceHandlers(ActionHandlers):
 
 
 # The RPC method is named `class`, which is a keyword in Python.
-setattr(ResourceHandlers, "class", verb()(ResourceHandlers.describe_class))
+setattr(ResourceHandlers, "class", verb(Role.LOOK)(ResourceHandlers.describe_class))

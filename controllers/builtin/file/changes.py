@@ -435,4 +435,4 @@ def _build_replacement(spec: Spec, old: Snapshot | None, data: bytes | None) -> 
     base = old if old is not None and old.kind == spec.kind else Snapshot(spec.kind, DEFAULT_MODES[spec.kind])
     if spec.kind == "file":
         data = data or b""
-    return _with_permissions(msgspec.structs.replace(base, data=data), spec.permissions(base.mode))
+    return _with_permissions(msgspec.structs.replace(base, data=data), spec.permissions(base.mode, data))

@@ -92,7 +92,7 @@ class _Labels(dict[str, str]):
 
 
 class _Node(dict[str, Any]):
-    """A node whose `labels` are found only by name, so that a template for 0.5.0 that prints all keys is unaffected."""
+    """A node whose `labels` are found only by name, so that a template that prints all keys does not depend on them."""
 
     def __init__(self, fields: dict[str, Any]) -> None:
         super().__init__(fields)

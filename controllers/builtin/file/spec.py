@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from ....config.utilities.secret_text import PRIVATE_KEY_START
 from ...api.base import Failed
 
 BODY_ATTRIBUTES = ("Content", "Template", "Target")
@@ -63,9 +64,10 @@ class Spec:
 
         return {name: resolve(value) for name, value in self.values.get("Variables", {}).items()}
 
-    def permissions(self, mode: int) -> Mapping[str, Any]:
+    def permissions(self, mode: int, new_content: bytes | None = None) -> Mapping[str, Any]:
         """Return the values, with a private `Mode` if there is none and `mode` would give all users a secret."""
-        is_exposed = mode & stat.S_IRWXO and self.secret_files()
+        has_private_key = self.kind == "file" and re.search(PRIVATE_KEY_START.encode(), new_content or b"")
+        is_exposed = mode & stat.S_IRWXO and (has_private_key or self.secret_files())
         return {"Mode": private_mode(mode), **self.values} if is_exposed else self.values
 
     def secret_files(self) -> list[str]:

@@ -25,7 +25,7 @@ class ListedNames:
             return
         data = json.dumps({"version": 1, "points": sorted(self.names)}).encode()
         try:
-            self._file.parent.mkdir(exist_ok=True)
+            self._file.parent.mkdir(0o700, exist_ok=True)
             write_atomic(self._file, data, sync=False, sole_writer=True)
         except OSError as error:
             self._log.warning("cannot save the listed resources in %s: %s", self._file, error.strerror)

@@ -38,7 +38,7 @@ FAILOVER_MODULES = frozenset(
     for package in ("management.failover", "failover")
     for program in ("guard", "keeper")
 )
-"""The programs that keep running without the daemon, to stop services in time. 0.8.0 starts the shorter names."""
+"""The programs that keep running without the daemon, to stop services in time. Old guards have the shorter names."""
 
 _ESCAPED_BYTE = re.compile(r"\\x[89a-f][0-9a-f]")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 from pathlib import Path
 
+from ....config.host.cgroups import read_cgroups
 from .units import Unit
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
@@ -64,13 +65,8 @@ def find_own_unit() -> str:
 
 def _cgroup_of_process(pid: str) -> str:
     """Return a process's path in the hierarchy by which systemd tracks processes, or ""."""
-    try:
-        entries = [line.split(":", 2) for line in Path("/proc", pid, "cgroup").read_text().splitlines()]
-    except OSError:
-        return ""
-    paths = {controllers: path for _, controllers, path in entries}
     # The kernel lists the v1 hierarchy even in a container whose systemd uses only v2.
-    return paths.get("" if find_v2_mount() else "name=systemd", "").rstrip("/")
+    return read_cgroups(pid).get("" if find_v2_mount() else "name=systemd", "").rstrip("/")
 
 
 def _escape(name: str) -> str:

@@ -85,7 +85,7 @@ class Store:
             self._written_bytes = 0
             self._usage_due_at = covey.lease_clock() + USAGE_SECONDS
             if self._size > self._quota * RESULT_SHARE:  # Without writes, no lease is replaced.
-                with suppress(covey.Denied):  # A caller that only waits may have the read-only role.
+                with suppress(covey.Denied):  # A caller that only waits may be unable to end a lease.
                     self._end_overdue_leases(self.bus.run_async(_read_time))
         if self._size + size > self._quota * share:
             raise covey.QuotaExceeded(

@@ -19,7 +19,6 @@ from weakref import WeakValueDictionary
 
 import covey
 from covey.components.interfaces.queue import Exchanged
-from msgspec.structs import replace
 
 from .bursts import Burst
 from .machine import Admission, Delivery, QueueMachine
@@ -56,8 +55,6 @@ class Dispatcher:
     def __init__(self, storage: Storage, machine: QueueMachine, now: Callable[[], datetime]) -> None:
         self.on_patterns: Callable[[Collection[str]], None] = lambda patterns: None
         """Called with the subscribed patterns when `run` starts and whenever they change, and with none at its end."""
-        self.makes_offers = False
-        """True once every node has `DcmCapability.QUEUE_OFFERS`, because any of them may be the next dispatcher."""
         self._storage = storage
         self._machine = machine
         self._now = now
@@ -84,8 +81,6 @@ class Dispatcher:
 
     async def put(self, jobs: list[Submission]) -> list[Admission]:
         """Add jobs in their order, over several commits if they are large. Raises NoQuorum."""
-        if self._storage.format == 1:  # It cannot store which options were omitted, so the jobs keep the defaults.
-            jobs = [replace(job, omitted=()) for job in jobs]
         queue, _ = jobs[0].key
         with self._bursts.setdefault(queue, Burst()).putting():
             return await self._execute_each(QueueMachine.put, jobs, ("put", queue))
@@ -108,15 +103,13 @@ class Dispatcher:
         return response
 
     async def publish(self, events: list[Publication]) -> list[Delivery]:
-        """Add events in their order, over several commits if they are large. Raises NoQuorum or Refused."""
-        await self._storage.require_newest_format("a durable event")
+        """Add events in their order, over several commits if they are large. Raises NoQuorum."""
         if self._machine.is_held and self._machine.table.uptime < RESUBSCRIBE_SECONDS:
             raise covey.NoQuorum("after a restore, durable events wait for workers to subscribe again", "repeat it")
         return await self._execute_each(QueueMachine.publish, events, ("publish", events[0].topic))
 
     async def subscribe(self, queue: str, pattern: str) -> bool:
-        """Add a subscription, and return whether it is new. Raises NoQuorum, QueueFull or Refused."""
-        await self._storage.require_newest_format("a queue's subscription")
+        """Add a subscription, and return whether it is new. Raises NoQuorum or QueueFull."""
         return await self.execute(lambda machine: machine.subscribe(queue, pattern))
 
     async def _execute_each(
@@ -211,7 +204,7 @@ class Dispatcher:
         """Wake the long polls that these changes end, and return the offers to store. Each wakes only its worker."""
         offers: dict[JobKey, Record] = {}
         for subject in filter(self._can_end_poll, self._polls.keys() & {*changed, *(queue for queue, _ in changed)}):
-            workers = self._polls[subject].values() if self.makes_offers else ()
+            workers = self._polls[subject].values()
             offer = self._offers.propose(subject, changed, workers) if isinstance(subject, str) else {}
             offers |= offer
             self._wake(subject, [record.worker for record in offer.values()])

@@ -86,7 +86,7 @@ def _is_unattended(queue: QueueStats, limit_bytes: int) -> bool:
 
 def _is_stalled(queue: QueueStats) -> bool:
     """Return whether a queue has workers, which have started none of its ready jobs for too long."""
-    return queue.workers > 0 and (queue.stalled_seconds or 0.0) > MAX_STALLED_SECONDS
+    return queue.workers > 0 and queue.stalled_seconds > MAX_STALLED_SECONDS
 
 
 def _report_jobs(code: str, problem: str, counts: dict[str, int], hint: str) -> list[covey.Finding]:

@@ -306,18 +306,18 @@ class QueueMachine:
 
     def _record_outcome(self, key: JobKey, outcome: Outcome) -> None:
         if outcome.error is None:
-            self._complete(key, outcome.result)
+            self._complete(key, outcome)
             return
         record = self.table.jobs[key]
         if not outcome.uses_attempt:
             record = replace(record, attempt=record.attempt - 1)
         self._fail(key, record, outcome.error, outcome.retry_after, is_final=outcome.final)
 
-    def _complete(self, key: JobKey, result: object) -> None:
+    def _complete(self, key: JobKey, outcome: Outcome) -> None:
         """Make a job done, even if its result cannot be kept: it has run, and must not run again."""
         record = replace(self.table.jobs[key], data=NO_DATA, error=None, omitted=(), lost_claims=())
         try:
-            done = replace(record, data=Data(result=result).pack())
+            done = replace(record, data=Data(headers=outcome.headers, result=outcome.result).pack())
         except covey.TooLarge as error:
             done = replace(record, error=JobError(covey.ResultDropped.code, error.message))
         if not self._has_room(key, done):

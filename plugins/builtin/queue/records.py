@@ -31,7 +31,7 @@ Option = Literal["attempts", "timeout"]
 OPTIONS: tuple[Option, ...] = ("attempts", "timeout")
 
 NEWEST_FORMAT = 2
-"""The version of the stored records. `Record.in_format_1` shows what it has added."""
+"""The version of the stored records. Format 1 lacks only fields that have defaults, so it decodes alike."""
 
 LOSSES_BEFORE_RUNNING_ALONE = 2
 ATTEMPTS_BEFORE_FAILING = 3
@@ -167,11 +167,6 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         values = {option: getattr(defaults, option) for option in self.omitted}
         record = replace(record, **{option: value for option, value in values.items() if value is not None})
         return replace(record, attempts=max(record.attempts, record.attempt))  # It may have used more already.
-
-    def in_format_1(self) -> Record:
-        """Return the job without the fields that release 0.7.0 does not know."""
-        error = self.error and JobError(self.error.code, self.error.message)
-        return replace(self, error=error, omitted=(), lost_claims=())
 
     @property
     def rank(self) -> float:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 import covey
-from covey.components.interfaces.queue import MAX_WAIT_SECONDS, OFFERS_FEATURE, PREFIX, SERVICE, explain_plugin_fault
+from covey.components.interfaces.queue import MAX_WAIT_SECONDS, PREFIX, SERVICE, explain_plugin_fault
 
 from .dispatcher import Dispatcher
 from .plain_events import PlainEvents
@@ -27,7 +27,6 @@ T = TypeVar("T")
 SEARCH_SECONDS = 3.0
 """How long a request waits for a dispatcher to start."""
 EXPLAIN_SECONDS = 1.0
-UPGRADE_POLL_SECONDS = 5.0
 
 
 class Router:
@@ -59,7 +58,7 @@ class Router:
     async def enable(self) -> None:
         """Turn queues on for the whole cluster, unless they are in use already.
 
-        This cannot be undone, so check the client's permissions first. Raises Refused if a node's release is too old.
+        This cannot be undone, so check the client's permissions first.
         """
         if await self.is_in_use():
             return
@@ -89,23 +88,12 @@ class Router:
                 self._dispatcher.on_patterns = self.plain_events.watch
                 self._wake_requests()
                 retry.reset()
-                upgrade = asyncio.create_task(self._follow_upgrade(storage, self._dispatcher))
                 try:
                     await self._dispatcher.run()
                 finally:
                     self._dispatcher = None
-                    upgrade.cancel()
             except covey.CoveyError as error:
                 await retry.wait_after(error, log, "dispatch jobs")
-
-    async def _follow_upgrade(self, storage: Storage, dispatcher: Dispatcher) -> None:
-        """Switch to the newest format, and then begin to make offers, as soon as every node supports each."""
-        while not dispatcher.makes_offers:
-            with suppress(covey.CoveyError):
-                await storage.require_newest_format("the newest format of jobs")
-                await covey.require_feature(self._bus, OFFERS_FEATURE, "an offer of a job")
-                dispatcher.makes_offers = True
-            await asyncio.sleep(UPGRADE_POLL_SECONDS)
 
     async def route(
         self,
@@ -126,14 +114,10 @@ class Router:
                 if request.service == SERVICE:
                     raise covey.NoService(f"the queues' dispatcher has moved to node {self._primary}")
                 timeout = request.budget or SEARCH_SECONDS + MAX_WAIT_SECONDS
-                try:
-                    with suppress(covey.NoService), covey.headers(request.headers):
-                        return await self._bus.call_as(
-                            result_type, SERVICE, verb, arguments, node=self._primary, timeout=timeout
-                        )
-                except covey.NoVerb:  # Without `DcmCapability.QUEUE_FORMAT_2`, it lacks the methods for events.
-                    message = "durable events need all nodes upgraded, and the registry's primary runs an older release"
-                    raise covey.Refused(message, "upgrade it") from None
+                with suppress(covey.NoService), covey.headers(request.headers):
+                    return await self._bus.call_as(
+                        result_type, SERVICE, verb, arguments, node=self._primary, timeout=timeout
+                    )
             if clock() >= deadline:
                 raise await self._enable_queues_and_explain_absence()
             with suppress(TimeoutError):
@@ -158,9 +142,6 @@ class Router:
                 cause, hint = fault
                 return covey.QueuesDown(f"all queues have stopped: {cause}, the registry's primary", hint)
             if (await self._bus.call("dcm", "node_show", node=primary, timeout=EXPLAIN_SECONDS))["phase"] == "leaving":
-                # Before 0.9.0, a primary that leaves stops its queue first, and keeps the leadership until the end.
-                with suppress(covey.CoveyError):
-                    await self._bus.call("registry", "hand_over", to=self._node, timeout=EXPLAIN_SECONDS)
                 message = f"all queues have stopped: {local['node_name']}, the registry's primary, is leaving"
                 return covey.QueuesDown(message, "they resume when another server is the primary")
         hint = f"if this lasts, run `covey plugin why {SERVICE}` there"

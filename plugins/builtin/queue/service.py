@@ -6,7 +6,7 @@ Permissions are checked on the node that a client calls, because a forwarded req
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 import covey
@@ -55,18 +55,25 @@ UNUSED_POLL_SECONDS = 1.0
 class QueueService:
     """Queues of jobs that survive a crash."""
 
-    def __init__(self, bus: covey.Connection, router: Router, reserved_names: ReservedNames) -> None:
+    def __init__(
+        self,
+        bus: covey.Connection,
+        router: Router,
+        reserved_names: ReservedNames,
+        fetch_read_grant: Callable[[covey.Request], Awaitable[covey.Grant]],
+    ) -> None:
         self.local_workers = LocalWorkers(bus)
         self._bus = bus
         self._router = router
         self._reserved_names = reserved_names
+        self._fetch_read_grant = fetch_read_grant
 
-    @covey.verb(together=NewJob)
+    @covey.verb(covey.Role.LOOK, together=NewJob)
     async def put(self, requests: Any) -> list[Added | covey.CoveyError]:
         """Add a job, unless the queue has one with this id."""
         return await self._add_jobs(requests.request(0), requests.arguments)  # A batch has only one caller.
 
-    @covey.verb()
+    @covey.verb(covey.Role.LOOK)
     async def put_all(self, request: covey.Request, *, jobs: NewJobs, only_new: bool = False) -> list[bool]:
         """Add several jobs. Return whether each one exists now, or with `only_new` whether this call has added it."""
         responses = await self._add_jobs(request, jobs)
@@ -98,7 +105,7 @@ class QueueService:
             request, "submit", {"jobs": jobs}, list[Admission], lambda dispatcher: dispatcher.put(jobs)
         )
 
-    @covey.verb()
+    @covey.verb(covey.Role.LOOK)
     async def subscribe(self, request: covey.Request, *, queue: QueueName, topic: Topic) -> bool:
         """Make the later durable events of a topic or pattern jobs of the queue. Return whether that is a change."""
         check_pattern(topic, await self._reserved_names.fetch())
@@ -113,7 +120,7 @@ class QueueService:
             request, "subscribe", arguments, bool, lambda dispatcher: dispatcher.subscribe(queue, topic)
         )
 
-    @covey.verb()
+    @covey.verb(covey.Role.LOOK)
     async def unsubscribe(self, request: covey.Request, *, queue: QueueName, topic: Topic | None = None) -> list[str]:
         """End one subscription of the queue, or else all, and return those that it had."""
         await self._require_grant(request, queue)
@@ -122,12 +129,12 @@ class QueueService:
             request, "unsubscribe", arguments, list[str], lambda machine: machine.unsubscribe(queue, topic)
         )
 
-    @covey.verb(together=NewEvent)
+    @covey.verb(covey.Role.LOOK, together=NewEvent)
     async def publish(self, requests: Any) -> list[Published | covey.CoveyError]:
         """Add an event as a job to each subscribed queue that lacks it, or to none if one is full."""
         return await self._add_events(requests.request(0), requests.arguments)
 
-    @covey.verb()
+    @covey.verb(covey.Role.LOOK)
     async def publish_all(self, request: covey.Request, *, events: NewEvents) -> list[Published | None]:
         """Publish several events. A refused one has None as its result."""
         responses = await self._add_events(request, events)
@@ -161,7 +168,7 @@ class QueueService:
             request, "submit_events", {"events": events}, list[Delivery], lambda dispatcher: dispatcher.publish(events)
         )
 
-    @covey.verb()
+    @covey.verb(covey.Role.LOOK)
     async def exchange(
         self,
         request: covey.Request,
@@ -190,9 +197,8 @@ class QueueService:
             "outcomes": outcomes,
             "take": take,
             "leaving": leaving,
+            "defaults": defaults,
         }
-        if defaults:  # A 0.7.0 dispatcher refuses the argument.
-            report["defaults"] = defaults
         response = await self._router.route(
             request, "exchange", report, Exchanged, lambda dispatcher: dispatcher.exchange(report)
         )
@@ -200,11 +206,12 @@ class QueueService:
             self.local_workers.note_idle(queue, worker)
         return response
 
-    @covey.verb(long_poll=True)
+    @covey.verb(covey.Role.LOOK, long_poll=True)
     async def wait_ready(
         self, request: covey.Request, *, queue: QueueName, wait: Seconds, worker: Identifier | None = None
     ) -> bool:
         """Wait up to `wait` seconds for a job to be available in the queue, and return whether one is."""
+        await self._require_read_grant(request, queue)
 
         async def poll(dispatcher: Dispatcher) -> bool:
             return await dispatcher.wait_for(queue, min(wait, MAX_WAIT_SECONDS), worker or "")
@@ -214,14 +221,13 @@ class QueueService:
             # Pause, or the caller would poll rapidly.
             await asyncio.sleep(min(wait, UNUSED_POLL_SECONDS))
             return False
-        arguments: dict[str, Any] = {"queue": queue, "wait": wait}
-        if worker:  # A 0.8.0 dispatcher refuses the argument.
-            arguments["worker"] = worker
+        arguments = {"queue": queue, "wait": wait, "worker": worker}
         return await self._router.route(request, "wait_ready", arguments, bool, poll)
 
-    @covey.verb(long_poll=True)
+    @covey.verb(covey.Role.LOOK, long_poll=True)
     async def job(self, request: covey.Request, *, queue: QueueName, id: Identifier, wait: Seconds = 0.0) -> JobDetails:
         """Wait up to `wait` seconds for a job to be done or failed, then return the job in any state."""
+        await self._require_read_grant(request, queue)
 
         async def poll(dispatcher: Dispatcher) -> JobDetails:
             await dispatcher.wait_for((queue, id), min(wait, MAX_WAIT_SECONDS))
@@ -229,9 +235,12 @@ class QueueService:
 
         if not await self._router.is_in_use():
             raise covey.JobNotFound("this cluster has no jobs")
-        return await self._router.route(request, "job", {"queue": queue, "id": id, "wait": wait}, JobDetails, poll)
+        job = await self._router.route(request, "job", {"queue": queue, "id": id, "wait": wait}, JobDetails, poll)
+        if wait:  # The grant may have been withdrawn meanwhile.
+            await self._require_read_grant(request, queue)
+        return job
 
-    @covey.verb()
+    @covey.verb(covey.Role.LOOK)
     async def jobs(
         self,
         request: covey.Request,
@@ -243,19 +252,22 @@ class QueueService:
         failing: bool = False,
     ) -> JobList:
         """List a queue's jobs, by state and then oldest first, or else by their last change of state."""
-        query: dict[str, Any] = {"queue": queue, "state": state, "limit": limit}
-        if newest_first:  # A 0.7.0 dispatcher refuses the argument.
-            query["newest_first"] = True
-        if failing:  # A 0.8.0 dispatcher refuses the argument.
-            query["failing"] = True
+        await self._require_read_grant(request, queue)
+        query: dict[str, Any] = {
+            "queue": queue,
+            "state": state,
+            "limit": limit,
+            "newest_first": newest_first,
+            "failing": failing,
+        }
         return await self._execute(request, "jobs", query, JobList, lambda machine: machine.list_jobs(**query))
 
-    @covey.verb()
+    @covey.verb(covey.Role.LOOK)
     async def stats(self, request: covey.Request) -> Stats:
         """Count the jobs and workers of each queue."""
         return await self._execute(request, "stats", {}, Stats, QueueMachine.stats)
 
-    @covey.verb()
+    @covey.verb(covey.Role.LOOK)
     async def findings(self, request: covey.Request) -> list[covey.Finding]:
         """Return the findings for `covey doctor`."""
 
@@ -267,7 +279,7 @@ class QueueService:
             return []
         return await self._router.route(request, "findings", {}, list[covey.Finding], check)
 
-    @covey.verb()
+    @covey.verb(covey.Role.LOOK)
     async def retry(
         self,
         request: covey.Request,
@@ -279,14 +291,12 @@ class QueueService:
     ) -> Changed:
         """Make a job ready again after an error, or else the oldest that have failed or keep `failing`."""
         await self._require_grant(request, queue)
-        target: dict[str, Any] = {"queue": queue, "id": id, "cutoff": cutoff}
-        if failing:  # A 0.8.0 dispatcher refuses the argument.
-            target["failing"] = True
+        target = {"queue": queue, "id": id, "cutoff": cutoff, "failing": failing}
         return await self._execute(
             request, "retry", target, Changed, lambda machine: machine.retry(queue, id, cutoff, failing)
         )
 
-    @covey.verb()
+    @covey.verb(covey.Role.LOOK)
     async def remove(
         self,
         request: covey.Request,
@@ -337,6 +347,11 @@ class QueueService:
         if grant is not None:
             grant.require("queues", queue)
 
+    async def _require_read_grant(self, request: covey.Request, queue: str) -> None:
+        """Like `_require_grant`, for a request that changes nothing. It also admits a read-only connection."""
+        if request.role < covey.Role.OPERATOR:
+            (await self._fetch_read_grant(request)).require("queues", queue)
+
 
 def _build_put_response(job: NewJob, admission: Admission) -> Added | covey.QueueFull:
     hint = "see `covey queue ls`, then start workers or remove jobs"
@@ -364,10 +379,11 @@ async def main(context: covey.ComponentContext) -> None:
     reserved_names = ReservedNames(context.bus)
     clock = covey.TrustedClock(context.bus)
     router = Router(context.bus, context.local.node, PlainEvents(context.bus, reserved_names), clock)
-    service = QueueService(context.bus, router, reserved_names)
+    service = QueueService(context.bus, router, reserved_names, context.grants.fetch)
     async with asyncio.TaskGroup() as tasks, context.bus.serve(SERVICE, service) as served:
         served.limits_request_size = True  # Decoding megabytes only to refuse them would stall all queues.
         tasks.create_task(clock.follow())
+        tasks.create_task(context.grants.follow())
         await context.ready(SERVICE, f"doctor.{SERVICE}")
         routing = asyncio.create_task(context.run_on_primary(router.dispatch, on_change=router.set_primary))
         try:

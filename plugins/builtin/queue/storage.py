@@ -4,7 +4,7 @@ Each transaction rewrites the fence, and commits only if the fence is unchanged 
 A new dispatcher writes the fence before it reads the jobs. From then on, no transaction of an earlier dispatcher can
 commit, not even one that is still in flight. So the new dispatcher reads the final state of the jobs.
 
-The fence's value has the format of everything under the prefix. It stays 1 until all nodes can read format 2.
+The fence's value has the format of everything under the prefix. A new dispatcher raises it to the newest.
 
 The *hold* is the time after a restore in which no job is handed out. `HOLD_KEY` exists while the hold lasts.
 """
@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote
 
 import covey
 import msgspec
-from covey.components.interfaces.queue import FORMAT_2_FEATURE, PREFIX, SERVICE
+from covey.components.interfaces.queue import PREFIX
 
 from .records import NEWEST_FORMAT, UNDECODABLE, JobKey, Record, Subscription, decode_record
 
@@ -46,32 +46,20 @@ PAGE_SIZE = 2000
 TIMEOUT_SECONDS = 30.0
 
 
-async def is_cluster_upgraded(bus: covey.Connection) -> bool:
-    """Return whether every node is known to read the newest format."""
-    try:
-        await covey.require_feature(bus, FORMAT_2_FEATURE, "the newest format of jobs")
-    except covey.Refused:
-        return False
-    return True
+async def enable_queues(bus: covey.Connection) -> int:
+    """Create the fence key if it is missing, and return the key's revision.
 
-
-async def enable_queues(bus: covey.Connection) -> tuple[int, int]:
-    """Create the fence key if it is missing, and return the key's revision and the stored format.
-
-    Once the key exists, every node starts the queue component. Raises Refused if a node's release has no queues, or if
-    the stored format is unknown.
+    Once the key exists, every node starts the queue component. Raises Refused if the stored format is unknown.
     """
     try:
         fence = await bus.registry.get(FENCE_KEY)
     except covey.KeyNotFound:
-        await covey.require_feature(bus, SERVICE, "a queue")
-        value = FENCE_VALUES[NEWEST_FORMAT if await is_cluster_upgraded(bus) else 1]
         with suppress(covey.CompareFailed):  # Another node was first.
-            await bus.registry.put(FENCE_KEY, value, if_revision=0)
+            await bus.registry.put(FENCE_KEY, FENCE_VALUES[NEWEST_FORMAT], if_revision=0)
         fence = await bus.registry.get(FENCE_KEY)
     if fence.value not in FENCE_VALUES.values():
         raise covey.Refused("the queues are stored in a format that this release cannot read", "upgrade this node")
-    return fence.mod_revision, fence.value["format"]
+    return fence.mod_revision
 
 
 class Storage:
@@ -80,8 +68,6 @@ class Storage:
     def __init__(self, bus: covey.Connection, max_jobs: int) -> None:
         self._bus = bus
         self._max_jobs = max_jobs
-        self.format = 1
-        """The format to write. Once it is raised, the next transaction stores it in the fence."""
         self._revisions: dict[str, int] = {}  # Those of the fence and the hold. A missing key has 0.
 
     @classmethod
@@ -104,15 +90,9 @@ class Storage:
         """
         return self._revisions[FENCE_KEY] * MAX_TRANSACTION_JOBS
 
-    async def require_newest_format(self, subject: str) -> None:
-        """Switch to the newest format. Raises Refused, which names `subject`, unless every node can read it."""
-        if self.format < NEWEST_FORMAT:
-            await covey.require_feature(self._bus, FORMAT_2_FEATURE, subject)
-            self.format = NEWEST_FORMAT
-
     async def take_over(self) -> None:
         """Become the only writer."""
-        fence_revision, self.format = await enable_queues(self._bus)
+        fence_revision = await enable_queues(self._bus)
         self._revisions = await self._read_revisions() | {FENCE_KEY: fence_revision}
         await self._transact([])
 
@@ -154,8 +134,6 @@ class Storage:
         """Store the changes. Even if there are none, raise CompareFailed unless this is still the only writer."""
         if not changes and await self._read_revisions() != self._revisions:
             raise _superseded()
-        if self.format == 1:
-            changes = {key: record and record.in_format_1() for key, record in changes.items()}
         for operations in split_transactions(changes, self._max_jobs):
             await self._transact(operations)
 
@@ -178,7 +156,7 @@ class Storage:
     async def _transact(self, operations: list[Operation]) -> None:
         written = await self._bus.registry.txn(
             compare=[{"key": key, "mod_revision": revision} for key, revision in self._revisions.items()],
-            then=[{"op": "put", "key": FENCE_KEY, "value": FENCE_VALUES[self.format]}, *operations],
+            then=[{"op": "put", "key": FENCE_KEY, "value": FENCE_VALUES[NEWEST_FORMAT]}, *operations],
             timeout=TIMEOUT_SECONDS,
         )
         if not written.succeeded:

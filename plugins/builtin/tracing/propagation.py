@@ -35,7 +35,7 @@ def outgoing_context(message: Message) -> Context:
     """
     current = context.get_current()
     if message.kind in ("event", "job"):
-        current = baggage.clear(current)  # Baggage may be private, and every local user can read events and jobs.
+        current = baggage.clear(current)  # Baggage may be private, and other applications may read events and jobs.
         explicit = message.headers  # Events and jobs inherit no headers.
     else:
         # A request inherits the headers of the request being handled. Skip those: the current context was built from

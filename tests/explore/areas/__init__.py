@@ -36,6 +36,7 @@ from .one_use_names import OneUseNames
 from .outcomes import Outcomes
 from .owners import Owners
 from .plans import Plans
+from .private_data import PrivateData
 from .procedures import Procedures
 from .queues import Queues
 from .recorders import Recorders
@@ -90,6 +91,7 @@ AREAS = (
     Clocks,
     SlowStops,
     Applications,
+    PrivateData,
     Recorders,
     Logs,
 )

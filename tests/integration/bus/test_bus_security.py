@@ -37,18 +37,18 @@ class RecordingService:
     def __init__(self) -> None:
         self.calls: list[tuple[str, str, str, str]] = []
 
-    @verb()
+    @verb(Role.LOOK)
     async def knock(self, request: Request, *, word: str = "", long: bytes = b"") -> list[str]:
         """Allowed on the join port."""
         self.calls.append((request.source, request.role.name, request.key, word))
         return [request.source, request.role.name, request.key]
 
-    @verb()
+    @verb(Role.LOOK)
     async def look(self, request: Request, *, word: str = "") -> None:
         """Not allowed on the join port."""
         self.calls.append((request.source, request.role.name, request.key, word))
 
-    @verb()
+    @verb(Role.LOOK)
     async def hang(self, request: Request) -> None:
         """Never respond."""
         self.calls.append((request.source, request.role.name, request.key, "hang"))

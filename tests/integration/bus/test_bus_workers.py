@@ -123,7 +123,6 @@ async def wait_for_both_nodes(bus: covey.Connection) -> None:
 async def test_a_waiting_call_goes_to_the_worker_that_is_free_first(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caller: int
 ) -> None:
-    monkeypatch.setattr("covey.bus.server.routing.pools.PATIENCE_SECONDS", 0.0)
     monkeypatch.setattr("covey.bus.server.routing.pools.INVITATION_WAIT_SECONDS", 600.0)
     async with (
         cluster(folder) as buses,

@@ -22,6 +22,7 @@ from covey.bus.server.broker_service import run_broker
 from covey.errors import KeyNotFound
 from covey.testing import check_interface
 from support.bus.brokers import cluster
+from support.bus.other_users import AS_OPERATOR, other_users
 from support.nodes import output_schema  # noqa: F401  (validates all `run_covey` output against its schema)
 from support.waiting import wait_until
 
@@ -54,7 +55,8 @@ async def test_an_event_says_that_it_reached_nobody_also_in_a_recording(folder: 
         async with bus.subscribe("app.heard"):
             for topic in ("app.heard", "app.unheard", "dcm.forged"):
                 await bus.publish(topic, 1)
-            await bus.call("bus", "ping")
+            with pytest.raises(covey.Denied):
+                await bus.flush()
         topics = ("--topic", "app.*", "--topic", "dcm.forged")
         lines = await tapped(folder, "--last", "1m", *topics)
         await run(folder, "tap", "snap", str(folder / "a.pcapng"))
@@ -73,9 +75,11 @@ async def test_an_error_has_its_reason_and_only_an_admin_sees_the_message(folder
         fault, miss = await tapped(folder, "--last", "1m", "--kind", "error", "shop.*")
         assert (fault["from"], fault["error"]["message"]) == ("shop@0", "the count is negative")
         assert (fault["expected"], miss["expected"], miss["kind"]) == (False, True, "error")
-        async with covey.connect(folder, read_only=True) as visitor:
-            tap = await visitor.call("bus", "tap_attach", filter='kind == "error" && topic == "shop.price"', last=60)
-            first, _ = (await visitor.call("bus", "tap_next", tap=tap["tap"]))["records"]
+        errors = 'kind == "error" && topic == "shop.price"'
+        with other_users():
+            async with covey.connect(folder, name=AS_OPERATOR) as operator:
+                tap = await operator.call("bus", "tap_attach", filter=errors, last=60)
+                first, _ = (await operator.call("bus", "tap_next", tap=tap["tap"]))["records"]
     assert (first["error"], first["body"]) == ({"code": "core.usage", "message": "", "hint": ""}, None)
 
 

@@ -13,11 +13,10 @@ from pathlib import Path
 
 import pytest
 from covey.bus.capture import tap as taps
-from covey.bus.messages import Role
 from covey.bus.rpc.client import connect
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
-from covey.errors import Denied, Overloaded, UsageError
+from covey.errors import Overloaded, UsageError
 from support.waiting import wait_until
 
 PIPE = asyncio.subprocess.PIPE
@@ -102,8 +101,6 @@ def test_the_broker_bounds_buffers_and_leases() -> None:
     broker_taps = taps.Taps()
     with pytest.raises(UsageError):
         broker_taps.attach(taps.TapOptions(buffer=taps.MAX_BUFFER_BYTES + 1), 0.0)
-    with pytest.raises(Denied):
-        broker_taps.attach(taps.TapOptions(buffer=taps.MAX_READ_ONLY_BUFFER_BYTES + 1), 0.0, role=Role.LOOK)
     for _ in range(2):
         broker_taps.attach(taps.TapOptions(buffer=taps.MAX_BUFFER_BYTES, lease=1e9), 0.0)
     with pytest.raises(Overloaded):

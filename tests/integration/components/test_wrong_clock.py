@@ -8,15 +8,12 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import covey
 import pytest
-from covey.bus.server.broker_service import BrokerService
 from covey.components.daemon.process import test_harness
 from covey.components.daemon.process.test_harness import Clock, HostedCluster, HostedNode
-from covey.components.dcm.membership import preflight_probes
 from covey.components.dcm.status import absences
 from covey.testing import clock, cluster
 from support.http_receiver import Receiver, http_receiver
@@ -155,13 +152,9 @@ def test_a_primary_whose_clock_steps_hands_over_and_decides_nothing(
     first.run(asyncio.wait([app]))
 
 
-def test_a_sole_server_that_starts_with_a_wrong_clock_takes_the_time_of_older_nodes(
-    cluster: Start, errors: dict[str, float], monkeypatch: pytest.MonkeyPatch
+def test_a_sole_server_that_starts_with_a_wrong_clock_takes_the_time_of_the_other_nodes(
+    cluster: Start, errors: dict[str, float]
 ) -> None:
-    """Nodes up to 0.8.0 tell their time only in their health reports."""
-    monkeypatch.delattr(BrokerService.clock, "__covey_role__")
-    monkeypatch.setattr(preflight_probes, "time", SimpleNamespace(time=lambda: covey.now().timestamp()))
-    monkeypatch.setattr(preflight_probes, "clock_skew", lambda *_: 0.0)
     errors["n1"] = 30 * DAY
     first, _, _ = cluster(nodes=3)
     first.run(first.bus.queue("chores").put())

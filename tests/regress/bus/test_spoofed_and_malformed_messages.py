@@ -35,7 +35,7 @@ def test_publishing_needs_the_operator_role_and_component_topics_need_a_componen
 ) -> None:
     router = Router(reserved=("registry", "bus"))
     publisher, reader = add_client(router, role), "reader"
-    router.connections.hello(reader, Hello(), Role.LOOK, 0, 3)
+    router.connections.hello(reader, Hello(), Role.OPERATOR, 0, 3)
     router.from_client(reader, Envelope(Kind.CONTROL, topic=SUBSCRIBE), msgspec.msgpack.encode(Subscribe(topic)), 0.0)
     (output,) = router.from_client(publisher, Envelope(Kind.EVENT, topic=topic, sequence=1), b"\xc0", 0.0)
     if passes:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
+import msgspec
 import pytest
 from covey.bus import codec
 from covey.bus.capture.redaction import REDACTED, Redaction
@@ -58,3 +60,14 @@ def test_a_body_without_secrets_is_unchanged() -> None:
     redact = Redaction(TOKEN_PATTERN)
     body = codec.encode_item({"result": {"token": "not an action's"}, "class": "x"})
     assert redact(body, False, "registry.get") == (body, False)
+
+
+@pytest.mark.parametrize("encode", [str, str.encode, repr])
+def test_a_private_key_is_hidden_and_the_rest_of_the_body_stays(encode) -> None:
+    key = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n\nMIIEvQ+/hush==\n-----END RSA PRIVATE KEY-----"
+    body = msgspec.msgpack.encode({"contents": [encode(f"before {key} after")], "count": 1})
+    redacted, _ = Redaction()(body, False, "resources.content_stage")
+    shown = msgspec.msgpack.decode(redacted)
+    assert b"hush" not in redacted
+    assert shown["count"] == 1
+    assert re.search("before <redacted>.* after", str(shown["contents"]))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from covey import errors
@@ -17,7 +18,7 @@ from covey.bus.server.broker_service import BrokerService
 def service() -> BrokerService:
     router = SimpleNamespace(directory=SimpleNamespace(node=NodeInfo()))
     broker: Any = SimpleNamespace(taps=Taps(), router=router, announce_taps=lambda: None, publish=lambda *_: None)
-    return BrokerService(broker)
+    return BrokerService(broker, Mock())
 
 
 @pytest.mark.parametrize("role", list(Role))
@@ -29,6 +30,8 @@ def test_only_admins_can_attach_with_payload(service: BrokerService, role: Role)
     else:
         with pytest.raises(errors.Denied):
             service.tap_attach(caller, payload=True)
+        with pytest.raises(errors.Denied):
+            service.tap_attach(caller, payload=True, payload_topics=frozenset({"shop.sold"}))
 
 
 async def test_a_demoted_admin_cannot_fetch_bodies(service: BrokerService) -> None:

@@ -20,17 +20,22 @@ UID = pwd.getpwnam(USER).pw_uid
 AS_USER, AS_OPERATOR = "as-user", "as-operator"
 """A client that asks for one of these names gets an assigned name instead, and the uid of `USER`."""
 
-_ROLES = {AS_USER: Role.LOOK, AS_OPERATOR: Role.OPERATOR}
+AS_STRANGER = "as-stranger"
+"""As `AS_USER`, but with a uid that no entry of `applications` lists."""
+
+_ROLES = {AS_USER: Role.LOOK, AS_OPERATOR: Role.OPERATOR, AS_STRANGER: Role.LOOK}
+_STRANGER_UID = 54321
 
 
 @contextmanager
 def other_users() -> Iterator[None]:
-    """Give the names `AS_USER` and `AS_OPERATOR` their meaning."""
+    """Give the names `AS_USER`, `AS_OPERATOR` and `AS_STRANGER` their meaning."""
     register = Connections.hello
 
     def hello(self: Connections, key: Hashable, hello: Hello, role: Role, uid: int, *more: Any) -> Any:
         if hello.name in _ROLES:
-            hello, role, uid = replace(hello, name=""), _ROLES[hello.name], UID
+            uid = _STRANGER_UID if hello.name == AS_STRANGER else UID
+            hello, role = replace(hello, name=""), _ROLES[hello.name]
         return register(self, key, hello, role, uid, *more)
 
     with patch.object(Connections, "hello", hello):

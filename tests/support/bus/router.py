@@ -7,7 +7,7 @@ from typing import Any
 
 from covey import errors
 from covey.bus import codec
-from covey.bus.messages import SUBSCRIBE, Envelope, Hello, Kind, NodeInfo, Peer, Role, Subscribe
+from covey.bus.messages import SUBSCRIBE, Envelope, Hello, Kind, NodeInfo, Peer, Role, Subscribe, Subscribed, Tally
 from covey.bus.peers.endpoints import Output
 from covey.bus.server.routing.router import Router
 from msgspec import msgpack
@@ -71,3 +71,8 @@ def errors_in(output: Output) -> list[errors.CoveyError]:
     assert output.kind is Kind.ERROR
     envelope = envelope_of(output)
     return [codec.decode_error(item) for item in codec.split_items(bytes(output.body), envelope.count)]
+
+
+def confirmation_body(topic: str) -> bytes:
+    """Return the body with which another node confirms a subscription."""
+    return codec.encode(Subscribed(topic, tally=Tally(topic, 0, epoch=1, published=0, at=1)))

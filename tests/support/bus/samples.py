@@ -27,13 +27,15 @@ def node_row(number: int = 1, state: str = "online") -> dict[str, Any]:
 
 def party(name: str, pid: int, *services: str, role: str = "admin") -> ClientStatus:
     counts = dict.fromkeys(("waiting", "queue", "queue_bytes", "subscriptions", "events_dropped"), 0)
-    return ClientStatus(name=name, services=list(services), role=role, uid=0, pid=pid, **counts)
+    return ClientStatus(name=name, services=list(services), role=role, uid=0, pid=pid, unresponsive=False, **counts)
 
 
 def broker_status(number: int = 1, **fields: Any) -> dict[str, Any]:
-    """Return `bus.status` with only the fields that every release sends, and `fields`."""
-    lists = {name: [] for name in ("parties", "links", "callers", "sessions")}
-    counts = {"waiting": 0, "last_events": 0, "last_events_bytes": 0, "counters": {}, "losses": {}}
+    """Return `bus.status` with empty fields, except for `fields`."""
+    lists = {name: [] for name in ("parties", "pools", "links", "callers", "sessions")}
+    counts = {"counters": {}, "losses": {}} | dict.fromkeys(
+        ("plain_subscribers", "waiting", "last_events", "last_events_bytes"), 0
+    )
     status = BrokerStatus(node=node_info(number), security=Security("open"), **(lists | counts | fields))
     return msgspec.to_builtins(status)
 

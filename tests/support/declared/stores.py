@@ -96,7 +96,7 @@ class Site:
         return entries
 
     def run(self, method, **arguments):
-        """Confirm the removal of everything that is released, as an older client does, and return the result."""
+        """Confirm the removal of everything that is released, whatever the plan decides, and return the result."""
         rows = self.node.call("dcm", method, plan=True, **arguments)["node_changes"]
         released = [(row["class"], row["key"], row["nodes"][0]) for row in rows if row["action"] == "release"]
         result = self.node.call("dcm", method, undefine=released, **arguments)

@@ -16,7 +16,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 import covey
-from covey.components.interfaces.failover import VERSION, Definition, ResourceRef, Roster, State
+from covey.components.interfaces.failover import Definition, ResourceRef, Roster, State
 from covey.components.management.failover.component.running.agent import KEEP_SECONDS
 from covey.components.management.failover.component.running.machine import Decision, ServiceMachine
 from covey.components.management.failover.guard.replica import Replica
@@ -228,9 +228,7 @@ class Daemon:
                 self._token = None
         registry.leases[host.name] = now + MEMBER_LEASE_SECONDS
         statuses = {"db": host.guard.status} if host.guard else {}
-        self.reports.send(
-            now, Member(statuses, version=self._host.version, generation=self.view.generation if self.view else 0)
-        )
+        self.reports.send(now, Member(statuses, generation=self.view.generation if self.view else 0))
         member = self.reports.receive(now)
         if member is not None and member != registry.contents.members.get(host.name):
             registry.change(members=registry.contents.members | {host.name: member})
@@ -304,7 +302,7 @@ class Host:
     def __init__(self, name: str, world: World) -> None:
         self.name, self.world = name, world
         self.database = world.databases.instances[name]
-        self.connected, self.overstays, self.version = True, False, VERSION
+        self.connected, self.overstays = True, False
         self.boot = 0
         self.guard: Guard | None = None
         self.daemon: Daemon | None = Daemon(self)

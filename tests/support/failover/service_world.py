@@ -12,7 +12,7 @@ from __future__ import annotations
 from random import Random
 from typing import NamedTuple
 
-from covey.components.interfaces.failover import VERSION, Definition, ResourceRef, State
+from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.interfaces.label_states import LabelState
 from covey.components.management.failover.component.running.machine import Decision, ServiceMachine
 from covey.components.management.failover.guard.runner import Runner
@@ -173,7 +173,7 @@ class Host:
 
     def report(self) -> Member:
         status = replace(self.runner.status(self.world.now), disowns_lock=self.machine.is_lock_foreign)
-        return Member({"web": status}, version=self.world.version, definition_id=self.definition_id)
+        return Member({"web": status}, definition_id=self.definition_id)
 
     def read_registry(self) -> None:
         world = self.world
@@ -236,7 +236,6 @@ class World:
         self.definition = replace(WEB, failback=seed % 3 == 0, fence=("off",) * (seed % 4 == 1), failure_window=30)
         self.state, self.tokens = State(), 0
         self.faults = FAULTS + OPERATIONS if seed % 2 == 0 else FAULTS
-        self.version = 1
         self.journal: list[str] = []
         self.standby: frozenset[str] = frozenset()
         self.kills = self.fenced_after_failed_stop = 0
@@ -320,7 +319,6 @@ class World:
         self.definition = replace(self.definition, resources=resources)
 
     def select(self, selector: dict[str, str] | None) -> None:
-        self.version = VERSION
         self.definition = replace(self.definition, nodes=(NO_NODE,) if selector else WEB.nodes, selector=selector)
 
     def resume(self) -> None:

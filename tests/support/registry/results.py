@@ -18,5 +18,7 @@ def to_plain(result: Any) -> Any:
 
 
 def registry_status(**fields: Any) -> dict[str, Any]:
-    """Return a result of `registry.status` with the fields of every release. Keyword arguments replace fields."""
-    return registry_summary(closed_because=None, tolerates=0, epoch=1, damaged=[], repaired=[]) | fields
+    """Return a result of `registry.status` with the required fields. Keyword arguments replace fields."""
+    return (
+        registry_summary(engine="embedded", closed_because=None, tolerates=0, epoch=1, damaged=[], repaired=[]) | fields
+    )

@@ -257,7 +257,7 @@ def leader_commit_beyond_the_match() -> None:
     probe = sim.intercept(3, 2, peer_messages.AppendEntries, at=-1)
     sim.drop(3, 2)
     assert probe.message.leader_commit > common_index == probe.message.prev_log_index, probe
-    # Without its entries, the probe is the heartbeat that a leader of release 0.5.0 sends next.
+    # Without its entries, the probe is a heartbeat whose commit index lies beyond the match.
     sim.inject(probe._replace(message=replace(probe.message, entries=())))
     assert sim.commit_index(2) == common_index
     sim.heal_and_settle()

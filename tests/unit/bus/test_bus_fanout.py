@@ -14,6 +14,7 @@ from covey.bus.server.routing.router import Router
 from covey.bus.transport.flow_control import WINDOW_MESSAGES
 from msgspec import msgpack
 from support.bus.router import (
+    confirmation_body,
     control_messages,
     delivered_events,
     envelope_of,
@@ -243,7 +244,7 @@ def link_messages(outputs: list[Output]) -> list[tuple[object, str, object]]:
 
 
 def confirm(router: Router, topic: str = "app.a") -> list[Output]:
-    return router.from_link(2, Envelope(Kind.CONTROL, topic=SUBSCRIBED), msgpack.encode(Subscribe(topic)), 0.0)
+    return router.from_link(2, Envelope(Kind.CONTROL, topic=SUBSCRIBED), confirmation_body(topic), 0.0)
 
 
 def test_one_remote_subscription_serves_all_local_subscribers(router: Router) -> None:

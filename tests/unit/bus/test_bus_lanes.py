@@ -5,11 +5,20 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-from covey.bus.messages import Envelope, Kind, Peer, Subscribe
+from covey.bus.messages import Envelope, Kind, Peer
 from covey.bus.peers.endpoints import Lane, Output, node_of
 from covey.bus.server.routing.router import Router
 from covey.errors import Unreachable
-from support.bus.router import LOCAL_NODE, envelope_of, errors_in, make_router, reply, request, subscribe_message
+from support.bus.router import (
+    LOCAL_NODE,
+    confirmation_body,
+    envelope_of,
+    errors_in,
+    make_router,
+    reply,
+    request,
+    subscribe_message,
+)
 
 FIRST, SECOND = "127.1.0.2:7400", "127.2.0.2:7400"
 
@@ -76,9 +85,7 @@ def test_events_follow_their_service_to_another_link() -> None:
     assert router.subscriptions.required_links() == set()
     router.from_client("a", *subscribe_message("registry.*", 2), 0.0)
     assert link_messages(router.subscriptions.link_up(2)) == [(2, "subscribe")]
-    router.from_link(
-        2, Envelope(Kind.CONTROL, topic="subscribed"), msgspec.msgpack.encode(Subscribe("registry.*")), 0.0
-    )
+    router.from_link(2, Envelope(Kind.CONTROL, topic="subscribed"), confirmation_body("registry.*"), 0.0)
     assert link_messages(router.configure(LOCAL_NODE, peer(registry=(SECOND,)))) == [(2, "unsubscribe")], (
         "the lane is not up yet"
     )

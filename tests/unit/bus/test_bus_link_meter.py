@@ -78,7 +78,7 @@ def test_a_busy_loopback_link_has_figures_but_no_fault() -> None:
     assert (load.queue_seconds, load.congested, load.lossy) == (20, False, False)
 
 
-def test_the_queue_for_an_older_release_is_unknown() -> None:
+def test_the_queue_of_an_unpaced_session_is_unknown() -> None:
     link = Link()
     link.session.is_paced = False
     load = link.run(5, packets=100)

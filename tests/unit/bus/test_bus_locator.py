@@ -12,7 +12,7 @@ from support.bus.router import envelope_of, errors_in, make_router, reply, reque
 
 
 def respond(router: Router, probe: Output, *services: str, now: float = 0.0) -> list[Output]:
-    status = codec.encode({"parties": [{"services": services}]})
+    status = codec.encode({"parties": [{"services": services, "unresponsive": False}], "pools": []})
     outputs = router.from_link(
         probe.connection.key, reply(envelope_of(probe).source, *envelope_of(probe).ids), status, now
     )

@@ -17,7 +17,7 @@ CALLER = "client-1@1"
 
 
 def add_worker(router: Router, key: str, options: WorkerOptions | None) -> None:
-    """Without options, the worker is one of a release that has none."""
+    """Without options, the worker is a client that states none."""
     hello = Hello(services=("jobs",), shared=("jobs",), workers={"jobs": options} if options else msgspec.UNSET)
     router.connections.hello(key, hello, Role.ADMIN, 0, 200)
 
@@ -37,7 +37,7 @@ def routes(outputs: list[Output]) -> list[tuple[object, str, int]]:
 def report(router: Router, probes: list[Output], capacity: int) -> list[Output]:
     """Answer the probes among the outputs. Each node has balanced workers."""
     pool = {"service": "jobs", "balanced": True, "capacity": capacity}
-    status = codec.encode({"parties": [{"services": ["jobs"]}], "pools": [pool]})
+    status = codec.encode({"parties": [{"services": ["jobs"], "unresponsive": False}], "pools": [pool]})
     outputs = []
     for probe in probes:
         if (envelope := envelope_of(probe)).topic == "bus.status":
@@ -153,19 +153,6 @@ def test_requests_wait_at_their_own_node_for_the_first_free_slot(balancing: Rout
     assert routes(balancing.from_link(3, reply(CALLER, 2), b"\xc0", 0.0)) == [(3, "jobs@any", 3)]
 
 
-def test_a_request_that_every_older_node_declines_joins_the_queue_of_one(balancing: Router) -> None:
-    assert routes(decline(balancing, 2, 1, busy=True)) == [(3, "jobs@any", 1)]
-    assert routes(decline(balancing, 3, 1, busy=True)) == [(2, "jobs@2", 1)]
-
-
-def test_a_request_that_has_waited_long_joins_the_queue_of_a_busy_older_node(balancing: Router) -> None:
-    call(balancing, 2)
-    assert decline(balancing, 3, 2, busy=True) == []
-    now = pools.PATIENCE_SECONDS + 0.1
-    assert routes(balancing.sweep(now)) == [(3, "jobs@any", 2)]
-    assert routes(decline(balancing, 3, 2, now, busy=True)) == [(3, "jobs@3", 2)]
-
-
 def slot_message(topic: str) -> Envelope:
     return Envelope(Kind.CONTROL, destination="jobs", topic=topic)
 
@@ -191,19 +178,19 @@ def offer(router: Router, number: int) -> list[Output]:
     return router.from_inbound_peer("p", envelope, b"\x80", 0.0)
 
 
-def decline_peer(router: Router, accepts: tuple[str, ...]) -> list[Output]:
+def decline_peer(router: Router) -> list[Output]:
     """Decline a peer's offer while local calls wait, and return the outputs once two of those have finished."""
     add_worker(router, "w", WorkerOptions(1, balanced=True))
-    router.connections.add_inbound_peer("p", NodeInfo(2), accepts)
+    router.connections.add_inbound_peer("p", NodeInfo(2), (INVITE,))
     for number in (1, 2, 3):
         call(router, number, destination="jobs")
-    assert errors_in(offer(router, 1)[0])[0].details == {"busy": True, "invites": bool(accepts)}
+    assert errors_in(offer(router, 1)[0])[0].details == {"busy": True, "invites": True}
     assert routes(router.from_client("w", reply(CALLER, 1), b"\xc0", 0.0)) == [("w", "jobs", 2)]
     return router.from_client("w", reply(CALLER, 2), b"\xc0", 0.0)
 
 
 def test_a_declined_peer_takes_turns_with_the_local_queue(router: Router) -> None:
-    outputs = decline_peer(router, (INVITE,))
+    outputs = decline_peer(router)
     assert (control_messages(outputs), routes(outputs)) == ([("p", INVITE)], [])
     assert [output.connection.key for output in offer(router, 1)] == ["w"]
     assert routes(router.from_client("w", reply("far@2", 1), b"\xc0", 0.0)) == [("w", "jobs", 3)]
@@ -211,7 +198,7 @@ def test_a_declined_peer_takes_turns_with_the_local_queue(router: Router) -> Non
 
 @pytest.mark.parametrize("responds", [True, False])
 def test_a_reserved_slot_is_released_if_the_peer_passes_or_is_silent(router: Router, responds: bool) -> None:
-    decline_peer(router, (INVITE,))
+    decline_peer(router)
     outputs = router.from_inbound_peer("p", slot_message(PASS), b"", 0.0) if responds else router.sweep(1.0)
     assert routes(outputs) == [("w", "jobs", 3)]
 
@@ -230,11 +217,6 @@ def test_a_draining_worker_awaits_a_caller_until_it_passes_or_is_silent(router: 
         router.sweep(pools.DRAIN_RESERVATION_SECONDS)
     router.connections.hello("w", Hello(draining=("jobs",)), Role.ADMIN, 0, 200)
     assert router.exchange.pools.awaited_services(router.clients["w"]) == ()
-
-
-def test_an_older_peer_is_not_invited(router: Router) -> None:
-    outputs = decline_peer(router, ())
-    assert (control_messages(outputs), routes(outputs)) == ([], [("w", "jobs", 3)])
 
 
 def test_a_ping_that_a_draining_node_rejects_leaves_the_waiting_requests_for_it(balancing: Router) -> None:

@@ -27,7 +27,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from msgspec import msgpack, structs
-from support.bus.router import LOCAL_NODE, PEERS, envelope_of
+from support.bus.router import LOCAL_NODE, PEERS, confirmation_body, envelope_of
 
 pytestmark = pytest.mark.slow
 
@@ -166,7 +166,7 @@ class RouterModel(RuleBasedStateMachine):
     @rule(topic=st.sampled_from(["app.a", "app.*"]))
     def confirmed(self, topic: str) -> None:
         envelope = Envelope(Kind.CONTROL, topic=SUBSCRIBED)
-        self.run(self.router.from_link(2, envelope, msgpack.encode(Subscribe(topic)), 0.0))
+        self.run(self.router.from_link(2, envelope, confirmation_body(topic), 0.0))
 
     @rule(key=CLIENTS, messages=st.integers(1, 9000))
     def does_not_read(self, key: str, messages: int) -> None:

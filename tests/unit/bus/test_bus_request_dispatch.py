@@ -34,13 +34,13 @@ class Store:
         self.gate = asyncio.Event()
         self.futures: dict[str, asyncio.Future[Any]] = {}
 
-    @verb()
+    @verb(Role.LOOK)
     def put(self, *, key: str, value: int = 0) -> str:
         """Run at once."""
         self.seen.append((key, value))
         return f"{key}={value}"
 
-    @verb()
+    @verb(Role.LOOK)
     async def wait(self, request: Request, *, key: str) -> str:
         """Wait for the gate."""
         try:
@@ -49,7 +49,7 @@ class Store:
             self.seen.append((key, request.cause, current_cause.get()))
         return key
 
-    @verb()
+    @verb(Role.LOOK)
     def later(self, *, key: str) -> asyncio.Future[Any]:
         """Return a future that the test completes. The one for the key `now` is already done."""
         self.seen.append((key, current_cause.get()))
@@ -58,12 +58,12 @@ class Store:
             future.set_result(key)
         return future
 
-    @verb()
+    @verb(Role.LOOK)
     def chosen(self, *, key: str) -> Any:
         """Return a coroutine from a plain function."""
         return self.wait(Request("", 0, Role.LOOK), key=key)
 
-    @verb()
+    @verb(Role.LOOK)
     def who(self, request: Request) -> list[Any]:
         """Return the caller's identity."""
         return [request.source, request.role.name, request.cause, request.request_id, request.uid]
@@ -72,7 +72,7 @@ class Store:
     def secret(self) -> None:
         """Require the component role."""
 
-    @verb()
+    @verb(Role.LOOK)
     def fail(self, *, how: str) -> Any:
         """Fail in one of many ways."""
         if how == "covey":
@@ -83,12 +83,12 @@ class Store:
             return object()
         return bytes(codec.MAX_BODY_BYTES + 1)
 
-    @verb()
+    @verb(Role.LOOK)
     async def cancelled(self) -> None:
         """Raise CancelledError without having been cancelled."""
         raise asyncio.CancelledError
 
-    @verb(together=Note)
+    @verb(Role.LOOK, together=Note)
     def note(self, requests: Requests[Note]) -> Any:
         """Handle a whole batch. The last note selects how it is answered."""
         texts = [note.text for note in requests.arguments]
@@ -108,7 +108,7 @@ class Store:
         await self.gate.wait()
         return responses
 
-    @verb()
+    @verb(Role.LOOK)
     def any(self, **fields: Any) -> dict[str, Any]:
         """Take anything."""
         return fields
@@ -421,7 +421,7 @@ async def test_each_request_starts_from_the_context_of_its_service(server: Serve
     async def awaited() -> str:
         return plain()
 
-    @verb(together=Note)
+    @verb(Role.LOOK, together=Note)
     def batch(requests: Requests[Note]) -> list[str]:
         return [plain()]
 

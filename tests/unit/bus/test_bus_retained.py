@@ -216,7 +216,7 @@ def test_the_journal_of_a_replaced_snapshot_is_ignored(journalled, tmp_path: Pat
     stale = (tmp_path / "last.journal").read_bytes()
     publish(retained, "a@1", 4)
     files.save()
-    files.close()
+    RetainedFiles(tmp_path, retained).save()  # The first write of a new broker is a snapshot.
     (tmp_path / "last.journal").write_bytes(stale)
     assert sequences(load(tmp_path)) == {"app.x": 4}
 

@@ -97,7 +97,7 @@ def test_events_keep_their_headers_also_when_compressed_for_a_peer(router: Route
 
 def test_a_retained_batch_keeps_its_last_headers_across_a_restart(router: Router, tmp_path: Path) -> None:
     router.from_client("a", event("app.x", count=3, headers=(A, A, B)), THREE_ITEMS, 0.0)
-    RetainedFiles(tmp_path, router.fanout.retained).close()
+    RetainedFiles(tmp_path, router.fanout.retained).save()
     restarted = make_router()
     RetainedFiles(tmp_path, restarted.fanout.retained).load()
     for broker in (router, restarted):

@@ -221,18 +221,6 @@ async def test_a_loss_that_both_a_tally_and_a_sequence_number_reveal_counts_once
     assert (events.missed, events.missed_is_exact) == (5, True)
 
 
-async def test_with_an_older_broker_gaps_and_outages_are_reported_as_an_estimate(broker: FakeBroker) -> None:
-    events, sibling = broker.subscriptions.add("app.x"), broker.subscriptions.add("app.x")
-    for _ in (events, sibling):
-        broker.subscriptions.handle_confirmation(Subscribed("app.x"))
-    broker.publish("app.x", 1, "a")
-    assert (events.missed, events.missed_is_exact) == (0, False)
-    broker.subscriptions.handle_confirmation(Subscribed("app.x"))
-    assert events.missed == 1
-    broker.publish("app.x", 5, "b", welcome=True)
-    assert events.missed == 3
-
-
 async def test_each_event_has_its_trace_id(broker: FakeBroker) -> None:
     events = broker.open("app.x")
     items = [codec.encode_item(body) for body in "ab"]

@@ -10,7 +10,7 @@ from covey.bus import codec
 from covey.bus.capture import tap
 from covey.bus.capture.record import CapturedMessage, TapCounters
 from covey.bus.capture.tap import TapOptions, Taps
-from covey.bus.messages import Envelope, Kind, Role
+from covey.bus.messages import Envelope, Kind
 from covey.bus.transport.compression import compress
 from hypothesis import given
 from hypothesis import strategies as st
@@ -110,11 +110,7 @@ def test_an_invalid_filter_is_refused(filter: str) -> None:
 
 def test_the_number_of_taps_is_bounded() -> None:
     taps = Taps()
-    for _ in range(tap.MAX_TAPS_FOR_READ_ONLY):
-        taps.attach(TapOptions(), 0.0, role=Role.LOOK)
-    with pytest.raises(errors.Overloaded):
-        taps.attach(TapOptions(), 0.0, role=Role.LOOK)
-    for _ in range(tap.MAX_TAPS - tap.MAX_TAPS_FOR_READ_ONLY):
+    for _ in range(tap.MAX_TAPS):
         taps.attach(TapOptions(), 0.0)
     with pytest.raises(errors.Overloaded):
         taps.attach(TapOptions(), 0.0)

@@ -24,7 +24,7 @@ class Node:
         self.router = make_router()
         self.now = 0.0
         self.hung: set[str] = set()
-        self.statuses: dict[int, dict[str, Any]] = {2: {"parties": []}, 3: {"parties": []}}
+        self.statuses: dict[int, dict[str, Any]] = {node: {"parties": [], "pools": []} for node in (2, 3)}
         self._ids = itertools.count(1)
 
     def add_worker(self, key: str, accepts: tuple[str, ...] = (BACKLOG,), shared: bool = True, **options: Any) -> None:

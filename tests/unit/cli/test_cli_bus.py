@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.counters import LinkLoad, LinkStatus, SessionStatus
-from covey.errors import NoService, NoVerb
+from covey.errors import NoService, Timeout
 from support.bus.samples import NAMES, broker_status, congested_link, node_row, party
 from support.nodes.output_schema import check
 
@@ -49,7 +49,7 @@ def test_status_shows_clients_links_and_counters(covey: Any, cluster: Any) -> No
     for expected in (
         "pending requests 0",
         "number 1",
-        "dcm dcm admin 0 7 0 0 0 0 0",
+        "dcm dcm admin 0 7 0 0 0 0 0 no",
         "inbound peers n3, n2, #9",
         "n3 a:1 yes 1 0 0 0 0 0 0 500.00 -",
         "n2 no 0 0 0 0 0 0 0 0.00 -",
@@ -66,7 +66,7 @@ def test_status_shows_clients_links_and_counters(covey: Any, cluster: Any) -> No
     ("from_sender", "expected"),
     [
         ([congested_link(2, 1)], "n3 > n1 bus congested 80.0 1.0% 8 Mbit/s 1500 camera.frame events 97%"),
-        (NoVerb("an older release"), "n3 > n1 bus unknown unknown unknown 4 kbit/s unknown -"),
+        (Timeout("no response"), "n3 > n1 bus unknown unknown unknown 4 kbit/s unknown -"),
     ],
 )
 def test_status_asks_the_sender_of_an_incoming_link(covey: Any, cluster: Any, from_sender: Any, expected: str) -> None:

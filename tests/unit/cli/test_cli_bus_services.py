@@ -1,4 +1,4 @@
-"""`covey bus services` and `covey tap hist` combine the brokers of a cluster, also old, restarted or silent ones."""
+"""`covey bus services` and `covey tap hist` combine the brokers of a cluster, also restarted or silent ones."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from covey.bus.server.interface import PoolStatus
 from covey.cli.tap.sources import brokers
-from covey.errors import BadArguments, Unreachable
+from covey.errors import Unreachable
 from support.bus.samples import broker_status, node_row, party
 from support.nodes.output_schema import check
 
@@ -17,7 +17,7 @@ Scripts = dict[int, list[Any]]
 
 
 def histogram(count: int, errors: int = 0, step: int = 40) -> dict[str, Any]:
-    return {"errors": errors, "unanswered": 0, "steps": [(step, count)]}
+    return {"errors": errors, "unanswered": 0, "steps": [(step, count)], "recent_steps": [(step, count)]}
 
 
 @pytest.fixture
@@ -62,10 +62,10 @@ def test_services_have_the_figures_of_all_nodes_even_if_a_broker_restarts(covey:
     assert registry["builtin"] and registry["requests"] == 6 and registry["p99_ms"] < 1
 
 
-def test_recent_latency_ignores_earlier_calls_also_on_an_older_broker(covey: Any, readings: Scripts) -> None:
+def test_recent_latency_ignores_earlier_calls(covey: Any, readings: Scripts) -> None:
     slowed = histogram(0) | {"steps": [(40, 10_000), (270, 20)]}
     readings[1] = [{"shop.buy": slowed | {"recent_steps": [(270, 20)]}}] * 2
-    readings[2] = [{"shop.buy": histogram(10_000)}, {"shop.buy": slowed}]
+    readings[2] = list(readings[1])
     shop = run(covey, "bus", "services", "--for", "1ms")["data"][0]
     assert shop["p99_ms"] < 1
     assert [round(row["recent_p99_ms"] / 1000) for row in (shop, *shop["nodes"])] == [1, 1, 1]
@@ -81,12 +81,6 @@ def test_a_silent_node_is_left_out_with_a_warning(covey: Any, readings: Scripts)
     result = run(covey, "bus", "services", "--for", "1ms")
     assert [node["node"] for node in result["data"][0]["nodes"]] == [1]
     assert result["warnings"] == ["node n3 is left out: no link"]
-
-
-def test_an_older_broker_is_included_with_a_warning(covey: Any, readings: Scripts) -> None:
-    readings |= {1: [{"shop.buy": histogram(1)}], 2: [BadArguments("side"), {"shop.buy": histogram(2)}]}
-    result = run(covey, "tap", "hist", "--node", "all")
-    assert result["data"][0]["count"] == 3 and "count twice" in result["warnings"][0]
 
 
 @pytest.mark.parametrize(("words", "count"), [([], 1), (["--long-polls"], 3)])

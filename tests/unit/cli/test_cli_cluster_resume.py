@@ -32,8 +32,8 @@ def test_the_confirmed_plan_is_sent_with_the_commit(covey, bus, questions):
     assert "Service nginx" in result.stdout
     assert questions == ["Resume the cluster?"]
     assert [call[-1] for call in bus.calls if call[1] == "cluster_resume"] == [
-        {"plan": True, "confirmed": None},
-        {"plan": False, "confirmed": "shown"},
+        {"plan": True, "confirmed": None, "if_reversible": False},
+        {"plan": False, "confirmed": "shown", "if_reversible": False},
     ]
 
 

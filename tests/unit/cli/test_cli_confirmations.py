@@ -7,10 +7,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from covey.errors import BadArguments
 
 DELETION = {"section": "failover", "name": "web", "action": "delete"}
-ADDED_MEANWHILE = DELETION | {"name": "db"}
 STOP = {"service": "web", "node": "n1", "action": "stop", "certain": True}
 
 
@@ -56,31 +54,11 @@ def test_an_apply_that_interrupts_nothing_is_planned_once(covey: Any, bus: Any, 
     assert len(applies(bus)) == 1
 
 
-def test_a_script_is_warned_of_an_interruption_and_sends_no_conditions(covey: Any, bus: Any, file: str) -> None:
+def test_a_script_is_warned_of_an_interruption_and_is_not_asked(covey: Any, bus: Any, file: str) -> None:
     bus.responses["dcm", "cluster_apply"] = stopping
     outcome = covey("cluster", "apply", file)
     assert (outcome.exit_code, outcome.stderr) == (0, "warning: web on n1 will stop\n")
-    assert [sorted(arguments) for arguments in applies(bus)] == [["file", "plan", "prune", "text"]]
-
-
-@pytest.mark.usefixtures("terminal")
-@pytest.mark.parametrize(("added", "code"), [([], 0), ([ADDED_MEANWHILE], 3)])
-def test_the_plan_of_an_older_daemon_is_compared_after_the_answer(
-    covey: Any, bus: Any, file: str, added: list[Any], code: int
-) -> None:
-    plans, applied = iter([[DELETION], [DELETION, *added]]), []
-
-    def apply(text: str, file: str, plan: bool, prune: bool, **unknown: Any) -> Any:
-        if unknown:
-            return BadArguments("unknown argument")
-        if not plan:
-            applied.append(text)
-        return result(plan, *(next(plans) if plan else [DELETION]))
-
-    bus.responses["dcm", "cluster_apply"] = apply
-    assert covey("cluster", "apply", file, "--prune", input="y\n").exit_code == code
-    assert bool(applied) == (code == 0)
-    assert "without --if-version" in covey("cluster", "apply", file, "--if-version", "3").stderr
+    assert [arguments["ask"] for arguments in applies(bus)] == [[]]
 
 
 @pytest.mark.usefixtures("terminal")

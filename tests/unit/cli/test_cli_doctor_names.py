@@ -8,7 +8,7 @@ import pytest
     [
         ({"message": "a file is torn", "node_name": "db"}, "db: a file is torn"),
         ({"message": "db is offline", "node_name": "db"}, "db is offline"),
-        ({"message": "a file is torn"}, "node 3: a file is torn"),  # An older release sends no name.
+        ({"message": "a file is torn"}, "node 3: a file is torn"),
     ],
 )
 def test_a_finding_names_its_node(fields, line, covey, bus):

@@ -31,6 +31,8 @@ def parse(line: str) -> tuple[str, dict[str, Any]]:
         "kubectl exec pod -- ls -l",
         "grep -e x -- -file",
         "cat -",
+        "./backup --no-wait",
+        "pg_dump -- -h HOST",
     ],
 )
 @pytest.mark.parametrize("before", ["job", "job --", "-- job"])
@@ -44,23 +46,3 @@ def test_words_after_the_command_are_the_commands(before: str, words: str, capsy
 )
 def test_options_may_come_before_or_after_the_name(before: str) -> None:
     assert parse(f"{before} echo -n") == ("echo -n", {"ttl": 30.0, "no_wait": True})
-
-
-@pytest.mark.parametrize(
-    ("line", "words", "parameters"),
-    [
-        ("job ./backup --no-wait", "./backup", {"no_wait": True}),
-        ("job ./backup all --ttl=30s --grace 1s", "./backup all", {"ttl": 30.0, "grace": 1.0}),
-        ("job pg_dump -- -h HOST", "pg_dump -h HOST", {}),
-        ("job pg_dump --no-wait -- -h HOST", "pg_dump -h HOST", {"no_wait": True}),
-    ],
-)
-def test_released_lines_keep_their_meaning_with_a_warning(
-    line: str, words: str, parameters: dict[str, Any], capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert parse(line) == (words, parameters)
-    assert capsys.readouterr().err.count("warning: covey took words after the command") == 1
-
-
-def test_a_separator_gives_the_command_options_that_are_named_like_coveys() -> None:
-    assert parse("job -- ./backup --no-wait") == ("./backup --no-wait", {})

@@ -209,13 +209,12 @@ def test_the_fullest_queues_are_exported(node: Any, covey: Any, monkeypatch: pyt
     assert samples["covey_queues_omitted",] == 1 and ("covey_queue_workers", "idle") not in samples
 
 
-def test_a_queues_totals_are_exported_unless_its_dispatcher_is_older(node: Any, covey: Any) -> None:
+def test_a_queues_totals_are_exported(node: Any, covey: Any) -> None:
     counted = queue_stats("mail", completed_total=9, failed_total=2)
-    node.responses["covey-queue", "stats"] = stats(counted, queue_stats("older"))
+    node.responses["covey-queue", "stats"] = stats(counted)
     samples = parse_samples(covey("metrics", "--once").stdout)
     assert samples["covey_queue_jobs_completed_total", "mail"] == 9
     assert samples["covey_queue_jobs_failed_total", "mail"] == 2
-    assert ("covey_queue_jobs_failed_total", "older") not in samples
 
 
 @pytest.mark.parametrize(("stored", "failed"), [([], set()), (["/queues/a"], {"queues"})])

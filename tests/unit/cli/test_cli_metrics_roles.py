@@ -24,7 +24,6 @@ CASES = {
     "primary": (listing("primary", serves=True), Role("primary", True)),
     "commits wait": (listing("primary", serves=False), Role("primary", False)),
     "commits may wait": (listing("primary", serves=None), Role("primary", False)),
-    "older daemon": (listing("primary"), Role("primary", False)),
     "streaming replica": (listing("replica", serves=True), Role("replica", True)),
     "detached replica": (listing("replica", serves=False), Role("replica", False)),
     "stopped": (listing("stopped", serves=False), Role("stopped", False)),

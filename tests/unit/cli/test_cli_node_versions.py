@@ -2,7 +2,7 @@
 
 import json
 
-from covey.errors import NoVerb, Timeout
+from covey.errors import Timeout
 from support.status import cluster_status, node_status
 
 
@@ -15,11 +15,11 @@ def list_nodes(covey, bus, responses, states):
 
 
 def test_mixed_versions_are_shown_with_a_warning(covey, bus):
-    versions, warnings = list_nodes(covey, bus, {1: "0.3.0", 2: NoVerb("no method version")}, ["online", "online"])
-    assert versions == ["0.3.0", "before 0.3.0"]
-    assert warnings == ["the nodes run different versions of covey: 0.3.0, before 0.3.0"]
+    versions, warnings = list_nodes(covey, bus, {1: "0.9.0", 2: "0.10.0"}, ["online", "online"])
+    assert versions == ["0.9.0", "0.10.0"]
+    assert warnings == ["the nodes run different versions of covey: 0.10.0, 0.9.0"]
 
 
 def test_the_version_of_a_silent_or_offline_node_is_unknown(covey, bus):
-    result = list_nodes(covey, bus, {1: "0.3.0", 2: Timeout("no response")}, ["online", "online", "offline"])
-    assert result == (["0.3.0", None, None], [])
+    result = list_nodes(covey, bus, {1: "0.9.0", 2: Timeout("no response")}, ["online", "online", "offline"])
+    assert result == (["0.9.0", None, None], [])

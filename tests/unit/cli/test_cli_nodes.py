@@ -71,7 +71,7 @@ def test_define_with_wait_checks_that_the_node_is_online(covey, nodes) -> None:
     assert result.exit_code == 0, result.stdout
     assert json.loads(result.stdout)["data"] == {**node_definition(3), "labels": {}}
     arguments = {"address": "127.1.0.3:7400", "name": None, "number": 3, "id": None, "token": None}
-    assert nodes.calls[0] == ("dcm", "node_define", arguments)
+    assert nodes.calls[0] == ("dcm", "node_define", arguments | {"if_absent": False, "replace": True})
     # The last call checks that the node is online.
     assert [verb for _, verb, _ in nodes.calls] == ["node_define", "cluster_places", "node_show"]
 
@@ -175,7 +175,7 @@ def test_modify_sends_changes_and_prints_the_definition(covey, nodes) -> None:
     result = covey("node", "modify", "2", "--name", "web", "--address", "127.1.0.2/16", "--port", "7402")
     fields = {"number": "2", "name": "web", "id": "id-2", "addresses": "127.1.0.2/16", "port": "7402"}
     assert dict(map(str.split, result.stdout.splitlines())) == fields
-    arguments = {"number": 2, "name": "web", "addresses": ["127.1.0.2/16"], "port": 7402}
+    arguments = {"number": 2, "name": "web", "addresses": ["127.1.0.2/16"], "port": 7402, "force": False}
     assert nodes.calls[-1] == ("dcm", "node_modify", arguments)
 
 

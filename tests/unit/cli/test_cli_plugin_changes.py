@@ -30,7 +30,7 @@ def test_reload_names_the_services_that_keep_a_setting_or_a_controller(covey, bu
     assert covey("reload").stdout.count("on restart of the service db") == 2
 
 
-def test_reload_adds_no_fields_to_the_result_of_an_older_node(covey, bus) -> None:
+def test_reload_adds_no_fields_if_no_service_needs_a_restart(covey, bus) -> None:
     bus.responses["dcm", "reload"] = RELOAD | {"warnings": []}
     bus.responses["failover", "dependents"] = []
     assert json.loads(covey("reload", "-o", "json").stdout)["data"] == RELOAD

@@ -53,7 +53,6 @@ def covey_commands():
         click.Command("wrap", passing, callback=report, params=[click.Argument(["words"], nargs=-1)]),
         click.Command("hang", callback=lambda: asyncio.run(hang()), hidden=True),
         click.Command("node", help="Cannot replace a built-in command."),
-        click.Command("queue", help="Replaces a built-in command."),
     ]
 """
 
@@ -131,9 +130,9 @@ def test_the_timeout_interrupts_the_command(covey: Any) -> None:
 
 def test_help_and_completion_list_the_commands_that_can_run(covey: Any) -> None:
     built_in, _, added = covey("--help").stdout.partition("From plugins:\n")
-    assert [row.split()[0] for row in added.splitlines()] == ["lamps", "guess", "where", "own", "wrap", "queue"]
+    assert [row.split()[0] for row in added.splitlines()] == ["lamps", "guess", "where", "own", "wrap"]
     assert "Manage lamps.\n" in added
-    assert "\n  node " in built_in and "\n  queue " not in built_in
+    assert "\n  node " in built_in
     assert complete(covey, "covey la") == ["lab", "lamps"]
     assert complete(covey, "covey lamps on --st") == ["--state"]
 

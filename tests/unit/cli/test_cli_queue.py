@@ -13,7 +13,7 @@ from covey.cli.queue import calls, commands
 from covey.cli.root import root
 from covey.cli.web.queries import prepare
 from covey.components.interfaces.queue import PREFIX, SERVICE, STATES
-from covey.errors import BadArguments, ConnectionLost, NoQuorum, NoService, QueuesDown, Timeout
+from covey.errors import ConnectionLost, NoQuorum, NoService, QueuesDown, Timeout
 from support.nodes.output_schema import check
 from support.queue_samples import failed_job, queue_stats, stats
 from support.status import registry_keys
@@ -89,8 +89,6 @@ def test_failing_jobs_are_counted_listed_and_retried(bus: Any, covey: Any) -> No
     covey("queue", "retry", "mail", "--failing")
     assert [(call["state"], call["failing"]) for call in sent(bus, "jobs")] == [(None, True), ("delayed", True)]
     assert sent(bus, "retry")[0]["failing"]
-    bus.responses[SERVICE, "jobs"] = Mock(side_effect=BadArguments("unknown argument"))
-    assert "--failing needs this node and" in covey("queue", "retry", "mail", "--failing").stderr
 
 
 def test_ls_names_the_worker_of_a_running_job(bus: Any, covey: Any) -> None:
@@ -99,11 +97,10 @@ def test_ls_names_the_worker_of_a_running_job(bus: Any, covey: Any) -> None:
     assert "n1:42:ab" in covey("queue", "ls", "mail").stdout
 
 
-def test_ls_sends_newest_first_only_on_request_and_explains_an_older_node(bus: Any, covey: Any) -> None:
+def test_ls_lists_the_newest_jobs_first_only_on_request(bus: Any, covey: Any) -> None:
     covey("queue", "ls", "mail")
-    bus.responses[SERVICE, "jobs"] = BadArguments("unknown argument")
-    assert "upgraded" in covey("queue", "ls", "mail", "--newest").stderr
-    assert ["newest_first" in arguments for arguments in sent(bus, "jobs")] == [False, True]
+    covey("queue", "ls", "mail", "--newest")
+    assert [arguments["newest_first"] for arguments in sent(bus, "jobs")] == [False, True]
 
 
 def test_every_state_has_a_flag() -> None:
@@ -242,7 +239,7 @@ def test_completion_offers_queues_and_ids_that_need_no_quotes(
     assert covey(env=variables).stdout.split() == [f"plain,{word}" for word in words.split()]
 
 
-def test_a_plugins_command_has_precedence_except_in_the_web_api(covey: Any, monkeypatch: Any) -> None:
+def test_a_plugins_command_does_not_replace_the_built_in_one(covey: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(root, "_plugins", {"queue": click.Command("queue", callback=lambda: 42)})
-    assert covey("queue").exit_code == 42
+    assert "retry" in covey("queue", "--help").stdout
     assert prepare(root, "queue/ls", {}).work is calls.list_queues

@@ -67,7 +67,7 @@ def test_put_takes_text_unless_json(words: list[str], value: Any, covey, bus) ->
     bus.responses["registry", "put"] = {"revision": 4, "succeeded": True}
     result = covey("registry", "put", "/app/a", *words, "--if-revision", "3")
     assert (result.exit_code, result.stdout) == (0, "revision 4\n")
-    assert bus.calls[-1][2] == {"key": "/app/a", "value": value, "if_revision": 3}
+    assert bus.calls[-1][2] == {"key": "/app/a", "value": value, "if_revision": 3, "ttl": None, "lease": None}
 
 
 def test_put_takes_standard_input_for_a_dash(covey, bus) -> None:
@@ -187,13 +187,12 @@ def direct_link(number: int, up: bool) -> dict[str, Any]:
 
 
 def test_registry_status_names_the_nodes(covey, bus) -> None:
-    servers = [server_status(1, name="a", outdated=True), server_status(2, "primary", name="c", disk_full="no space")]
+    servers = [server_status(1, name="a"), server_status(2, "primary", name="c", disk_full="no space")]
     links = [direct_link(1, True)]
     bus.responses["registry", "status"] = registry_status(primary=2, servers=servers, direct=links)
     lines = [" ".join(line.split()) for line in covey("registry", "status").stdout.splitlines()]
     assert {"primary c", "direct links to a", "a follower - -", "c primary - -"} <= set(lines)
     assert "disk full: node c cannot write until space is freed: no space" in lines
-    assert "outdated: node a receives no data until it runs a release with leases" in lines
 
 
 @pytest.mark.parametrize(
@@ -209,14 +208,9 @@ def test_registry_status_names_the_nodes(covey, bus) -> None:
         (1, [DAMAGED, DAMAGED], "too many servers have failed (2 damaged); run `covey doctor`"),
     ],
 )
-def test_the_tolerance_of_an_older_node_accounts_for_failed_servers(tolerates, others, text, covey, bus) -> None:
+def test_the_tolerance_accounts_for_failed_servers(tolerates, others, text, covey, bus) -> None:
     bus.responses["registry", "status"] = registry_status(tolerates=tolerates, servers=[server_status(1), *others])
     assert f"tolerates    {text}\n" in covey("registry", "status").stdout
-
-
-def test_registry_status_shows_the_tolerance_that_the_daemon_reports(covey, bus) -> None:
-    bus.responses["registry", "status"] = registry_status(tolerates=2, tolerates_now=1)
-    assert "tolerates    1 server failure\n" in covey("registry", "status").stdout
 
 
 def test_registry_status_shows_tolerance_links_and_damage(covey, bus) -> None:
@@ -246,7 +240,6 @@ def test_registry_status_shows_tolerance_links_and_damage(covey, bus) -> None:
     [
         ({"enrolling": True, "reason": "db1 has not responded"}, True),
         ({"enrolling": False, "reason": "waiting for something else"}, False),
-        ({"reason": "waiting for db1"}, True),  # Earlier releases have no `enrolling`.
     ],
 )
 def test_cluster_status_shows_what_an_enrolling_node_waits_for(fields, shows_reason, covey, bus) -> None:

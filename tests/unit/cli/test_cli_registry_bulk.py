@@ -420,7 +420,7 @@ def test_backup_follows_redirects_to_the_primary(covey, bus, tmp_path, monkeypat
         NoService("no one"),
     ]
     failures += [NotPrimary("node 1 does not lead", primary=3)]
-    bus.responses["registry", "backup"] = lambda: failures.pop(0) if failures else response
+    bus.responses["registry", "backup"] = lambda **_: failures.pop(0) if failures else response
     assert covey("registry", "backup", str(tmp_path / "b")).exit_code == 0
     assert [options["node"] for options in bus.options[:5]] == [None, 2, None, None, 3]
     monkeypatch.setattr(recovery, "ELECTION_WAIT_SECONDS", 0.0)

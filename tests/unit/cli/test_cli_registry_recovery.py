@@ -113,7 +113,6 @@ def test_the_hold_is_part_of_the_restored_data(
     assert result.exit_code == 0, result.stderr
     assert "other nodes that stay defined: old2" in result.stdout
     assert ("warning: without --hold, declared resources" in result.stderr) != is_held
-    assert ("upgrade these nodes before they start: old2" in result.stderr) == is_held
     store = load_replica(tmp_path / "n" / CLUSTER, CLUSTER).store
     assert (store.get("/hold") is not None) == is_held
     assert ("--hold" in unpack_value(store.get("/history/head").value)["restore"]["command"]) == is_held

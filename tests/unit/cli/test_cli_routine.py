@@ -168,18 +168,11 @@ def test_top_hides_its_own_polling_on_a_terminal_only(terminal: None, polled_nod
     assert all(topic in text for topic in topics)
 
 
-@pytest.mark.parametrize(
-    ("fields", "text"),
-    [
-        ({"periods": {"users": 3600, "routine": 360, "routine_faults": 900}}, "1h of users' .* 6m of routine .* 15m"),
-        ({}, "6m of users' .* 6m of routine .* 6m"),
-    ],
-    ids=["current", "0.6.0"],
-)
-def test_last_says_what_period_it_has_of_each_kind(covey: Any, bus: Any, fields: dict[str, Any], text: str) -> None:
+def test_last_says_what_period_it_has_of_each_kind(covey: Any, bus: Any) -> None:
     tap = FakeTap(OTHERS).put_on(bus)
-    bus.responses["bus", "tap_attach"] = tap.attach() | {"reach": 360, **fields}
-    assert re.search(text, covey("tap", "--last", "1h").stderr)
+    periods = {"users": 3600, "routine": 360, "routine_faults": 900}
+    bus.responses["bus", "tap_attach"] = tap.attach() | {"reach": 360, "periods": periods}
+    assert re.search("1h of users' .* 6m of routine .* 15m", covey("tap", "--last", "1h").stderr)
 
 
 @pytest.mark.parametrize(("last", "is_reported"), [("1h", True), ("15s", False)])

@@ -26,7 +26,7 @@ def test_define_confirms_replacement_on_a_terminal(
     bus.responses["dcm", "cluster_places"] = [{"number": 2, "name": "n2", "cluster": None, "cluster_id": None}]
     result = covey("node", "define", "10.0.0.3", "--no-wait", *words, input=typed)
     assert (result.exit_code == 0) == replaced, result.stderr
-    assert any(verb == "node_define" and "replace" not in arguments for _, verb, arguments in bus.calls) == replaced
+    assert any(verb == "node_define" and arguments["replace"] for _, verb, arguments in bus.calls) == replaced
     assert ("Erase the definition of n2" in result.stderr) == bool(typed)
 
 

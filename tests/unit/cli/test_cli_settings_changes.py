@@ -4,24 +4,21 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import click
 import pytest
 from covey.cli.cluster.history import VERSION
 from covey.cli.cluster.settings_file import _render_result, render_changes
-from covey.components.client.operations.removals import resources_to_undefine
 from covey.components.client.operations.settings_change import (
     Send,
     SettingsChange,
-    newer_options,
     prepare_apply,
     prepare_rollback,
 )
-from covey.components.interfaces.cluster_file import Applied, Change, NodeChange, RolledBack
-from covey.components.management.declared.model.removal_table import Origin, Reason, ability_of, decide
+from covey.components.interfaces.cluster_file import Applied, Change, NodeChange
 from covey.config.utilities.text_diff import differing_excerpts
-from covey.controllers.schema.key_notation import UNIT_CLASS
-from covey.errors import BadArguments, NoVerb, Refused
+from covey.errors import BadArguments
 
 
 def rendered(before: Any, after: Any) -> list[Any]:
@@ -41,29 +38,21 @@ def test_only_the_changed_values_are_printed_by_path() -> None:
     ]
 
 
-def test_an_option_that_an_older_daemon_rejects_is_refused_and_not_dropped() -> None:
-    with pytest.raises(Refused, match="without --owner"), newer_options(version=None, owner="") as options:
-        assert options == {"owner": ""}
-        raise BadArguments("unknown argument")
-
-
 @pytest.mark.parametrize(
     "send",
     [prepare_apply("covey: 1", "-", "-", prune=True, take_over=True, undefine=False), prepare_rollback(1, "web")],
 )
-async def test_if_reversible_is_refused_on_a_node_that_would_not_check_it(send: Send) -> None:
-    async def reject(**arguments: Any) -> None:
-        assert arguments["if_reversible"]
-        raise BadArguments("unknown argument")
-
-    async def lack_method() -> None:
-        raise NoVerb("unknown method")
-
-    dcm = SimpleNamespace(cluster_apply=reject, cluster_rollback=reject, cluster_halted_steps=lack_method)
+async def test_a_change_whose_conditions_are_rejected_is_not_sent_without_them(send: Send) -> None:
+    reject = AsyncMock(side_effect=BadArguments("invalid argument"))
+    dcm = SimpleNamespace(
+        cluster_apply=reject, cluster_rollback=reject, cluster_halted_steps=AsyncMock(return_value=[])
+    )
     operation: Any = SimpleNamespace(dcm=lambda: dcm)
-    change = SettingsChange(send, ["change"], lambda _: "", yes=True, if_reversible=True)
-    with pytest.raises(Refused, match=r"older release without .* or --if-reversible"):
+    change = SettingsChange(send, ["change"], lambda _: "", yes=False, if_version=0, if_reversible=True)
+    with pytest.raises(BadArguments, match="invalid argument"):
         await change.commit(operation)
+    (call,) = reject.await_args_list
+    assert (call.kwargs["if_version"], call.kwargs["if_reversible"], call.kwargs["ask"][0]) == (0, True, "change")
 
 
 def test_a_new_entry_lists_its_values_by_path() -> None:
@@ -97,16 +86,3 @@ def test_an_unchanged_file_is_not_said_to_match_resources_that_are_unknown() -> 
     result = Applied(plan=False, changed=False, changes=[], node_changes=[unknown], kept={}, revision=None)
     *_, summary = _render_result(result)
     assert summary == "no changes: the settings already match the file, but the resources above may not"
-
-
-@pytest.mark.parametrize("cls", ["File", "Role", UNIT_CLASS])
-@pytest.mark.parametrize("origin", [Origin.CREATED, Origin.ADOPTED])
-def test_a_plan_of_release_0_6_is_read_by_the_table_of_removals(cls: str, origin: Origin) -> None:
-    row = NodeChange("resources", "a", ["n1"], cls, "a", "release", "", is_adopted=origin is Origin.ADOPTED)
-    fields = {"plan": True, "changed": True, "changes": [], "node_changes": [row], "kept": {}, "revision": None}
-    for reason, plan in {
-        Reason.DROPPED: Applied(**fields),
-        Reason.ROLLED_BACK: RolledBack(**fields, version=1),
-    }.items():
-        decision = decide(reason, origin, ability_of(cls, can_restore=cls == "File"))
-        assert bool(resources_to_undefine(plan)) == (decision.outcome != "leave")

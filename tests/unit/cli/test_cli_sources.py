@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from covey.cli.cluster.settings_file import as_yaml
 from covey.components.client.operations.sources import Sources
 from covey.components.interfaces.cluster_file import ContentSource
 from covey.components.management.declared.store.content_values import resolve_contents
+from covey.config.utilities.file_modes import make_output_private
 from covey.controllers.schema.content import MAX_CONTENT_BYTES
 
 
@@ -37,6 +39,16 @@ def test_an_unusable_source_has_a_problem(tmp_path: Path, source: str, problem: 
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "large").write_bytes(bytes(MAX_CONTENT_BYTES + 1))
     assert problem in read(tmp_path, source).problem
+
+
+@pytest.mark.parametrize(("content", "mode"), [("", 0o600), ("a log\n", 0o644)])
+def test_only_an_empty_output_file_becomes_private(tmp_path: Path, content: str, mode: int) -> None:
+    file = tmp_path / "output"
+    file.write_text(content)
+    file.chmod(0o644)
+    with file.open("a") as output, redirect_stdout(output):
+        make_output_private()
+    assert file.stat().st_mode & 0o777 == mode
 
 
 def test_a_dump_with_text_is_unchanged_while_its_class_is_unavailable() -> None:

@@ -18,7 +18,7 @@ from covey.cli.tap.filtering.criteria import NameTest
 from covey.cli.tap.model.shown_names import short_trace_id
 from covey.cli.tap.views.columns import Row, format_row
 from covey.config.expressions.expression import parse, quote
-from covey.errors import BadArguments, Denied
+from covey.errors import Denied
 from rich.cells import cell_len
 from support.bus.fake_tap import FakeTap, record
 from support.bus.samples import tap_state
@@ -108,17 +108,6 @@ def test_a_viewer_without_bodies_is_told_that_jobs_are_missing(covey: Any, bus: 
     bus.responses["bus", "tap_attach"] = lambda **options: Denied("no") if options["payload"] else tap.attach()
     result = covey("tap", "--brief", "--kind", "error")
     assert result.exit_code == 0 and "jobs are not shown" in result.stderr
-
-
-def test_an_older_broker_is_not_asked_for_all_bodies(covey: Any, bus: Any) -> None:
-    tap = FakeTap([record()]).put_on(bus)
-
-    def attach(**options: Any) -> Any:
-        return BadArguments("unknown argument") if "payload_topics" in options else tap.attach(**options)
-
-    bus.responses["bus", "tap_attach"] = attach
-    assert covey("tap", "--brief").exit_code == 0
-    assert not tap.attached[0]["payload"]
 
 
 def test_lines_from_before_a_brokers_start_get_a_warning(covey: Any, bus: Any) -> None:

@@ -12,7 +12,6 @@ import msgspec
 import pytest
 from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
-from covey.errors import BadArguments
 from support.bus.fake_tap import FakeTap, lines, record
 from support.bus.samples import tap_state
 
@@ -170,16 +169,6 @@ def test_control_characters_are_escaped_in_every_field(view: list[str], tmp_path
     head, body, _ = covey("tap", "read", file, "--payload", "-o", "table", *view).stdout.splitlines()
     fields_shown = 3 if "--trace" in view else 4  # A trace does not repeat its id.
     assert (head.count("a\\nb\\x9b\\u202e\\x0d"), body.count("a\\nb\\x9b\\u202e\\x0d")) == (fields_shown, 3)
-
-
-def test_an_older_broker_keeps_its_buffer(covey: Any, bus: Any) -> None:
-    tap = FakeTap([record(1)]).put_on(bus)
-    bus.responses["bus", "tap_attach"] = lambda **arguments: (
-        BadArguments("") if "buffer" in arguments else tap.attach(**arguments)
-    )
-    result = covey("tap", "--buffer", "64MB")
-    assert tap.attached == [{"filter": "", "payload": False}]
-    assert lines(result)[1]["shown"] == 1 and "older release" in result.stderr
 
 
 @pytest.mark.parametrize("size", ["0B", "2GiB", "lots"])

@@ -12,7 +12,7 @@ from covey.bus.capture.record import Record
 from covey.bus.messages import FIRST_RECEIPT_ID
 from covey.cli.web.status import error_body
 from covey.cli.web.traffic import Recording, Search
-from covey.errors import BadArguments, Denied, NoService
+from covey.errors import Denied, NoService
 from support.bus.fake_tap import FakeTap, lines, record
 from support.bus.samples import tap_state
 
@@ -115,36 +115,24 @@ def test_a_trace_searches_the_past_even_with_a_duration(words: list[str], covey:
     assert "last" in tap.attached[0]
 
 
-@pytest.mark.parametrize(
-    ("argument", "error", "warning", "expression"),
-    [("trace", BadArguments, "older release", f'cause == "{TRACE}"'), ("payload", Denied, "admin role", "")],
-)
-def test_a_trace_warns_where_headers_cannot_be_searched(
-    argument: str, error: type[Exception], warning: str, expression: str, covey: Any, bus: Any
-) -> None:
+def test_a_trace_warns_where_headers_cannot_be_searched(covey: Any, bus: Any) -> None:
     def attach(**options: Any) -> Any:
-        if options.get(argument):
-            raise error("no")
+        if options.get("payload"):
+            raise Denied("no")
         return tap.attach(**options)
 
     tap = FakeTap().put_on(bus)
     bus.responses["bus", "tap_attach"] = attach
-    assert warning in covey("tap", "--trace", TRACE, "--node", "1").stderr
-    assert tap.attached[0]["filter"] == expression
+    assert "admin role" in covey("tap", "--trace", TRACE, "--node", "1").stderr
+    assert tap.attached[0]["filter"] == ""
 
 
-@pytest.mark.parametrize("trusted", [False, True])
-async def test_the_console_shows_and_searches_headers_only_with_the_token(trusted: bool, file: str) -> None:
+async def test_the_console_shows_and_searches_headers(file: str) -> None:
     recording = Recording(Path(file))
-    assert ("acme" in json.dumps(await recording.page(Search(payload=trusted), 0, trusted))) is trusted
-    assert ("acme" in json.dumps(await recording.trace("a", trusted))) is trusted
-    assert bool((await recording.trace(TRACE, trusted))["data"]) is trusted
-
-
-@pytest.mark.parametrize("expression", ['headers.tenant =~ "a*"', '!("tenant" in headers)', "len(headers) > 0"])
-async def test_the_console_refuses_header_filters_without_the_token(expression: str, file: str) -> None:
-    with pytest.raises(Denied):
-        await Recording(Path(file)).page(Search(expression), 0, trusted=False)
+    assert "acme" in json.dumps(await recording.page(Search(payload=True), 0))
+    assert "acme" not in json.dumps(await recording.page(Search(), 0))
+    assert "acme" in json.dumps(await recording.trace("a"))
+    assert (await recording.trace(TRACE))["data"]
 
 
 def test_an_error_of_the_web_api_says_whether_the_call_may_have_run() -> None:

@@ -60,7 +60,7 @@ def test_json_keeps_the_numbers_and_adds_names(covey: Any, command: list[str]) -
 
 def test_a_node_without_a_known_name_is_shown_by_its_number(covey: Any, bus: Any) -> None:
     FakeTap([REQUEST]).put_on(bus)
-    del bus.responses["bus", "tap_names"]  # The daemon is of an older release.
+    del bus.responses["bus", "tap_names"]
     result = covey("tap", "--node", "3", "-o", "table")
     assert " #3 in  req  client-1@3 > shop@2 " in result.stdout
 

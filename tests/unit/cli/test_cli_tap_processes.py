@@ -55,7 +55,7 @@ def test_an_absent_service_is_not_placed_on_a_node(ending: str) -> None:
         "declined by another node": [request | {"at": 2.5, "node": 2}, error],
         "no response": [],
     }[ending]
-    view = StepsView(True)
+    view = StepsView()
     for message in (BUY, request, *records, NESTED[3]):
         view.take(Record(**message))
     view.end()
@@ -68,7 +68,8 @@ def test_a_later_caller_is_not_named_after_an_absent_service(covey: Any, bus: An
 
 
 def test_a_second_connection_of_a_provider_shares_its_lane(covey: Any, bus: Any) -> None:
-    bus.responses["bus", "status"] = broker_status(parties=[party("client-2.7", 50, "shop"), party("client-9", 50)])
+    parties = [party("client-2.7", 50, "shop"), party("client-9", 50)]
+    bus.responses["bus", "tap_status"] = broker_status(parties=parties)
     records = [BUY, call(2.0, "client-9@1", "stock"), NESTED[3]]
     assert steps(covey, bus, records) == [(0, USER, "shop@1"), (1, "shop@1", "stock@1")]
 
@@ -108,16 +109,15 @@ def test_a_trace_needs_no_admin_role_unless_payloads_are_asked_for(covey: Any, b
     assert covey("tap", "--trace", "abc", "--payload").exit_code == Denied.exit_code
 
 
-@pytest.mark.parametrize("trusted", [True, False])
-def test_the_console_shows_a_traces_errors_and_small_bodies_only_with_the_token(trusted: bool) -> None:
-    view = StepsView(trusted)
+def test_the_console_shows_a_traces_errors_and_small_bodies() -> None:
+    view = StepsView()
     large = codec.encode_item("x" * MAX_BODY_BYTES)
     for message in (BUY | {"body": large}, RESERVE | {"body": b"\x07"}, *NESTED[2:]):
         view.take(Record(**message))
     view.end()
     first, second = view.trace()["data"]
     assert "body" not in first
-    assert ("error" in second, "answer_body" in second, second.get("body") == 7) == (trusted,) * 3
+    assert ("error" in second, "answer_body" in second, second.get("body") == 7) == (True,) * 3
 
 
 def edges(records: list[dict[str, Any]]) -> dict[tuple[str, str], int]:

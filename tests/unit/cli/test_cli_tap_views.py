@@ -48,8 +48,7 @@ def test_slower_shows_only_slow_pairs(covey, bus) -> None:
         assert covey("tap", *words).exit_code == 2
 
 
-@pytest.mark.parametrize("option", ["--trace", "--story"])
-def test_a_trace_is_shown_as_a_tree_across_nodes(covey, bus, option) -> None:
+def test_a_trace_is_shown_as_a_tree_across_nodes(covey, bus) -> None:
     bus.responses["dcm", "node_ls"] = [node_row()]
     forwarded = {"source": REGISTRY, "destination": OTHER, "topic": "append"}
     batch = [
@@ -60,7 +59,7 @@ def test_a_trace_is_shown_as_a_tree_across_nodes(covey, bus, option) -> None:
         reply(1, 0.2),
     ]
     tap = FakeTap(batch).put_on(bus)
-    shown, summary = lines(covey("tap", option, "abc"))
+    shown, summary = lines(covey("tap", "--trace", "abc"))
     assert 'cause == "abc"' in tap.attached[0]["filter"] and tap.attached[0]["last"] > 0
     assert [(line["depth"], line["topic"]) for line in shown] == [(0, "get"), (1, "append"), (1, "changed")]
     assert summary["shown"] == summary["matched"] == 5

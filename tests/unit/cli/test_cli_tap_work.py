@@ -123,10 +123,9 @@ def test_each_format_has_the_errors_message(covey: Any, orders: Traffic, words: 
     assert covey("tap", "read", orders.save(), "--trace", "order", *words).stdout.count("no account") == 2
 
 
-@pytest.mark.parametrize("trusted", [True, False])
-async def test_the_console_follows_jobs_only_with_the_token(orders: Traffic, trusted: bool) -> None:
-    result = await Recording(Path(orders.save())).trace("order", trusted)
-    assert ("no account" in str(result["data"]), "may be missing" in str(result["warnings"])) == (trusted, not trusted)
+async def test_the_console_follows_jobs(orders: Traffic) -> None:
+    result = await Recording(Path(orders.save())).trace("order")
+    assert ("no account" in str(result["data"]), "may be missing" in str(result["warnings"])) == (True, False)
 
 
 def test_a_job_whose_beginning_is_gone_is_named(covey: Any, orders: Traffic) -> None:
@@ -210,21 +209,17 @@ def test_single_messages_cannot_be_selected_by_outcome(covey: Any, option: str, 
     assert result.exit_code == 2 and f"cannot be used with {option}" in result.stderr
 
 
-@pytest.mark.parametrize("trusted", [True, False])
-async def test_the_console_shows_jobs_and_errors_messages_only_with_the_token(trusted: bool, tmp_path: Path) -> None:
+async def test_the_console_shows_jobs_and_errors_messages(tmp_path: Path) -> None:
     traffic = Traffic(tmp_path)
     traffic.put(SHOP, "order", "a")
     traffic.exchange(start="a")
     traffic.call(WORKER, "bank.pay", "pay")
     traffic.records[-1] = replace(traffic.records[-1], kind="error", body=encode_error(NotFound("no account")))
     traffic.exchange(fail="a")
-    page = await Recording(Path(traffic.save())).page(Search(hides_routine=True, brief=True), 0, trusted)
+    page = await Recording(Path(traffic.save())).page(Search(hides_routine=True, brief=True), 0)
     outcomes = [entry["outcome"] for entry in page["entries"]]
     edges = {(edge["from"], edge["to"]): edge["errors"] for edge in page["map"]["edges"]}
-    if trusted:
-        assert outcomes == ["added", "started", NotFound.code, "failed"]
-        assert edges == {("shop", "q"): 0, ("q", "worker"): 1, ("worker", "bank"): 1}
-    else:
-        assert outcomes == ["ok", NotFound.code]
-    assert json.dumps(page).count("no account") == (2 if trusted else 0)
+    assert outcomes == ["added", "started", NotFound.code, "failed"]
+    assert edges == {("shop", "q"): 0, ("q", "worker"): 1, ("worker", "bank"): 1}
+    assert json.dumps(page).count("no account") == 2
     assert not page["warnings"]

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from covey.cli.core.output import Table
-from covey.errors import BadExpression, NotFound, NoVerb, Unreachable
+from covey.errors import BadExpression, NotFound, Unreachable
 from support.liveness.results import liveness_status
 from support.status import node_status
 
@@ -327,16 +327,12 @@ def test_set_define_and_undefine_send_values_as_typed(covey, cluster) -> None:
 
 def test_an_action_is_waited_for_until_its_own_deadline(covey, cluster) -> None:
     cluster.responses["resources", "class"] = {**CLASS, "actions": [{"name": "Format", "deadline": 3600.0}]}
-    cluster.responses["resources", "deadline"] = NoVerb("an older daemon")
+    cluster.responses["resources", "deadline"] = 7200.0
     response = {**ROWS[0], "action": "Format", "result": {"Blocks": 7}}
     cluster.responses["resources", "run"] = lambda **_: {**response, "warnings": []}
     text = covey("resource", "run", "Disk", "a", "Format", "Fast=true").stdout
     assert text == "Format of Disk Name=a on node n1: done\nBlocks  7\n"
     assert cluster.calls[last_call(cluster, "run")][2]["arguments"] == {"Fast": "true"}
-    assert 3600 < cluster.options[last_call(cluster, "run")]["timeout"] < 7200, (
-        "without `deadline`, the class's deadline applies"
-    )
-    cluster.responses["resources", "deadline"] = 7200.0
     assert covey("resource", "run", "Disk", "a", "Format").exit_code == 0
     assert cluster.options[last_call(cluster, "run")]["timeout"] > 7200
     assert covey("resource", "run", "Disk", "a", "Format", "--timeout", "5s").exit_code == 0

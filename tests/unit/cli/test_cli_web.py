@@ -57,9 +57,11 @@ async def fetch(listen: str, path: str, headers: dict[str, str]) -> Any:
 @pytest.mark.parametrize(
     ("listen", "path", "headers", "status"),
     [
-        ("7480", "/api/data", {}, 200),
-        ("7480", "/api/data", {"Host": "LocalHost:9000"}, 200),
-        ("7480", "/api/data", {"Host": "[::1]:7480"}, 200),
+        ("7480", "/api/data", {}, 401),
+        ("7480", "/api/data", BEARER, 200),
+        ("7480", "/healthz", {}, 200),
+        ("7480", "/api/data", {"Host": "LocalHost:9000"} | BEARER, 200),
+        ("7480", "/api/data", {"Host": "[::1]:7480"} | BEARER, 200),
         ("7480", "/api/data", {"Host": "other.example"} | BEARER, 403),
         ("7480", "/", {"Host": "127.0.0.1.other.example"}, 403),
         ("7480", "/healthz", {"Host": "other.example"}, 403),
@@ -71,12 +73,12 @@ async def fetch(listen: str, path: str, headers: dict[str, str]) -> Any:
         ("7480 covey.example", "/healthz", {}, 200),
         ("7480", "/api/data", {"X-Forwarded-For": "192.0.2.1"}, 401),
         ("7480", "/api/data", {"Sec-Fetch-Site": "cross-site"}, 403),
-        ("7480", "/api/data?token=wrong-ä", {}, 401),
+        ("7480", "/api/data", {"X-Covey-Token": "wrong-ä"}, 401),
         ("7480", "/static/missing.js", {}, 404),
         (":7480", "/api/data", {}, 401),
-        (":7480", "/", {}, 401),
+        (":7480", "/", {}, 200),
         (":7480", "/api/data", {"Host": "192.0.2.1:7480"} | BEARER, 200),
-        (":7480", f"/api/data?token={TOKEN}", {}, 200),
+        (":7480", f"/api/data?token={TOKEN}", {}, 401),
         (":7480", "/api/data", {"Host": "other.example"} | BEARER, 403),
         (":7480", "/healthz", {}, 200),
     ],
@@ -219,7 +221,7 @@ def test_unknown_values_sort_last() -> None:
 
 
 def test_a_call_is_mapped_once_although_two_brokers_see_it() -> None:
-    view = BatchView("", trusted=False)
+    view = BatchView("")
     reply = {"source": "shop@2", "destination": "client-1@1"}
     for message in (
         record(1.0),
@@ -235,7 +237,7 @@ def test_a_call_is_mapped_once_although_two_brokers_see_it() -> None:
 
 
 def test_a_waiting_call_is_mapped_at_once_and_not_again_when_it_ends() -> None:
-    view = BatchView("", trusted=False)
+    view = BatchView("")
     view.is_live = True
     view.take(record(1.0))
     view.until(3.0)
@@ -245,7 +247,7 @@ def test_a_waiting_call_is_mapped_at_once_and_not_again_when_it_ends() -> None:
 
 
 def test_idle_edges_make_room_in_a_full_map() -> None:
-    view = BatchView("", trusted=False)
+    view = BatchView("")
     for number in range(call_map.MAX_EDGES):
         view.take(record(1.0, destination=f"job{number}", id=0))
     view.take(record(60.0, destination="job0", id=0))
@@ -305,7 +307,7 @@ async def test_a_stream_that_ends_as_the_shutdown_times_out_logs_no_error(
 
     server = TestServer(application(Access(parse_address("7480"), TOKEN, []), [web.get("/api/data", stream)]))
     await server.start_server(shutdown_timeout=timeout)
-    async with TestClient(server) as client, client.get("/api/data"):
+    async with TestClient(server) as client, client.get("/api/data", headers=BEARER):
         stopping.set()
         await server.close()
     assert "InvalidStateError" not in caplog.text

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 from covey.cli.lab import processes
 from covey.cli.lab.layout import Node
@@ -44,9 +44,8 @@ class Daemon:
         )
         assert self.process.stdout is not None
         assert self.process.stdout.read(2) == b"xx"
-        process_info = processes.read_process(self.process.pid)
-        assert process_info is not None
-        self.started = process_info.started
+        # Every release has stored field 22 of this file.
+        self.started = int(Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()[19])
         self.write(node)
 
     def write(self, node: Node, **change: object) -> None:
@@ -61,12 +60,8 @@ def daemon(node: Node, request: pytest.FixtureRequest) -> Iterator[Daemon]:
     members = processes.daemon_processes(fake.process.pid)
     yield fake
     for member in members:
-        current = processes.read_process(member.pid)
-        if (
-            current is not None and current.started == member.started
-        ):  # Compare only the start time, since the state may have changed.
-            with suppress(ProcessLookupError):
-                os.kill(member.pid, signal.SIGKILL)
+        with suppress(psutil.NoSuchProcess):
+            member.handle.kill()
     fake.process.wait()
     assert fake.process.stdout is not None
     fake.process.stdout.close()
@@ -87,6 +82,15 @@ def test_process_with_a_reused_pid_is_not_the_daemon(node: Node, daemon: Daemon,
     assert processes.find_daemon(node) is None
 
 
+def test_daemon_is_found_after_the_wall_clock_was_set(
+    node: Node, daemon: Daemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    processes.write_pid_file(node, daemon.process.pid)
+    monkeypatch.setattr(psutil.Process, "create_time", lambda _: 1.0)
+    assert json.loads(node.pid_file.read_text())["started"] == daemon.started
+    assert processes.find_daemon(node) is not None
+
+
 def test_missing_or_malformed_pid_file_means_not_running(node: Node) -> None:
     assert processes.find_daemon(node) is None
     node.pid_file.write_text("not json")
@@ -99,8 +103,8 @@ def test_kill_waits_until_all_its_processes_are_gone(node: Node, daemon: Daemon)
     members = processes.daemon_processes(process_info.pid)
     assert processes.kill(process_info) == 3
     for process in members:
-        remaining = processes.read_process(process.pid)
-        assert remaining is None or remaining.state == "Z"  # The zombie has not been reaped by this test yet.
+        with suppress(psutil.NoSuchProcess):
+            assert process.handle.status() == psutil.STATUS_ZOMBIE  # It has not been reaped by this test yet.
     assert processes.find_daemon(node) is None
 
 
@@ -131,7 +135,6 @@ def test_process_name_with_parentheses_is_parsed(tmp_path: Path) -> None:
     program = tmp_path / "a) S 1 (b"
     program.symlink_to(sys.executable)
     child = subprocess.Popen([program, "-c", "input()"], stdin=subprocess.PIPE)
-    process_info = processes.read_process(child.pid)
+    started = processes.read_start_ticks(child.pid)
     child.communicate(b"\n")
-    assert process_info is not None
-    assert process_info.parent == os.getpid()
+    assert started >= processes.read_start_ticks(os.getpid()) > 0

@@ -1,4 +1,4 @@
-"""The gate for mixed versions judges the nodes of each release, whether they are online or not."""
+"""The gate for mixed versions judges nodes by their features, whether they are online or not."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from covey.components.client import features
-from covey.errors import NoVerb, Refused, Timeout
+from covey.errors import Refused, Timeout
 
-RELEASE_0_3 = ["controllers", "resources", "quota", "webhooks", "backups"]
-NO_METHOD, SILENT = NoVerb("no such method"), Timeout("no response")
+SILENT = Timeout("no response")
 OLDER, UNKNOWN = "db runs an older release", "the release of db is unknown"
 
 
@@ -43,27 +42,23 @@ async def judge(
 
 
 @pytest.mark.parametrize(
-    ("node", "for_backups", "for_failover"),
+    ("node", "for_core", "for_plugin"),
     [
-        pytest.param({"response": NO_METHOD}, OLDER, "", id="0.1.0 has no failover"),
-        pytest.param({"response": NO_METHOD, "failover": "found"}, OLDER, OLDER, id="0.2.0"),
-        pytest.param({"response": NO_METHOD, "failover": "blocked"}, OLDER, "", id="0.2.0 with failover blocked"),
-        pytest.param({"response": RELEASE_0_3, "failover": "running"}, "", "", id="0.3.0"),
-        pytest.param({"advertised": RELEASE_0_3}, "", "", id="0.3.0 offline"),
-        pytest.param({"response": SILENT, "advertised": RELEASE_0_3}, "", "", id="0.3.0 silent"),
-        pytest.param({}, UNKNOWN, UNKNOWN, id="offline since before 0.3.0"),
-        pytest.param(
-            {"response": NO_METHOD, "failover": "found", "advertised": RELEASE_0_3}, OLDER, OLDER, id="downgraded"
-        ),
+        pytest.param({"response": []}, OLDER, "", id="without the plugin"),
+        pytest.param({"response": [], "failover": "found"}, OLDER, OLDER, id="without the feature"),
+        pytest.param({"response": [], "failover": "blocked"}, OLDER, "", id="with the plugin blocked"),
+        pytest.param({"response": ["new"], "failover": "running"}, "", "", id="upgraded"),
+        pytest.param({"advertised": ["new"]}, "", "", id="offline"),
+        pytest.param({"response": SILENT, "advertised": ["new"]}, "", "", id="silent"),
+        pytest.param({}, UNKNOWN, UNKNOWN, id="never online"),
+        pytest.param({"response": [], "failover": "found", "advertised": ["new"]}, OLDER, OLDER, id="downgraded"),
     ],
 )
-async def test_each_release_is_judged_by_what_it_supports(
-    monkeypatch: pytest.MonkeyPatch, node: dict[str, Any], for_backups: str, for_failover: str
-) -> None:
-    assert await judge(monkeypatch, "backups", **node) == for_backups
-    assert await judge(monkeypatch, "failover.2", component="failover", **node) == for_failover
+async def test_a_node_is_judged_by_what_it_supports(monkeypatch, node, for_core, for_plugin) -> None:
+    assert await judge(monkeypatch, "new", **node) == for_core
+    assert await judge(monkeypatch, "new", component="failover", **node) == for_plugin
 
 
 async def test_the_evidence_of_the_caller_takes_precedence(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert await judge(monkeypatch, "failover.2", RELEASE_0_3, known={"db": False}) == OLDER
-    assert await judge(monkeypatch, "failover.2", known={"db": True}) == ""
+    assert await judge(monkeypatch, "new", ["new"], known={"db": False}) == OLDER
+    assert await judge(monkeypatch, "new", known={"db": True}) == ""

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 from covey import config
-from covey.config.conditions import classes_in, read_conditions
+from covey.components.management.alerts.models.conditions import classes_in, read_conditions
 from covey.config.expressions.predicate import FieldType, Predicate
 from covey.controllers.schema.description import load_builtin_description
 from covey.controllers.schema.selection import compile_selection, field_types

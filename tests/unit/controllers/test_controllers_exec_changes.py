@@ -10,13 +10,11 @@ from typing import Any
 
 import pytest
 import yaml
-from covey.components.client import features
-from covey.components.management.cluster_file import controller_section
 from covey.controllers.api.base import Failed, Resource
 from covey.controllers.builtin.exec import Exec
 from covey.controllers.builtin.exec.description import read_exec_file
 from covey.controllers.runtime.options import create_controller
-from covey.errors import BadAttribute, InvalidFile, ResourceExists, ResourceNotFound, Retry, Unsupported
+from covey.errors import BadAttribute, ResourceExists, ResourceNotFound, Retry, Unsupported
 from covey.testing import FakeNode, clock, cluster
 from support.waiting import wait_until
 
@@ -185,19 +183,9 @@ def test_a_class_without_the_new_commands_keeps_its_released_revision(tmp_path: 
 
 
 @pytest.mark.slow
-def test_the_cluster_file_needs_upgraded_nodes_for_a_class_that_requires_an_admin(
-    cluster: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_class_that_the_cluster_file_lets_covey_manage_requires_an_admin(cluster: Any) -> None:
     node = cluster(controllers={"exec": {}})[1]
     text = yaml.safe_dump({"covey": 1, "controllers": {"exec": {"options": {"classes": classes(COMMANDS)}}}})
-    with monkeypatch.context() as patch:
-
-        def require(bus: Any, feature: str, subject: str) -> Any:
-            return features.require_feature(bus, feature.replace("rollouts", "future"), subject)
-
-        patch.setattr(controller_section, "require_feature", require)
-        with pytest.raises(InvalidFile, match="format 4, such as `set`, needs all nodes upgraded"):
-            node.call("dcm", "cluster_apply", text=text, file="c.yaml")
     node.call("dcm", "cluster_apply", text=text, file="c.yaml")
 
     async def described() -> Any:
@@ -205,24 +193,3 @@ def test_the_cluster_file_needs_upgraded_nodes_for_a_class_that_requires_an_admi
             return await node.bus.call("resources", "class", cls="Note")
 
     assert node.run(wait_until(described))["change_role"] == "admin"
-
-
-@pytest.mark.slow
-def test_the_cluster_file_needs_upgraded_nodes_for_a_class_with_replace(
-    cluster: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    node = cluster(controllers={"exec": {}})[1]
-
-    def plan(**keys: str) -> None:
-        options = {"classes": {"Note": classes(COMMANDS)["Note"] | keys}}
-        text = yaml.safe_dump({"covey": 1, "controllers": {"exec": {"options": options}}})
-        node.call("dcm", "cluster_apply", text=text, file="c.yaml", plan=True)
-
-    def require(bus: Any, feature: str, subject: str) -> Any:
-        return features.require_feature(bus, feature.replace("descriptions.6", "future"), subject)
-
-    plan(replace="remove_first")
-    monkeypatch.setattr(controller_section, "require_feature", require)
-    plan()
-    with pytest.raises(InvalidFile, match="with `replace` needs all nodes upgraded"):
-        plan(replace="remove_first")

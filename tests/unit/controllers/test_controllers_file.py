@@ -100,6 +100,22 @@ def test_a_node_without_files_stores_nothing(host: Host) -> None:
     assert list(Path(host.node.state).iterdir()) == []
 
 
+def test_a_file_without_a_mode_becomes_private_when_a_private_key_is_written(host: Host) -> None:
+    key = "-----BEGIN OPENSSH PRIVATE KEY-----"
+    host.apply(Type="directory")
+    host.apply(host.path / "content", Content=f"certificate\n{key}")
+    host.apply(host.path / "template", Template="{{ key }}", Variables={"key": key})
+    host.apply(host.path / "secret", Template="{{ key }}", Variables={"key": host.secret(key)})
+    host.apply(host.path / "declared", Content=key, Mode="0640")
+    covey.write_atomic(host.path / "existing", b"old", mode=0o644)
+    host.apply(host.path / "existing", Content=key)
+    covey.write_atomic(host.path / "unchanged", key.encode(), mode=0o644)
+    host.apply(host.path / "unchanged", Content=key)
+    modes = {each.name: mode_of(each) for each in host.path.iterdir()}
+    private = dict.fromkeys(("content", "template", "secret", "existing"), 0o600)
+    assert modes == private | {"declared": 0o640, "unchanged": 0o644}
+
+
 def test_files_directories_and_links_are_created_with_safe_defaults(host: Host) -> None:
     host.apply(Type="directory")
     host.apply(host.path / "data", Content=b"\0\xff", Owner=str(os.geteuid()))

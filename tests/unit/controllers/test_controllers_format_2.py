@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,7 @@ from covey.cli.resource.class_text import class_text
 from covey.components.resources.local.validation import validate_change_result
 from covey.config.loading.finding_codes import FINDINGS
 from covey.controllers.runtime.binding import add_described_classes, bind
-from covey.controllers.schema.classes import TYPES, ClassDescription, for_peer, from_peer, from_wire, to_wire
+from covey.controllers.schema.classes import ClassDescription, from_wire, to_wire
 from covey.controllers.schema.code_values import arguments_for_code, attributes_for_code
 from covey.controllers.schema.conformance import (
     apply_renames,
@@ -254,7 +255,7 @@ def test_sensitive_fields_of_records_stay_hidden(job: ClassDescription) -> None:
             checked_changes(job, {"Targets": bad}, as_text=True)
         assert "hunter2" not in str(caught.value)
     redaction = Redaction()
-    redaction.set_classes([for_peer(to_wire(job))])
+    redaction.set_classes([to_wire(job)])
     request = {"cls": "Job", "values": {"Targets": "Host=a,Password=hunter2", "Mode": "full"}}
     shown = msgspec.msgpack.decode(redaction(msgspec.msgpack.encode(request), False, "resources.set")[0])
     assert shown["values"] == {"Targets": "<redacted>", "Mode": "full"}
@@ -268,18 +269,18 @@ def test_resource_class_shows_the_constraints(job: ClassDescription) -> None:
     assert "At: optional timestamp" in rows["Restore"]
 
 
-def test_peers_get_only_the_types_of_the_last_release(job: ClassDescription) -> None:
-    sent = msgspec.msgpack.decode(msgspec.msgpack.encode(for_peer(to_wire(job))))
-    assert {attribute["type"] for attribute in sent["attributes"]} <= set(TYPES)
-    assert from_wire(sent) == job
-    assert from_peer(for_peer(to_wire(job))) == to_wire(job)
+def test_maps_and_records_that_are_labelled_as_strings_are_restored(job: ClassDescription) -> None:
+    text = msgspec.json.encode(job).decode()
+    labelled = re.sub(r'"type":"(map|record)"', '"type":"string"', text)
+    assert labelled != text
+    assert from_wire(json.loads(labelled)) == from_wire(json.loads(text)) == job
 
 
 def test_format_1_is_unchanged_since_the_release() -> None:
     """The last release wrote format_1.json."""
     released = json.loads((FIXTURES / "format_1.json").read_text())
     (cls,) = load_description(FIXTURES / "format_1.yaml").classes
-    assert json.dumps(for_peer(to_wire(cls))) == json.dumps(released["wire"])
+    assert json.dumps(to_wire(cls)) == json.dumps(released["wire"])
     assert (cls.fingerprint, from_wire(released["wire"])) == (released["fingerprint"], cls)
     values = {"Since": "2030-01-01T00:00:00Z", "Keep": 60.0, "Blob": "aGk=", "Load": None}
     assert check_reported(cls, values) == (values, [])

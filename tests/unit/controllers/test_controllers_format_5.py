@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import yaml
 from covey.controllers.builtin.exec.description import inline_format, read_inline_classes
-from covey.controllers.schema.classes import ClassDescription, for_peer, from_wire, to_wire
+from covey.controllers.schema.classes import ClassDescription, from_wire, restore_types, to_wire
 from covey.controllers.schema.description import load_description, read_description
 
 FIXTURES = Path(__file__).parent / "fixtures"
@@ -36,7 +36,7 @@ def load(directory: Path, text: str = DATABASE) -> ClassDescription:
 
 def test_the_keys_reach_peers_without_the_scope_of_health_classes(tmp_path: Path) -> None:
     database = load(tmp_path)
-    sent = for_peer(to_wire(database))
+    sent = to_wire(database)
     assert (sent["cluster_scoped"], sent["settle"], sent["attributes"][1]["create_only"]) == (True, 30.0, True)
     assert "scope" not in sent
     assert from_wire(sent) == database
@@ -81,5 +81,5 @@ def test_inline_exec_classes_get_format_5_if_they_need_it(tmp_path: Path) -> Non
 def test_format_4_is_unchanged() -> None:
     recorded = json.loads((FIXTURES / "format_4.json").read_text())
     (cls,) = load_description(FIXTURES / "format_4.yaml").classes
-    assert json.loads(json.dumps(for_peer(to_wire(cls)))) == recorded["wire"]
+    assert json.loads(json.dumps(to_wire(cls))) == restore_types(recorded["wire"])
     assert cls.fingerprint == recorded["fingerprint"]

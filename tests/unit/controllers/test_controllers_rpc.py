@@ -283,9 +283,9 @@ def test_each_method_requires_its_role() -> None:
     assert {name: method.role for name, method in methods.items() if name not in ("ping", "describe")} == {
         "revision": Role.COMPONENT,
         "log_level": Role.COMPONENT,
-        "status": Role.LOOK,
-        "classes": Role.LOOK,
-        "read": Role.LOOK,
+        "status": Role.OPERATOR,
+        "classes": Role.OPERATOR,
+        "read": Role.OPERATOR,
         "profile": Role.COMPONENT,
         "act": Role.COMPONENT,
         "resign": Role.COMPONENT,

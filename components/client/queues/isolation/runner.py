@@ -1,28 +1,4 @@
-"""`isolate=True`: runs each attempt in a new process. This module is the worker's side, `job_server` the other.
-
-    worker ── fork server ─┬─ keeper ── the attempt's process ── whatever the handler starts
-                           └─ keeper ── ...
-
-The worker has threads and sockets, so forking it is unsafe. It starts a new interpreter instead, the *fork server*,
-which imports the handler once and forks a *keeper* for each slot. A keeper forks a process for each attempt. It adopts
-that process's orphans, so it can end everything that the handler has started, even a daemon.
-
-If the import leaves something that forked processes cannot share, such as a connection, the server reports that and
-exits. The worker then starts one that does not import the handler, and each attempt's process imports it instead.
-
-`multiprocessing`'s fork server does not fit. A program has only one, with one list of modules to import, which the
-program may need itself. It also dies of SIGTERM, and its children outlive a worker that is killed.
-
-For each attempt, the worker passes two sockets to whichever keeper is idle:
-
-- The *channel* carries the request to the attempt's process. The response is the stack at which the handler was
-  interrupted, if it was, then `STACK_END`, and then the result or the exception.
-- The *leash* carries log records, and finally the exit code, which the keeper sends once nothing is left running.
-  The worker shuts down its side to end the attempt. `covey.cancelled` then becomes true. If the process goes on, the
-  keeper sends `INTERRUPT_SIGNAL`, which raises an exception in the handler, and finally SIGKILL.
-
-Only the worker ends these processes. They ignore SIGTERM and SIGINT, so that a signal to a whole unit drains the jobs.
-"""
+"""The worker's side: starts the fork server, and has it run attempts."""
 
 from __future__ import annotations
 
@@ -61,9 +37,14 @@ BUSY_RETRY_SECONDS = 0.01
 """How long to wait while the keepers' socket is full, which takes hundreds of attempts that start at once."""
 
 _RECEIVE_BYTES = 64 * 1024
-_SERVER_CODE = (
-    "import sys; sys.path[:] = sys.argv[4:]; from covey.components.client.job_server.server import main; main()"
-)
+_SERVER_CODE = """\
+import sys
+sys.path[:] = sys.argv[4:]
+from covey.components.client.blocking.connection import close_connections
+from covey.components.client.queues.isolation.server import main
+main(close_connections)
+"""
+"""The fork server's program. The blocking client is built on this package, which therefore cannot import it."""
 
 
 class Setup(msgspec.Struct, frozen=True):

@@ -335,7 +335,7 @@ class AlertStore:
 
     def _forget_record(self, path: str, alert: Alert) -> None:
         alert.record = msgspec.structs.replace(
-            alert.record, state="rearmed", last=(), failures={}, notified=None, sent=()
+            alert.record, state="rearmed", last=(), failures={}, notified=(), sent=()
         )
         alert.revision, alert.results, alert.is_expired = 0, {}, False
         self._deliveries.remove(path)

@@ -8,19 +8,18 @@ from typing import TYPE_CHECKING, Any
 
 from .....bus.messages import Role
 from .....bus.rpc.client import Client
-from .....config.built_in_conditions import has_built_in_severity
 from .....config.fields.quantities import format_seconds, validate_duration
 from .....controllers.schema.classes import ClassDescription, from_wire
 from .....controllers.schema.selection import field_types
-from .....errors import Refused
 from ....interfaces.cluster_file import Change
 from ....sections.plan import ClusterFile, Plan, changes_in
 from ....sections.section import Section, SectionPlanner, excuse_missing
 from ..definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
-from .response_checks import destination_warnings, exposure_warnings, find_unusable_files, needs_admin, require_support
+from ..models.built_in_conditions import has_built_in_severity
+from .response_checks import destination_warnings, exposure_warnings, find_unusable_files, needs_admin
 
 if TYPE_CHECKING:
-    from .....config.conditions import Attributes
+    from ..models.conditions import Attributes
     from .review import Describe
 
 
@@ -28,7 +27,7 @@ class _DefinitionSection(Section):
     role = Role.OPERATOR
 
     def encode(self, entry: Any) -> Any:
-        from .....config.conditions import stored_form
+        from ..models.conditions import stored_form
 
         return stored_form(entry)
 
@@ -67,8 +66,8 @@ class ConditionSections(SectionPlanner):
 
     async def plan(self, file: ClusterFile) -> Plan:
         from .....config.cluster_file import Sections
-        from .....config.conditions import ConditionSection, FileWithConditions, ResponseSection, condition_problems
         from .....config.loading.error_locator import Problem
+        from ..models.conditions import ConditionSection, FileWithConditions, ResponseSection, condition_problems
         from .review import review_definitions
 
         models: dict[str, Any] = {"conditions": ConditionSection, "responses": ResponseSection}
@@ -95,7 +94,7 @@ class ConditionSections(SectionPlanner):
         for name, condition in after["conditions"].items():
             for response in condition.get("responses", ()):
                 if name in checked:
-                    plan.rely_on(stored["responses"], response)  # Release 0.1.0 does not update the guard key.
+                    plan.rely_on(stored["responses"], response)  # `response undefine` leaves the guard key as it is.
                 elif RESPONSES_PREFIX + response in plan.delete:
                     users.setdefault(response, []).append(name)
         if users:
@@ -103,10 +102,6 @@ class ConditionSections(SectionPlanner):
             hint = "list the response here, or remove it from those conditions"
             problems.append(Problem(("responses",), "cluster.in_use", f"cannot prune: {used}", hint, at_key=True))
         changed = {name: value for name, value in after["responses"].items() if RESPONSES_PREFIX + name in plan.put}
-        try:
-            await require_support(self._bus, changed)
-        except Refused as error:
-            problems.append(Problem(("responses",), "cluster.refused", error.message, error.hint, at_key=True))
 
         async def describe(cls: str) -> Sequence[ClassDescription]:
             return [from_wire(file.classes[cls].description)] if cls in file.classes else await self._describe(cls)

@@ -33,10 +33,7 @@ class Rule:
         self.rearm = compile_selection(description, condition.rearm, previous=True) if condition.rearm else None
         self.names = sorted(self.event.names | (self.rearm.names if self.rearm else frozenset()))
         self.previous_value_names = sorted(name.removesuffix("@prev") for name in self.names if name.endswith("@prev"))
-        self.features = frozenset().union(
-            *(expression.features for expression in (self.select, self.event, self.rearm) if expression)
-        )
-        self.uses_clock = NOW in self.features
+        self.uses_clock = any(NOW in each.features for each in (self.select, self.event, self.rearm) if each)
         self.has_history = bool(self.previous_value_names) or condition.samples != (1, 1)
 
     def selects(self, reading: Reading) -> bool | None:

@@ -3,24 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from .....bus.rpc.client import Client
-from .....config.capabilities import ResourcesCapability
 from .....config.utilities.node_names import NodeNames
 from .....errors import CoveyError, Failed
-from ....client.features import require_feature
 from ....interfaces.dcm import call_dcm
 from ..definitions import Webhook
 from ..messages import call_alert_peer
-
-FEATURE_FIELDS = {
-    ResourcesCapability.ALERT_ROUTING.name: ("built_in_conditions", "routing_key"),
-    ResourcesCapability.WEBHOOKS.name: ("webhook", "repeat", "retry_for"),
-}
-"""The fields of a response or its webhook that a node without a feature would ignore, newest feature first."""
 
 CHECK_TIMEOUT_SECONDS = 3.0
 
@@ -33,21 +24,12 @@ def needs_admin(before: Mapping[str, Any] | None, after: Mapping[str, Any] | Non
     return any("command" in response or "webhook" in response for response in (before or {}, after or {}))
 
 
-async def require_support(bus: Client, responses: Definitions) -> None:
-    """Raise Refused unless every node supports the fields of these responses."""
-    for feature, fields in FEATURE_FIELDS.items():
-        for (name, response), field in itertools.product(responses.items(), fields):
-            if field in response or field in response.get("webhook", ()):
-                return await require_feature(bus, feature, f"`{field}` in the response {name}")
-    return None
-
-
 def exposure_warnings(responses: Definitions) -> list[str]:
     """Warn about inline values that look like secrets."""
-    from .....config.webhooks import exposed_parts
+    from ..models.webhooks import exposed_parts
 
     return [
-        f"the {part} of the response {name} looks like a secret, and every local user can read it; use {{file: PATH}}"
+        f"the {part} of the response {name} looks like a secret, and every operator can read it; use {{file: PATH}}"
         for name, response in responses.items()
         for part in (exposed_parts(response["webhook"]) if "webhook" in response else ())
     ]

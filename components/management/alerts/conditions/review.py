@@ -8,8 +8,6 @@ from typing import Any
 
 import msgspec
 
-from .....config.body_templates import JSON, PLACEHOLDER, template_text
-from .....config.built_in_conditions import DEFINITIONS, misspelled_built_in
 from .....config.loading.error_locator import Problem
 from .....config.loading.error_messages import suggestion_hint
 from .....controllers.schema.classes import ClassDescription
@@ -25,6 +23,8 @@ from ..definitions import (
     built_in_conditions,
     with_built_in_responses,
 )
+from ..models.body_templates import JSON, PLACEHOLDER, template_text
+from ..models.built_in_conditions import DEFINITIONS, misspelled_built_in
 from .definition_watch import decode_response
 from .evaluation import Rule
 

@@ -28,9 +28,9 @@ from urllib.request import getproxies, proxy_bypass
 
 from .....config.fields.field_types import read_secret_file
 from .....config.utilities.tls import client_context
-from .....config.webhooks import header_problem, url_problem
 from .....errors import Failed
 from ..definitions import SecretFile, Webhook
+from ..models.webhooks import header_problem, url_problem
 
 _NAME_MISMATCH_CODES = (62, 64)
 """OpenSSL's codes for a certificate of another host or address. Python's message for them names the host."""

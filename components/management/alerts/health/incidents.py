@@ -17,7 +17,7 @@ def has_later_incident(tested: Collection[str], reported: Mapping[str, Any], val
     for text, time in TIME_BY_INCIDENT.items():
         if text not in tested or not values.get(text):
             continue
-        # A release before 0.6.0 lists and records no time. Then only the text tells two incidents apart.
+        # Releases before 0.6.0 stored an incident without its time. Then only the text tells two incidents apart.
         name = time if reported.get(time) and values.get(time) else text
         if values[name] != reported.get(name):
             return True

@@ -84,8 +84,7 @@ def has_silent_holder(service: Service) -> bool:
 
     That is the state while the *holder*, the node that has the lock to run the service, sends no report.
     """
-    # `enabled` may be UNSET, which counts as enabled.
-    return service.state == "unknown" and not service.paused and service.enabled is not False
+    return service.state == "unknown" and not service.paused and service.enabled
 
 
 def service_listing(

@@ -44,7 +44,6 @@ from ..conditions.sent_alerts import SentAlerts
 from ..messages import ConditionsChanged, Undecided
 from .classes import HealthClasses
 from .cluster_alerts import needs_all_findings
-from .election import Election
 from .lost_senders import LostSenders
 from .machine import Assigned, HealthMachine, Listed
 from .own_alerts import OwnAlerts
@@ -94,7 +93,8 @@ class HealthMonitor:
         self._settings = settings
         self._clock = asyncio.get_running_loop().time
         self._sources = HealthSources(context, clock)
-        self._election = Election(context.bus, node.number)
+        self._node = node.number
+        self._is_first_member = False
         self._lost_senders = LostSenders(context.bus)
         self._machine = HealthMachine(node.number, secrets.token_hex(8), settings, classes.descriptions, format_time)
         self._runner = EffectRunner(context.bus, self._machine, background)
@@ -146,7 +146,7 @@ class HealthMonitor:
 
     def set_members(self, members: Sequence[Member]) -> None:
         """Update the members of `sys.resources`, in the order in which they joined."""
-        self._election.members = members
+        self._is_first_member = bool(members) and members[0][0] == self._node
         self.sent_alerts.note_senders(member[0] for member in members)
         self._assignment_outdated.set()
 
@@ -283,19 +283,17 @@ class HealthMonitor:
         return frozenset(node.number for node in await call_dcm(self._bus).node_ls() if node.other_cluster)
 
     async def _follow_assignment(self) -> None:
-        """Evaluate the cluster-wide conditions while this node has won the election and has quorum."""
+        """Evaluate the cluster-wide conditions while this node is the first member of `sys.resources` and has quorum.
+
+        All members see the same order, and a node that returns does not take the task back. Revision checks on the
+        records keep a brief overlap harmless.
+        """
         while await self._assignment_outdated.wait():
             self._assignment_outdated.clear()
             if self._definitions is None:
                 continue
-            try:
-                is_won = bool(self._sources.quorate) and await self._election.is_won()
-            except CoveyError as error:
-                log.debug("cannot tell which node evaluates the cluster's conditions: %s", error)
-                is_won = False
-                await asyncio.sleep(MIN_INTERVAL_SECONDS)
-                self._assignment_outdated.set()
-            self._assign([cls for cls in CLUSTER_CLASSES if is_won and await self.classes.includes(cls)])
+            is_chosen = self._sources.quorate and self._is_first_member
+            self._assign([cls for cls in CLUSTER_CLASSES if is_chosen and await self.classes.includes(cls)])
 
     def _assign(self, classes: Sequence[str]) -> None:
         assert self._definitions is not None

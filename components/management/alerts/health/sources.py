@@ -221,4 +221,4 @@ class HealthSources:
         checked = dict.fromkeys((SERVICE, *in_use), False) | report.checked
         codes = {component.name: component.findings for component in components}
         unchecked = {name: codes.get(name, ()) for name, is_checked in checked.items() if not is_checked}
-        return finding_listing(report.findings, unchecked, report.unchecked_declarations or ())._replace(is_brief=brief)
+        return finding_listing(report.findings, unchecked, report.unchecked_declarations)._replace(is_brief=brief)

@@ -40,6 +40,7 @@ from ....interfaces.conditions import (
 from ....interfaces.health import Finding
 from ....interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
 from ....interfaces.resources import Purged
+from ....interfaces.withheld import WITHHELD, may_see_data, withhold
 from ....resources.host import Classes, ResourcesHost
 from ....resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
 from ....resources.rpc.change_router import audit
@@ -59,7 +60,6 @@ from ..conditions.response_checks import (
     exposure_warnings,
     find_unusable_files,
     needs_admin,
-    require_support,
 )
 from ..conditions.responses import Responder
 from ..conditions.transitions import AlertTracker
@@ -114,8 +114,8 @@ class ConditionHandlers(SilenceHandlers):
         Replaces existing definitions with the same names. Raises InvalidFile with all findings. `warnings` is present
         if a condition does not fit every node's class or may notify nobody, or a webhook has a problem.
         """
-        from .....config.conditions import classes_in, load_conditions
         from ..conditions.review import review_definitions
+        from ..models.conditions import classes_in, load_conditions
 
         data = text.encode()
         stored = await self._read_responses()
@@ -124,7 +124,6 @@ class ConditionHandlers(SilenceHandlers):
         responses = parsed.plain("responses")
         for name, response in responses.items():
             _require_role(request, stored.values.get(name), response)
-        await require_support(self._bus, responses)
         new = {f"{CONDITIONS_PREFIX}{name}": value for name, value in parsed.plain("conditions").items()}
         new |= {f"{RESPONSES_PREFIX}{name}": value for name, value in responses.items()}
         conditions = (await read_stored(self._bus, CONDITIONS_PREFIX)).values
@@ -158,18 +157,21 @@ class ConditionHandlers(SilenceHandlers):
         await self._delete_records(name)
         return Undefined(name)
 
-    @verb()
-    async def condition_ls(self, *, built_in: bool = False) -> list[ConditionSummary]:
+    @verb(Role.LOOK)
+    async def condition_ls(self, request: Request, *, built_in: bool = False) -> list[ConditionSummary]:
         """List the conditions with their `fired` and `gone` alerts, whether they are `evaluable`, and any `problems`.
 
         Built-in conditions are listed if they have alerts or failing responses, or if `built_in` is set.
+        A caller below operator gets no expressions, summaries or reasons.
         """
         rows = [report.summary() for report in await self._status.reports(await self._status.definitions())]
         if not built_in:
             rows = [row for row in rows if not row.built_in or any((row.fired, row.gone, row.failing))]
+        if not may_see_data(request):
+            rows = [_status_of(row) for row in rows]
         return self._large_results.return_or_store(rows)
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def condition_show(self, *, name: str) -> ConditionDetails:
         """Return a condition with its `problems` and `records`: recent transitions and outcomes per resource."""
         (report,) = await self._status.reports({name: await self._require_definition(name)})
@@ -202,7 +204,7 @@ class ConditionHandlers(SilenceHandlers):
             await self._commit(request, "condition_clear", then, {"name": name, "count": len(batch)}, compare)
         return Cleared(name, [ClearedAlert(record.node, record.cls, record.key) for _, record in gone])
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def condition_test(self, *, name: str, samples: tuple[dict[str, Any], ...] | None = None) -> list[Evaluation]:
         """Evaluate a condition without firing it, and return `{node, key, holds, values}` per resource.
 
@@ -226,17 +228,17 @@ class ConditionHandlers(SilenceHandlers):
                 )
         return results if samples is None else sorted(results, key=lambda entry: entry.at or "")
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def undecided_local(self) -> list[Undecided]:
         """Count this node's resources that a condition lacks values for. Called by other nodes."""
         return [*self._alerts.undecided(), *self._health.monitor.undecided()]
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def health_local(self) -> RowListing:
         """Return this node's `NodeHealth` as `{items, warnings}`. Called by other nodes."""
         return await self._health.list_here(NODE_HEALTH, fresh=True)
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def health_alerts_local(self) -> list[Record]:
         """Return the records of the alerts that this node keeps about itself. Called by other nodes."""
         return list(self._health.monitor.local_alerts.records())
@@ -381,7 +383,7 @@ class ConditionHandlers(SilenceHandlers):
         # No alert can fire any more, since a record's transaction compares the definition. A built-in condition takes
         # over the records of the one that replaced it.
         built_in, items = BUILT_IN_CONDITIONS.get(name), await self._read_record_items(name)
-        items = [item for item in items if item.value.get("notified") is None or item.value_as(Record).is_settled]
+        items = [item for item in items if item.value_as(Record).is_settled]
         await delete_all(
             self._bus, [item for item in items if not built_in or not built_in.covers(item.value["class"])]
         )
@@ -490,3 +492,13 @@ def _outcome(record: Record, transition: Transition, name: str) -> str:
         return outcome
     failure = record.failures.get(name)
     return f"retrying: {failure.reason}" if failure and failure.number == transition.number else "due"
+
+
+def _status_of(row: ConditionSummary) -> ConditionSummary:
+    replace = msgspec.structs.replace
+    row = replace(row, select=UNSET, event=withhold(row.event), rearm=UNSET, summary=UNSET)
+    if row.problems:
+        row = replace(row, problems=[replace(each, reason=WITHHELD, hint="") for each in row.problems])
+    if row.failing:
+        row = replace(row, failing=[replace(each, reason=WITHHELD) for each in row.failing])
+    return row

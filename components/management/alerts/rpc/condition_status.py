@@ -1,6 +1,6 @@
 """The state of the conditions across the cluster: their alerts, and the reasons why they cannot be evaluated.
 
-Expressions are checked here against each node's class, so the result also covers nodes of release 0.1.0.
+Expressions are checked here against each node's version of the class.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from msgspec import UNSET
 
 from .....bus import wall_clock
 from .....controllers.schema.classes import CLUSTER_SCOPE
-from .....errors import BadExpression, CoveyError, NoVerb
+from .....errors import BadExpression, CoveyError
 from ....client.registry.listing import read_prefix
 from ....interfaces.conditions import (
     Alert,
@@ -61,7 +61,7 @@ from .silence_rpc import read_silences
 
 Definition = TypeVar("Definition", ConditionDefinition, ResponseDefinition)
 
-SUSPENDING = ("definition", "expression", "old_release")
+SUSPENDING = ("definition", "expression")
 """Problems under which an alert no longer counts as fired. Under the others it stays, marked as stale."""
 
 
@@ -163,11 +163,10 @@ class ConditionReport(msgspec.Struct, frozen=True):
 
 
 class _NodeReports(msgspec.Struct):
-    """What the nodes reported. `undecided` has an entry for each node that evaluates conditions and responded."""
+    """What the nodes reported. `undecided` has an entry for each node that responded."""
 
     nodes: list[int]
     undecided: dict[int, list[Undecided]] = {}
-    old_release_nodes: set[int] = set()
     orphans: list[Orphan] = []
     local_records: list[Record] = []
 
@@ -226,7 +225,7 @@ class ConditionStatus:
             if await self._health.includes(condition.cls):
                 variants = [Variant(self._health.descriptions[condition.cls], [])]
             problems = [
-                *find_incompatibilities(condition, variants, cluster.old_release_nodes),
+                *find_incompatibilities(condition, variants),
                 *absences[condition.cls],
                 *_undecided_problems(name, cluster),
             ]
@@ -250,14 +249,9 @@ class ConditionStatus:
         return records
 
     async def _fetch_undecided(self, node: int, cluster: _NodeReports) -> None:
-        try:
+        with suppress(CoveyError):  # `_find_absences` reports the node if it has resources of a condition's class.
             peer = call_alert_peer(self._bus, node=node, timeout=self._settings.peer_deadline)
             cluster.undecided[node] = await peer.undecided_local()
-        except NoVerb:  # The node lacks `ResourcesCapability.UNDECIDED`.
-            cluster.undecided[node] = []
-            cluster.old_release_nodes.add(node)
-        except CoveyError:
-            pass  # `_find_absences` reports the node if it has resources of a condition's class.
 
     async def _fetch_local_records(self, node: int, cluster: _NodeReports) -> None:
         with suppress(CoveyError):  # `node-down` reports a node that does not respond.
@@ -316,25 +310,16 @@ def _format_transition(transition: Transition) -> AlertTransition:
     )
 
 
-def find_incompatibilities(
-    condition: Condition, variants: Collection[Variant], older_nodes: Collection[int] = ()
-) -> Iterator[Problem]:
-    """Yield a problem for each variant that a condition does not compile for, and for nodes of release 0.1.0."""
-    old_release_nodes = sorted(older_nodes) if condition.cls == EVERY_CLASS else []
+def find_incompatibilities(condition: Condition, variants: Collection[Variant]) -> Iterator[Problem]:
+    """Yield a problem for each variant that a condition does not compile for."""
     for description, nodes in variants:
         try:
-            rule = Rule(condition, description)
+            Rule(condition, description)
         except BadExpression as error:
             reason = (
                 f"{error.details.get('said', error.message)} in version {description.version} of {description.name}"
             )
             yield Problem("expression", nodes, reason, f"correct the condition and define it again: {error.hint}")
-        else:
-            old_release_nodes += [node for node in nodes if rule.features and node in older_nodes]
-    if old_release_nodes:
-        yield Problem(
-            "old_release", old_release_nodes, "it uses features that the node's covey release lacks", "upgrade the node"
-        )
 
 
 def _undecided_problems(name: str, cluster: _NodeReports) -> Iterator[Problem]:

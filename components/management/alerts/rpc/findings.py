@@ -23,7 +23,7 @@ def condition_findings(report: ConditionReport, names: NodeNames) -> Iterator[Fi
     """Report why a condition cannot be evaluated, its failing responses and gone alerts, and unreadable resources."""
     name, built_in = report.name, report.definition.get("built_in")
     for problem in report.problems:
-        # Other checks report offline nodes and mixed releases.
+        # Other checks report offline nodes.
         if problem.kind not in ("unknown", "offline") and not built_in:
             where = f" on {names.format(problem.nodes)}" if problem.nodes else ""
             message = f"the condition {name} is not evaluable{where}: {problem.reason}"

@@ -8,7 +8,7 @@ import msgspec
 
 from .....controllers.schema.queries import ClassDetails, Row, RowListing
 from .....controllers.schema.selection import compile_selection
-from .....errors import CoveyError, NoVerb, ResourceNotFound, Unreachable
+from .....errors import CoveyError, ResourceNotFound, Unreachable
 from ....interfaces.resources import ClassSummary, LocalChanges
 from ....resources.host import ResourcesHost
 from ....resources.messages import WatchLocal
@@ -93,6 +93,4 @@ class HealthQueries(HealthClassQueries):
         try:
             return await call_alert_peer(self._bus, node=node, timeout=self._settings.peer_deadline).health_local()
         except CoveyError as error:
-            # NoVerb means that the node lacks `ResourcesCapability.HEALTH_CLASSES`.
-            reason = f"its release has no {cls}" if isinstance(error, NoVerb) else error.message
-            return RowListing([], [f"node {self._versions.names[node]}: {reason}"])
+            return RowListing([], [f"node {self._versions.names[node]}: {error.message}"])

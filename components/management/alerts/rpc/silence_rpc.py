@@ -12,10 +12,8 @@ import msgspec
 from .....bus.messages import Role
 from .....bus.rpc.client import Client
 from .....bus.rpc.services.service import Request, verb
-from .....config.capabilities import ResourcesCapability
 from .....config.utilities.timestamps import format_time
 from .....errors import NotFound, Refused, UsageError
-from ....client.features import require_feature
 from ....client.registry.listing import read_prefix
 from ....client.trusted_clock import TrustedClock
 from ....interfaces.conditions import SILENCES_PREFIX, Silence
@@ -23,6 +21,7 @@ from ....interfaces.health import Finding
 from ....interfaces.limits import check_limit
 from ....interfaces.registry import Comparison, Operation
 from ....interfaces.registry_keys import NODES_PREFIX
+from ....interfaces.withheld import WITHHELD, may_see_data
 from ....resources.model.health_classes import FAILOVER_SERVICE
 from ..silences import active_silences
 
@@ -64,7 +63,6 @@ class SilenceHandlers:
         nodes = [node.value["number"] for node in await read_prefix(self._bus, NODES_PREFIX)]
         if of_node not in (None, *nodes):
             raise NotFound(f"there is no node {of_node}", "`covey node ls` lists them")
-        await require_feature(self._bus, ResourcesCapability.SILENCES.name, "a silence")
         await self._clock.wait_until_checked()
         now = self._clock.now()
         until = format_time(now + timedelta(seconds=seconds))
@@ -85,7 +83,7 @@ class SilenceHandlers:
     ) -> Silence:
         """End the silence with exactly this scope, and return it. The alerts that still fire are sent."""
         key = _silence_key(name, of_node, resource)
-        for silence in await self.condition_silences():
+        for silence in await self.condition_silences(request):
             if (silence.condition, silence.node, silence.resource) == (name, of_node, resource):
                 await self._commit(
                     request, "condition_unsilence", [Operation("delete", key)], msgspec.to_builtins(silence)
@@ -93,10 +91,13 @@ class SilenceHandlers:
                 return silence
         raise NotFound("no silence has exactly this condition, node and resource", "see `covey condition silences`")
 
-    @verb()
-    async def condition_silences(self) -> list[Silence]:
-        """List the silences that have not expired, the first to end first."""
-        return await read_silences(self._bus, self._clock)
+    @verb(Role.LOOK)
+    async def condition_silences(self, request: Request) -> list[Silence]:
+        """List the silences that have not expired, the first to end first. Their reasons need the role operator."""
+        silences = await read_silences(self._bus, self._clock)
+        if may_see_data(request):
+            return silences
+        return [msgspec.structs.replace(each, reason=WITHHELD) for each in silences]
 
 
 async def read_silences(bus: Client, clock: TrustedClock) -> list[Silence]:

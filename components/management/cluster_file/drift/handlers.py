@@ -15,7 +15,7 @@ from .....bus.messages import Role
 from .....bus.rpc.calls.fan_out import call_each, without_errors
 from .....bus.rpc.services.service import verb
 from .....bus.rpc.typed.interface import Interface
-from .....errors import CoveyError, NoVerb
+from .....errors import CoveyError
 from ....dcm.join_token import NONCE_BYTES
 from ....dcm.node.state import LocalNode
 from ....dcm.status.other_clusters import OtherClusters
@@ -49,7 +49,7 @@ class DriftHandlers:
         """Return what this node runs, and how that differs from its file and from the cluster's settings."""
         return await self._reporter.report(nonce, resources)
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def cluster_drift(self) -> Drift:
         """Compare all nodes. A silent node counts as a difference, unless it is in another cluster."""
         self._local_node.require_replica()
@@ -173,8 +173,6 @@ class DriftHandlers:
         try:
             peer = _call_peer(self._local_node.bus, node=number, timeout=REPORT_TIMEOUT_SECONDS)
             return await peer.drift_report(nonce=nonce, resources=resources)
-        except NoVerb:  # The node lacks `DcmCapability.DRIFT`.
-            reason, hint = "it runs an older release", "upgrade it"
         except CoveyError as error:
-            reason, hint = error.message, "see `covey doctor`"
-        return Difference("node", f"the node could not be compared: {reason}", hint, state="unknown")
+            message = f"the node could not be compared: {error.message}"
+            return Difference("node", message, "see `covey doctor`", state="unknown")

@@ -1,6 +1,6 @@
 """Builds this node's report for `covey cluster drift`.
 
-Every local user may read the differences, so they name settings but never quote the node file.
+An operator may read the differences, so they name settings but never quote the node file.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ class HistoryHandlers:
         self._rpc = rpc
         self._history = history
 
-    @verb()
+    @verb(Role.OPERATOR)
     async def cluster_history(self, *, owner: str | None = None) -> list[VersionSummary]:
         """Return the retained versions of the settings, oldest first. `owner` limits them to its changes."""
         self._rpc.require_online("read the history")

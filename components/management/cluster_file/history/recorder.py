@@ -1,8 +1,7 @@
 """Commits changes of the cluster's settings together with their versions, and reads the versions.
 
-A change that bypasses `commit`, such as one made on a node without `DcmCapability.HISTORY`, is found by comparing the
-settings with the last version. That happens before each commit, and on the registry servers whenever a section's keys
-change.
+A change that bypasses `commit`, such as a plugin's own write to the registry, is found by comparing the settings with
+the last version. That happens before each commit, and on the registry servers whenever a section's guard key changes.
 
 Every change passes through here, so this is also where the owners are written, and where a deleted entry loses its own.
 """
@@ -46,12 +45,11 @@ from ....sections.versions import (
     Operation,
     Settings,
 )
-from ...alerts.definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
 
 log = logging.getLogger(__name__)
 
-WATCHED_PREFIXES = (HEAD_KEY, GUARDS, NETWORKS_GUARD_KEY, CONDITIONS_PREFIX, RESPONSES_PREFIX)
-"""Every change of a section rewrites its guard key, except that release 0.1.0 skips that of the conditions."""
+WATCHED_PREFIXES = (HEAD_KEY, GUARDS, NETWORKS_GUARD_KEY)
+"""A writer that bypasses `commit` still rewrites the guard key of its section."""
 
 MAX_COMMIT_ATTEMPTS = 100
 """An attempt fails only if another writer has succeeded."""

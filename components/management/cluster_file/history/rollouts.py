@@ -11,9 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from .....bus.rpc.client import Client
-from .....config.capabilities import ResourcesCapability
 from .....errors import CoveyError
-from ....client.features import has_feature
 from ....interfaces.cluster_file import VersionSummary
 from ....interfaces.resources import call_resources
 from ....sections.plan import ClusterFile, Plan
@@ -24,26 +22,16 @@ from .recorder import SettingsHistory
 
 
 async def plan_endings(bus: Client, history: SettingsHistory, file: ClusterFile, plan: Plan) -> None:
-    """If `plan` changes declarations, add a write to it that records how the earlier versions' rollouts have ended.
-
-    If some node's release does not support endings, the plan deletes the stored endings instead.
-    """
+    """If `plan` changes declarations, make it also record how the earlier versions' rollouts have ended."""
     changed = {change.name for change in plan.changes if change.section == SECTION}
     if not changed:
         return
     # Read concurrently to keep planning short: if a running rollout advances before the commit, the apply starts over.
-    is_supported, (endings, revision), summaries, status = await asyncio.gather(
-        has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name),
-        read_endings(bus),
-        history.summaries(),
-        call_resources(bus).rollout_status(),
+    (endings, revision), summaries, status = await asyncio.gather(
+        read_endings(bus), history.summaries(), call_resources(bus).rollout_status()
     )
-    if is_supported:
-        plan.compare[ENDINGS_KEY] = revision
-        plan.put[ENDINGS_KEY] = msgspec.to_builtins(endings.after_apply(summaries, status, changed, file.is_rollback))
-    elif revision:  # The key exists.
-        # If it stayed, the versions whose endings go unrecorded now would show the status of a later rollout.
-        plan.delete.append(ENDINGS_KEY)
+    plan.compare[ENDINGS_KEY] = revision
+    plan.put[ENDINGS_KEY] = msgspec.to_builtins(endings.after_apply(summaries, status, changed, file.is_rollback))
 
 
 async def with_rollouts(bus: Client, summaries: list[VersionSummary]) -> list[VersionSummary]:

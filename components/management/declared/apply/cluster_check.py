@@ -1,9 +1,9 @@
-"""Checks the section against the running cluster: its limits, its releases, its classes and their validators."""
+"""Checks the section against the running cluster: its limits, its classes and their validators."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -11,20 +11,17 @@ import msgspec
 
 from .....bus.messages import Role
 from .....bus.rpc.client import Client
-from .....config.capabilities import DcmCapability, ResourcesCapability
 from .....controllers.runtime.lifecycle import VALIDATION_SECONDS
 from .....controllers.schema.classes import from_wire
-from .....errors import CoveyError, Refused
-from ....client.features import require_feature
+from .....errors import CoveyError
 from ....resources.actors.directory import ActorDirectory
 from ....resources.change_roles import requires_admin
 from ....resources.rpc.class_variants import ClassVariants
 from ....sections.plan import ClusterFile
 from ....sections.section import excuse_missing
 from ..model.actors import Actors
-from ..model.declaration import MAX_DECLARATIONS, MAX_SECTION_BYTES, SECTION
+from ..model.declaration import MAX_DECLARATIONS, MAX_SECTION_BYTES
 from ..model.selectors import LabelsByNode, bind_selectors
-from .ansible_variables import has_syntax
 from .parsing import Entries, as_declarations, problem_at
 from .resource_checks import NO_CLASS, ClassVersion, find_problems
 from .validators import run_validator, warn_unchecked
@@ -63,7 +60,7 @@ class ClusterCheck:
 
     async def run(self, nodes: Mapping[str, int], former_nodes: Collection[str]) -> list[Problem]:
         """Return the errors and warnings. `nodes` has the numbers by name. `former_nodes` may be named too."""
-        if refusal := self._check_limits() or await self._check_features():
+        if refusal := self._check_limits():
             return [refusal]
         classes = await self._fetch_classes(nodes)
         # These are the names of all classes, from which a misspelt one gets a suggestion.
@@ -83,30 +80,6 @@ class ClusterCheck:
         if (size := len(msgspec.json.encode(self.entries))) > MAX_SECTION_BYTES:
             return problem_at((), f"the declarations would take {size} bytes; the limit is {MAX_SECTION_BYTES}")
         return None
-
-    async def _check_features(self) -> Problem | None:
-        """Return an error if the file uses a feature that some node lacks, since that node would ignore it."""
-        for feature, subject, path in self._needed_features():
-            try:
-                await require_feature(self.bus, feature, subject)
-            except Refused as error:
-                return problem_at(path, error.message, error.hint)
-        return None
-
-    def _needed_features(self) -> Iterator[tuple[str, str, Sequence[str]]]:
-        """Yield each feature that the file needs, what needs it, and the path of the first such entry."""
-        yield ResourcesCapability.DECLARATIONS.name, f"the section `{SECTION}`", ()
-        if names := [name for name in self.changed if self._declarations[name].needs_rollouts]:
-            yield ResourcesCapability.ROLLOUTS.name, "using `rollout`, `per_node`, `after` or `on_change`", names[:1]
-        if names := [name for name in self.changed if has_syntax(self.entries[name])]:
-            # The releases that have this feature also understand `Syntax`.
-            yield ResourcesCapability.PARKING.name, "`Syntax`", names[:1]
-        if names := [name for name in self.changed if self._declarations[name].cls in self.actors]:
-            yield ResourcesCapability.ACTORS.name, "`scope: cluster`", names[:1]
-        if names := [name for name in self.changed if self._declarations[name].selector]:
-            yield DcmCapability.LABELS.name, "selecting nodes by labels", (names[0], "nodes")
-        if names := [name for name in self.changed if self._declarations[name].protect]:
-            yield ResourcesCapability.PROTECTION.name, "`protect`", (names[0], "protect")
 
     async def _fetch_classes(self, nodes: Mapping[str, int]) -> _Classes:
         """Return the classes that the check needs, as they will be once the file's controller settings apply."""

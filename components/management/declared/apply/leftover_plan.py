@@ -11,8 +11,6 @@ from collections.abc import Collection
 import msgspec
 from msgspec.structs import replace
 
-from .....config.capabilities import ResourcesCapability
-from ....client.features import has_feature
 from ....sections.owners import entry_path
 from ..model.declaration import GUARD_KEY, SECTION
 from ..rollouts.stored import MAX_CHANGES_BYTES
@@ -70,8 +68,6 @@ async def plan_leftovers(apply: Apply, claimed: Collection[str], allowed: Collec
         value = msgspec.to_builtins(Leftovers(file.rollback_to, file.owner, plan.role, owners, packed))
         if len(msgspec.json.encode(value)) > MAX_CHANGES_BYTES:
             plan.warnings.append("this rollback is too large to be finished with --undefine afterwards")
-        elif not await has_feature(apply.bus, ResourcesCapability.REMOVAL_TABLE.name):
-            plan.warnings.append("until all nodes are upgraded, a rollback cannot be finished with --undefine later")
         else:
             plan.put[LEFTOVERS_KEY] = value
             return

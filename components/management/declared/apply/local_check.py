@@ -11,6 +11,7 @@ from ....sections.plan import ClusterFile
 from ....sections.section import unverified
 from ..model.declaration import Declaration
 from ..store.content_values import resolve_contents, warn_about_secrets
+from .file_modes import find_private_sources
 from .parsing import as_declarations, parse_section
 from .resource_checks import ClassVersion, find_problems
 from .validation import warn_about_octal_numbers
@@ -34,6 +35,8 @@ def check_declarations(file: ClusterFile, contents: Mapping[str, bytes], validat
     problems = [
         *resolved.problems,
         *warn_about_secrets(resolved, file.sources),
+        # An apply accepts such an entry if the cluster already has it.
+        *(each._replace(severity="warning") for each in find_private_sources(entries, file.sources)),
         *_check_against_classes(declarations, descriptions),
         *warn_about_octal_numbers(entries, {cls: [each] for cls, each in descriptions.items()}),
     ]

@@ -19,11 +19,10 @@ from msgspec.structs import replace
 
 from .....bus.messages import Role
 from .....bus.rpc.typed.interface import Interface
-from .....config.capabilities import ResourcesCapability
 from .....config.utilities.suggestions import format_some
+from .....controllers.schema.classes import ClassDescription
 from .....controllers.schema.content import is_content_reference
-from .....errors import BadAttribute, CoveyError, NoVerb, ResourceNotFound, Timeout
-from ....client.features import has_feature
+from .....errors import BadAttribute, CoveyError, ResourceNotFound, Timeout
 from ....interfaces.cluster_file import (
     COPY_UNKNOWN,
     MAY_PASS_OVER_COPY,
@@ -37,9 +36,7 @@ from ....interfaces.resources import DeclaredChange
 from ....resources.actors.directory import ActorDirectory
 from ....resources.change_roles import requires_admin
 from ....resources.messages import SERVICE
-from ....sections.plan import OLDER_NODES_RETRY
-from ..model.compatibility import is_restorable, may_have_diffs
-from ..model.declaration import SECTION, Declaration
+from ..model.declaration import SECTION, Declaration, is_built_in_file
 from ..model.removal_table import Origin
 from ..store.content_store import ContentStore
 from .context import Apply, Classes, declared_resources
@@ -85,8 +82,11 @@ class NodePreview:
         self._contents = contents
         self._directory = directory
         self._decisions = decisions
-        restorable = {cls: each for cls, each in apply.classes.items() if any(map(is_restorable, each))}
-        self._data_classes = {cls: each for cls, each in restorable.items() if not decisions.is_file(cls)}
+        self._data_classes = {
+            cls: versions
+            for cls, versions in apply.classes.items()
+            if any(each.is_restorable for each in versions) and not decisions.is_file(cls)
+        }
 
     async def run(self, *, is_held: bool) -> list[NodeChange]:
         """Return the rows of all nodes and actors, with equal ones merged, and fill `warnings`."""
@@ -94,15 +94,12 @@ class NodePreview:
         # A check on the nodes reads their secret files, so the caller needs the role that the changes require.
         rows_of = self._rows_of if self._file.role >= self._apply.plan.role else self._releases_of
         rows_by_node = dict(zip(nodes, await asyncio.gather(*map(rows_of, nodes)), strict=True))
-        if self._file.undefine or any(row.action == "release" for rows in rows_by_node.values() for row in rows):
-            await self._decisions.fetch_features(self._apply.bus)
         for node, rows in rows_by_node.items():
             for row in rows:
                 self._warn_about_failed_definition(node, row)
                 for warning in self._list_warnings(node, row):
                     self._warn(node, warning)
         self._add_shared_warnings(list(nodes))
-        await self._warn_about_older_nodes(rows_by_node)
         # After a restore, a resource may have been deleted although it is declared.
         merged = self._merge_rows(rows_by_node, existing={} if is_held else self._apply.before)
         if self._file.is_rollback:
@@ -153,8 +150,7 @@ class NodePreview:
             if controller:
                 number = await self._directory.require(controller, ACTOR_WAIT_SECONDS)  # The real node that acts.
             peer = call_peer(self._apply.bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
-            # `actor` is left out for a real node, because that argument needs `ResourcesCapability.ACTORS`.
-            rows = await peer.declared_preview(before=old, after=new, **({"actor": controller} if controller else {}))
+            rows = await peer.declared_preview(before=old, after=new, actor=controller)
             if self._file.role >= Role.ADMIN:  # Only an admin may see what is on a host.
                 rows = await self._with_diffs(node, number, new, rows)
         except CoveyError as error:
@@ -231,9 +227,8 @@ class NodePreview:
             contents = [await self._contents.read(reference) for reference in sorted(references)]
             peer = call_peer(self._apply.bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
             rows = await peer.declared_diffs(after=templates, contents=contents)
-        except (NoVerb, BadAttribute, ResourceNotFound):
-            # The node lacks `ResourcesCapability.DIFFS`, or runs 0.5.0, which takes every declaration for a file.
-            self._warn_unrendered(node, list(templates), "that needs a newer release")
+        except (BadAttribute, ResourceNotFound) as error:  # The node has another version of the class, or none.
+            self._warn_unrendered(node, list(templates), error.message)
             return {}
         except Timeout:
             self._warn_unrendered(node, list(templates), "that took too long")
@@ -278,14 +273,6 @@ class NodePreview:
             self.warnings.append(f"on {listed}, {warning}")
         if len(warnings) > MAX_WARNINGS:
             self.warnings.append(f"the nodes have {len(warnings) - MAX_WARNINGS} more warnings")
-
-    async def _warn_about_older_nodes(self, rows_by_node: Mapping[str, Sequence[DeclaredChange]]) -> None:
-        """Warn if the plan removes or restores a resource with a saved copy, and some node would repeat that."""
-        classes = {cls for cls, _, _ in self._file.undefine}
-        classes |= {row.cls for rows in rows_by_node.values() for row in rows if row.note == RETURNS_FROM_COPY}
-        has_data_step = not classes.isdisjoint(self._data_classes)
-        if has_data_step and not await has_feature(self._apply.bus, ResourcesCapability.SINGLE_ATTEMPTS.name):
-            self.warnings.append(OLDER_NODES_RETRY)
 
     def _warn_about_failed_definition(self, node: str, row: DeclaredChange) -> None:
         """Warn about a resource that a failed change has defined, and that the apply leaves behind."""
@@ -375,9 +362,16 @@ def _with_possible_diffs(
     for name in filter(declarations.__contains__, names):
         own = declarations[name].for_node(node)
         descriptions = classes.get(own.cls, ())
-        if descriptions and all(may_have_diffs(description, own) for description in descriptions):
+        if descriptions and all(_may_have_diffs(description, own) for description in descriptions):
             chosen[name] = own
     return chosen
+
+
+def _may_have_diffs(description: ClassDescription, declaration: Declaration) -> bool:
+    """Return whether to ask a node for the diffs of a declaration. A file needs that only if it has a template."""
+    if is_built_in_file(description):
+        return bool(declaration.values.get("Template"))
+    return description.is_previewable
 
 
 def _with_diff(row: DeclaredChange, rendered: DeclaredChange | None) -> DeclaredChange:

@@ -26,7 +26,7 @@ Entries = Mapping[str, Any]
 def parse_section(file: ClusterFile) -> tuple[Sections, dict[str, Any]]:
     """Return the parsed section, and its valid entries."""
     from .....config.cluster_file import Sections
-    from .....config.declared_resources import DeclarationEntry
+    from ....sections.declaration_entry import DeclarationEntry
 
     parsed = Sections(file.text, file.name, {SECTION: DeclarationEntry})
     models = parsed.entries[SECTION]

@@ -16,8 +16,6 @@ from dataclasses import dataclass
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from .....config.capabilities import ResourcesCapability
-from ....client.features import has_feature
 from ....interfaces.cluster_file import NodeChange
 from ..model.declaration import FILE_CLASS, SECTION
 from ..model.removal_table import Decision, Origin, Reason, ability_of, decide, mark_lost_copies
@@ -54,7 +52,6 @@ class PendingRemovals:
         earlier = {item.tombstone_name for item in self.stored.items}
         if not earlier:
             return removals, []
-        nodes_use_table = await has_feature(self.apply.bus, ResourcesCapability.REMOVAL_TABLE.name)
         changed = {change.name for change in self.apply.plan.changes}
         confirmed = set(self.apply.file.undefine)
         kept = []
@@ -69,7 +66,7 @@ class PendingRemovals:
                 kept.append(item)
                 rows += self._list_continuing(item)
                 continue
-            decision = _decide(item, reason, nodes_use_table)
+            decision = _decide(item, reason)
             row = NodeChange(SECTION, item.name, self._node_names(item), item.cls, item.key, "release", "")
             rows.append(with_decision(row, decision))
             is_confirmed = all((*item.resource, node) in confirmed for node in row.nodes)
@@ -145,10 +142,10 @@ class PendingRemovals:
         return [names.get(number) or self.stored.definitions[str(number)] for number in item.nodes]
 
 
-def _decide(item: Removal, reason: Reason, nodes_use_table: bool) -> Decision:
+def _decide(item: Removal, reason: Reason) -> Decision:
     """Look a removal up in the table. Its nodes are not asked, so the origin is not known."""
     is_file = item.cls == FILE_CLASS
-    can_restore = is_file or (nodes_use_table and item.is_reversible)
+    can_restore = is_file or item.is_reversible
     decision = decide(reason, Origin.UNKNOWN, ability_of(item.cls, can_restore=can_restore))
     decision = mark_lost_copies(decision, is_file=is_file, has_copy=None if _may_replace_copy(item) else False)
     if reason is Reason.SLIP:

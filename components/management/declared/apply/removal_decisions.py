@@ -11,14 +11,11 @@ from dataclasses import dataclass, field
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from .....bus.rpc.client import Client
-from .....config.capabilities import ResourcesCapability
 from .....errors import ChangedMeanwhile, Refused
-from ....client.features import has_feature
-from ....interfaces.cluster_file import MAY_NOT_EXIST, NOT_REMOVABLE, NodeChange
+from ....interfaces.cluster_file import MAY_NOT_EXIST, NodeChange
 from ....interfaces.resources import DeclaredChange
 from ....sections.plan import ClusterFile
-from ..model.compatibility import is_built_in_file, is_restorable
+from ..model.declaration import is_built_in_file
 from ..model.removal_table import (
     MISSED_RELEASE,
     OTHER_OPTIONS,
@@ -49,22 +46,13 @@ class RemovalDecisions:
     """The resources that only a failed rollout has declared."""
     last_undeclared: Mapping[str, int] = field(default_factory=dict)
     """For a rollback, the last version without the resource of each declaration."""
-    nodes_use_table: bool = False
-    """Whether all nodes have `ResourcesCapability.REMOVAL_TABLE`. Older nodes delete what they cannot restore."""
-    nodes_mark_adopted: bool = False
-    """Whether all nodes run 0.6.0 or later, so that a row without `is_adopted` is about a created resource."""
-
-    async def fetch_features(self, bus: Client) -> None:
-        """Set `nodes_use_table` and `nodes_mark_adopted` from the features that all nodes have."""
-        self.nodes_use_table = await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name)
-        self.nodes_mark_adopted = self.nodes_use_table or await has_feature(bus, ResourcesCapability.RESTORE.name)
 
     def decide(self, row: DeclaredChange, node: str) -> Decision:
         """Return what `--undefine` does with the resource of one node's `release` row."""
-        origin = self._origin(row)
+        origin = Origin(row.origin) if row.origin else Origin.UNKNOWN
         if origin is Origin.ADOPTED and self._is_failed_adoption(row, node):
             origin = Origin.FOREIGN
-        ability = self._ability(row, origin)
+        ability = self._ability(row)
         if row.name in self.slips:
             return decide(Reason.SLIP, origin, ability)._replace(explanation=self.slips[row.name])
         if has_missed_release(row.managed_since or None, self.last_undeclared.get(row.name)):
@@ -80,8 +68,6 @@ class RemovalDecisions:
             return Decision("leave", "covey has saved no original to go back to")
         if decision.outcome == "delete" and row.stays:
             decision = decide_declined(row.stays, origin, is_file=self.is_file(row.cls))
-        if decision.outcome == "delete" and not self.nodes_use_table:
-            decision = decision._replace(is_irreversible=True)  # Up to 0.6.0, no rollback restored a deleted resource.
         has_copy = None if row.has_copy is UNSET else row.has_copy
         decision = mark_lost_copies(decision, is_file=self.is_file(row.cls), has_copy=has_copy)
         if decision.outcome == "delete" and ability is Ability.RESTORE and not self.is_file(row.cls):
@@ -126,35 +112,22 @@ class RemovalDecisions:
         """
         if row.is_failed:  # The failed change has called `define`, which may have created the resource.
             return False
-        # The original is saved before covey's first write. Nodes before 0.7.0 leave `has_original` unset.
+        # The original is saved before covey's first write. `has_original` is unset if that is not known.
         may_have_written_file = self.is_file(row.cls) and row.has_original is not False
         if may_have_written_file:
             return False  # The written file may be the cause of the failure, so its controller decides on the removal.
         return (row.cls, row.key, node) in self.failed_additions
 
-    def _origin(self, row: DeclaredChange) -> Origin:
-        """Return the resource's origin. Nodes before 0.7.0 send none, so it is then inferred from the row's flags."""
-        if row.origin:
-            return Origin(row.origin)
-        if not self.nodes_mark_adopted:
-            return Origin.UNKNOWN
-        if row.is_failed:  # 0.6.0 reports "created" even if `define` has failed because the resource existed.
-            return Origin.UNKNOWN
-        return Origin.ADOPTED if row.is_adopted else Origin.CREATED
-
-    def _ability(self, row: DeclaredChange, origin: Origin) -> Ability:
-        """Return whether the row's class can delete or restore, as an `Ability`. Infer it for a node before 0.7.0."""
+    def _ability(self, row: DeclaredChange) -> Ability:
+        """Return whether the row's class can delete or restore. If its node has not said, the descriptions decide."""
         if row.ability:
             return Ability(row.ability)
         descriptions = self.classes.get(row.cls, ())
-        can_restore = bool(descriptions) and all(map(is_restorable, descriptions))
-        if origin is Origin.UNKNOWN and not self.nodes_use_table:
-            # The node's own version of a plugin may be unable to restore, and a release before 0.7.0 would then delete.
-            can_restore = self.is_file(row.cls)
-        return ability_of(row.cls, can_restore=can_restore, can_undefine=row.note != NOT_REMOVABLE)
+        can_restore = bool(descriptions) and all(each.is_restorable for each in descriptions)
+        return ability_of(row.cls, can_restore=can_restore)
 
     def is_file(self, cls: str) -> bool:
-        """Return whether a class is covey's own `File`, which every release can restore."""
+        """Return whether a class is covey's own `File`."""
         descriptions = self.classes.get(cls, ())
         return bool(descriptions) and all(map(is_built_in_file, descriptions))
 

@@ -13,19 +13,15 @@ from typing import Any, NamedTuple
 import msgspec
 
 from .....bus.messages import Role
-from .....bus.rpc.client import Client
-from .....config.capabilities import ResourcesCapability
 from .....config.utilities.suggestions import format_some
 from .....controllers.schema.file_declarations import ABSENT, is_absence
-from .....errors import ChangedMeanwhile, Refused, Unsupported
-from ....client.features import has_feature, require_feature
+from .....errors import ChangedMeanwhile, Refused
 from ....client.registry.listing import read_prefix
 from ....interfaces.cluster_file import CancelledRemoval, NodeChange
 from ....interfaces.registry_keys import NODES_PREFIX
 from ....resources.messages import APPLIED_PREFIX
 from ....sections.service import read_stored
 from ..model.actors import actor_definitions
-from ..model.compatibility import is_restorable
 from ..model.declaration import GUARD_KEY, MAX_DECLARATIONS, SECTION, Declaration
 from ..model.removals import CONTROLLERS_PREFIX, Removal, Removals
 from ..model.selectors import bind_to
@@ -79,7 +75,7 @@ async def plan_removals(
     """Return the `stored` removals with the `allowed` ones added, and without those that are declared again.
 
     A rollback also cancels a removal if it goes back to before the apply that confirmed it, and the removal's name is
-    among those that the rollout has left `unfinished`.
+    among those that the rollout has left `unfinished`. Raises Refused if too many removals would be pending.
     """
     file = apply.file
     ended = [(name, each) for name, each in apply.before.items() if each != apply.after.get(name)]
@@ -96,7 +92,7 @@ async def plan_removals(
     classes = {cls: descriptions for cls, descriptions in apply.classes.items() if cls in relevant}
     definitions = [entry.value for entry in await read_prefix(apply.bus, NODES_PREFIX)]
     definitions += actor_definitions(apply.actors)
-    planner = _RemovalPlanner(apply, classes, definitions)
+    planner = _RemovalPlanner(apply, classes, definitions, last_undeclared)
     kept, declared_again = planner.drop_obsolete(stored)
     await planner.note_declared_again(declared_again, rows)
 
@@ -110,25 +106,13 @@ async def plan_removals(
         settings = (await read_stored(apply.bus, CONTROLLERS_PREFIX)).revisions
         added = planner.list_new(allowed, ended_absences, settings)
         added = planner.note_nodes_without_copy(added, rows)
-    if added:
-        await _require_support(apply.bus, [*kept.items, *added])
-        if await has_feature(apply.bus, ResourcesCapability.REMOVAL_TABLE.name):
-            # Each node then checks the origin once more, whatever the class.
-            fields = {"restores": file.is_rollback, "needs_record": True}
-            added = [
-                msgspec.structs.replace(each, last_undeclared=last_undeclared.get(each.name), **fields)
-                for each in added
-            ]
-        elif first := sorted({" ".join(each.resource) for each in added if each.makes_way}):
-            # Releases up to 0.6.0 do not know `makes_way`, and would ignore the order.
-            message = f"until all nodes are upgraded, one apply cannot remove {format_some(first)} before a creation"
-            raise Refused(message, "nothing was changed; remove the old declaration in an apply of its own first")
-        if not await has_feature(apply.bus, ResourcesCapability.RESTORE.name):
-            # A node without it can undo only the removal of a file.
-            added = [msgspec.structs.replace(removal, is_reversible=False) for removal in added]
-    elif kept == stored:
+    if not added and kept == stored:
         return stored
-    return Removals([*kept.items, *added], planner.definition_ids)
+    items = [*kept.items, *added]
+    if added and len(items) > MAX_DECLARATIONS:
+        message = f"{len(items)} removals would be pending; the limit is {MAX_DECLARATIONS}"
+        raise Refused(message, "nothing was changed; `covey cluster drift` lists the earlier ones")
+    return Removals(items, planner.definition_ids)
 
 
 async def note_cancelled(apply: Apply, removals: Collection[Removal]) -> None:
@@ -164,11 +148,18 @@ async def _add_cancellations(apply: Apply, removals: Collection[Removal], warnin
 class _RemovalPlanner:
     """Works out the removals of one apply, and adds the warnings about them to its plan."""
 
-    def __init__(self, apply: Apply, classes: Classes, definitions: Sequence[Mapping[str, Any]]) -> None:
+    def __init__(
+        self,
+        apply: Apply,
+        classes: Classes,
+        definitions: Sequence[Mapping[str, Any]],
+        last_undeclared: Mapping[str, int],
+    ) -> None:
         self.definition_ids = {str(node["number"]): node["definition_id"] for node in definitions}
         self._node_names: dict[int, str] = {node["number"]: node["name"] for node in definitions}
         self._apply = apply
         self._classes = classes
+        self._last_undeclared = last_undeclared
         self._declared = {
             number: declared_resources(apply.after, classes, name) for number, name in self._node_names.items()
         }
@@ -236,7 +227,8 @@ class _RemovalPlanner:
                 replaces_absence = bool(removal.last_values)
                 added.setdefault((removal.name, resource, replaces_absence), removal).nodes.append(number)
                 if number not in self._apply.online:
-                    verb = "removes or gives back" if removal.restores else "removes"
+                    may_give_back = removal.restores and any(each.is_restorable for each in self._classes[removal.cls])
+                    verb = "removes or gives back" if may_give_back else "removes"
                     subjects_by_verb.setdefault(verb, []).append(subject)
             for verb, subjects in subjects_by_verb.items():
                 self._apply.plan.warnings.append(
@@ -302,25 +294,16 @@ class _RemovalPlanner:
             after=declaration.after,
             on_change=declaration.triggers,
             rollout=policy,
-            restores=file.is_rollback and any(map(is_restorable, self._classes[cls])),
-            is_reversible=is_restorable(description),
+            restores=file.is_rollback,
+            is_reversible=description.is_restorable,
             last_values=ABSENT if replaces_absence else {},
             follows=file.version,
             owner=file.owner or file.owner_of(SECTION, declared.name),
+            needs_record=True,
+            last_undeclared=self._last_undeclared.get(declared.name),
         )
 
 
 def is_absent_on(node: str, declaration: Declaration) -> bool:
     """Return whether a declaration says that a file must not exist on a node. "" stands for one without overrides."""
     return is_absence(declaration.cls, declaration.for_node(node).values)
-
-
-async def _require_support(bus: Client, items: Collection[Removal]) -> None:
-    """Raise Refused if there would be too many pending removals, and Unsupported if a node would ignore them."""
-    if len(items) > MAX_DECLARATIONS:
-        message = f"{len(items)} removals would be pending; the limit is {MAX_DECLARATIONS}"
-        raise Refused(message, "nothing was changed; `covey cluster drift` lists the earlier ones")
-    try:
-        await require_feature(bus, ResourcesCapability.ROLLOUTS.name, "a pending removal")
-    except Refused as error:
-        raise Unsupported(error.message, error.hint) from None

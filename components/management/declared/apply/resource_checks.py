@@ -159,7 +159,7 @@ def _place_error(
 
 def _check_nodes(name: str, declaration: Declaration, nodes: Sequence[str]) -> Iterator[Problem]:
     """Report the entries of `nodes` that name no node, or that are repeated."""
-    from .....config.declared_resources import ALL_NODES_HINT
+    from ....sections.declaration_entry import ALL_NODES_HINT
 
     for index, node in enumerate(declaration.named_nodes):
         if node not in nodes:

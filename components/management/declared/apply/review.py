@@ -17,13 +17,10 @@ import msgspec
 
 from .....bus.messages import Role
 from .....bus.rpc.client import Client
-from .....config.capabilities import ResourcesCapability
 from .....controllers.schema.classes import ClassDescription, Field, from_wire
 from .....controllers.schema.file_declarations import is_absence, without_empty_bodies
 from .....controllers.schema.key_notation import key_text
 from .....controllers.schema.values import format_value
-from .....errors import Refused
-from ....client.features import has_feature, require_feature
 from ....interfaces.declarations import attributes_by_node
 from ....resources.change_roles import requires_admin
 from ....resources.rpc.class_variants import ClassVariants
@@ -31,7 +28,6 @@ from ....sections.node_names import with_matching_nodes
 from ....sections.plan import ClusterFile, Plan, Stored
 from ....sections.service import read_stored
 from ..model.actors import assign_to_actors
-from ..model.compatibility import is_restorable
 from ..model.declaration import SECTION, Declaration, declared_key
 from ..model.selectors import LabelsByNode, bind_selectors, decode_selector
 from ..model.units import UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
@@ -121,28 +117,28 @@ class Review:
                 unapproved.append(name)
         await self._mark_given_back(bus, revised, stored)
         if unapproved and self._file.role >= Role.ADMIN:
-            await self._approve(bus, revised, unapproved, stored)
+            self._approve(revised, unapproved, stored)
         return revised
 
     async def _mark_given_back(self, bus: Client, revised: dict[str, Any], stored: Entries) -> None:
-        """Add `gives_back` to the changed entries of restorable classes, unless some node is older than 0.6.0."""
+        """Add `gives_back` to the changed entries of restorable classes."""
         # `revise` keeps the stored object itself for an entry that is unchanged.
         changed = [name for name, entry in revised.items() if entry is not stored.get(name)]
-        restorable = [name for name in changed if any(map(is_restorable, self.classes[revised[name]["class"]][:1]))]
+        restorable = [name for name in changed if self._is_restorable(revised[name]["class"])]
         if not restorable:
             return
         removals, _ = await read_removals(bus)
         being_restored = {item.resource for item in removals.items if item.restores}
-        given_back = {}
         for name in restorable:
             attributes = self._list_left_by_removal(revised[name], being_restored)
             if name in stored:
                 attributes |= self._list_given_back(stored[name], revised[name])
             if attributes:
-                given_back[name] = sorted(attributes)
-        if given_back and await has_feature(bus, ResourcesCapability.RESTORE.name):
-            for name, names in given_back.items():
-                revised[name] = revised[name] | {"gives_back": names}
+                revised[name] = revised[name] | {"gives_back": sorted(attributes)}
+
+    def _is_restorable(self, cls: str) -> bool:
+        versions = self.classes[cls]
+        return bool(versions) and versions[0].is_restorable
 
     def _list_left_by_removal(self, entry: Mapping[str, Any], being_restored: Collection[tuple[str, str]]) -> set[str]:
         """Return the attributes to give back because an entry declares a resource that a rollback is still restoring.
@@ -227,19 +223,11 @@ class Review:
                 return True
         return any(map(requires_admin, self.classes[entry["class"]]))
 
-    async def _approve(self, bus: Client, revised: dict[str, Any], names: list[str], stored: Entries) -> None:
+    def _approve(self, revised: dict[str, Any], names: list[str], stored: Entries) -> None:
         """Mark entries as an admin's, so that nodes apply them even if their classes require that role later.
 
-        The approval is `required` if the entry needs an admin now, and otherwise `given`. If some node lacks
-        `ResourcesCapability.ROLLOUTS`, nothing is marked, and a changed entry that needs one is an error.
+        The approval is `required` if the entry needs an admin now, and otherwise `given`.
         """
-        try:
-            await require_feature(bus, ResourcesCapability.ROLLOUTS.name, "a class that requires the role admin")
-        except Refused as error:
-            for name in names:
-                if self._requires_admin(revised[name]) and revised[name] != stored.get(name):
-                    self.problems.append(problem_at((name, "class"), error.message, error.hint))
-            return
         for name in names:
             if revised[name] == stored.get(name):
                 self._warnings.append(f"this approves resources/{name}, which requires the role admin now")

@@ -12,12 +12,9 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from .....bus.rpc.client import Client
-from .....config.capabilities import ResourcesCapability
 from .....config.utilities.suggestions import format_some
 from .....controllers.schema.classes import ClassDescription, resource_id
-from .....errors import BadAttribute, CoveyError, Refused, TooLarge
-from ....client.features import require_feature
+from .....errors import BadAttribute, CoveyError, TooLarge
 from ....client.registry.listing import read_prefix
 from ....interfaces.cluster_file import NodeChange
 from ....interfaces.rollouts import FAILED_STATES
@@ -57,15 +54,9 @@ async def plan_rollout(apply: Apply, removals: RemovalUpdate, halted: Sequence[N
     replaced = {each.cls for name, each in apply.enforced.items() if each != apply.wanted.get(name)}
     # A declaration can take a resource over only from one of the same class.
     identify = await _make_identifier(apply.variants, replaced & {declaration.cls for declaration in changed.values()})
-    why_unsupported = await _explain_missing_support(apply.bus) if changed else ""
     values = with_actors(await read_prefix(apply.bus, CLUSTER_PREFIXES), apply.actors)
     stored = Stored(prefix="", items=await read_prefix(apply.bus, (PROGRESS_KEY, CHANGES_KEY)))
     progress = decode_progress(stored.values.get(PROGRESS_KEY))
-    # While a node lacks `ResourcesCapability.ROLLOUTS`, no rollout is started. An open one goes on, or its changes
-    # would reach all nodes at once.
-    if why_unsupported and not progress.is_open:
-        plan.warnings.append(f"all nodes apply these declarations at once: {why_unsupported}")
-        return
     changes = decode_changes(stored.values.get(CHANGES_KEY))
     present = Rollout(with_shared_rollouts(apply.enforced) | removals.before.tombstones(), changes, progress)
     cluster = read_cluster(values, apply.variants.table, present, file.classes)
@@ -75,9 +66,6 @@ async def plan_rollout(apply: Apply, removals: RemovalUpdate, halted: Sequence[N
     cluster.owners.update({item.tombstone_name: item.owner for item in removals.after.items})
     listed = _listed_names(apply, wanted, changed, halted)
     rollout = await asyncio.to_thread(next_rollout, present, wanted, cluster, identify, listed)
-    nodes = [member.node for member in cluster.members]
-    if removals.allowed and not all(node.is_upgraded for node in nodes):
-        plan.warnings.append("until all nodes are upgraded, removals take no turns, and a file may not be given back")
     if not progress.is_open and not rollout.progress.is_open:
         return  # No node needs a turn, so the status goes on showing the last rollout.
 
@@ -86,7 +74,7 @@ async def plan_rollout(apply: Apply, removals: RemovalUpdate, halted: Sequence[N
     rollout.set_progress(replace(rollout.progress, arriving=arriving))
     _write_rollout(plan, rollout)
     plan.rely_on(stored, PROGRESS_KEY)
-    _add_repeated_actions(file, plan, rollout, nodes)
+    _add_repeated_actions(file, plan, rollout, [member.node for member in cluster.members])
     state = describe_rollout(present, cluster.members, revision=0).state
     if state in FAILED_STATES:
         carried_over = (rollout.changes.keys() & present.wanted.keys()) - changed.keys()
@@ -96,8 +84,6 @@ async def plan_rollout(apply: Apply, removals: RemovalUpdate, halted: Sequence[N
         if retried:
             named = format_some(sorted(retried), limit=1)
             plan.warnings.append(f"this also retries resources/{named} of the {state} rollout")
-    if why_unsupported:
-        plan.warnings.append(f"a node of an older release applies these declarations at once: {why_unsupported}")
 
 
 def _listed_names(
@@ -142,15 +128,6 @@ def _add_repeated_actions(file: ClusterFile, plan: Plan, rollout: Rollout, nodes
             if node.id in change.doubtful:
                 effects = action_effects(node.name, rollout.wanted[name])
                 plan.effects += [each for each in effects if each not in plan.effects]
-
-
-async def _explain_missing_support(bus: Client) -> str:
-    """Return the message that some node's release has no rollouts, or "" if all nodes have them."""
-    try:
-        await require_feature(bus, ResourcesCapability.ROLLOUTS.name, "a rollout")
-    except Refused as error:
-        return error.message
-    return ""
 
 
 async def _make_identifier(variants: ClassVariants, classes: Collection[str]) -> Callable[[Declaration], Hashable]:

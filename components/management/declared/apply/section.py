@@ -28,7 +28,9 @@ from msgspec.structs import replace
 from .....bus.messages import Role
 from .....bus.rpc.client import Client
 from .....bus.rpc.typed.interface import OneWay
-from .....errors import CoveyError
+from .....config.capabilities import PRIVATE_KEY_FILES
+from .....errors import CoveyError, Refused
+from ....client.features import require_feature
 from ....client.registry.listing import read_prefix
 from ....interfaces.cluster_file import Change, NodeChange
 from ....interfaces.hold import REMOVALS_KEY
@@ -53,6 +55,7 @@ from .cluster_check import ClusterCheck
 from .context import Apply
 from .dependants import Dependants
 from .effects import declared_effects
+from .file_modes import find_private_keys, find_private_sources
 from .halted_plan import Halt, HaltedSteps, read_halts
 from .leftover_plan import plan_leftovers, resume_rollback
 from .node_preview import NodePreview, call_peer
@@ -122,7 +125,10 @@ class DeclarationSection(SectionPlanner):
             problems += await check.run(nodes, former)
         wanted = assign_to_actors(as_declarations(after), actors)
         problems += warn_of_unmatched(bind_selectors(wanted, labels), revised, labels)
-        plan.findings = await asyncio.to_thread(parsed.findings, [*resolved.problems, *review.problems, *problems])
+        written = {name: entry for name, entry in entries.items() if name in changed}
+        needs_mode = await self._find_missing_modes(written, file)
+        problems = [*needs_mode, *resolved.problems, *review.problems, *problems]  # The first at each place counts.
+        plan.findings = await asyncio.to_thread(parsed.findings, problems)
         if any(finding.severity == "error" for finding in plan.findings):
             return Plan(plan.findings)  # The refused values may be secret, or impossible to encode.
         review.complete(plan, after, labels)
@@ -187,6 +193,16 @@ class DeclarationSection(SectionPlanner):
         dependants = Dependants(apply, removals.before.items, repeated.union(apply.file.undefine))
         await asyncio.to_thread(refuse_protected_dependants, dependants)
         plan.node_changes = await asyncio.to_thread(dependants.mark_rows)
+
+    async def _find_missing_modes(self, written: dict[str, Any], file: ClusterFile) -> list[Problem]:
+        """Return an error for each file whose secret some node would write for all users."""
+        problems = list(find_private_sources(written, file.sources))
+        if keys := list(find_private_keys(written, file.sources)):
+            try:  # A node of 0.9.0 does not look for keys.
+                await require_feature(self._bus, PRIVATE_KEY_FILES, "a private key without a Mode")
+            except Refused as error:
+                problems += [place.problem(error.message, "add Mode: '0600'") for place in keys]
+        return problems
 
     async def _read_nodes(self) -> tuple[dict[str, int], LabelsByNode]:
         """Return the numbers and the labels of the defined nodes, both by name."""

@@ -12,9 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from .....bus.messages import Role
-from .....config.capabilities import ResourcesCapability
 from .....controllers.schema.key_notation import key_text
-from ....client.features import has_feature
 from ....sections.owners import entry_path
 from ....sections.plan import Plan
 from ....sections.service import read_stored
@@ -120,10 +118,7 @@ async def plan_claims(apply: Apply, listed: Collection[str]) -> Claims:
             after[name] = sorted(claimants)
     if file.owners or before:
         plan.rely_on(stored, "")  # The apply is planned again if the claims change before its commit.
-    has_new_claim = any(file.owner in after[name] and after[name] != before.get(name) for name in after)
-    if has_new_claim and not await has_feature(apply.bus, ResourcesCapability.REMOVAL_TABLE.name):
-        plan.warnings.append("until all nodes are upgraded, an owner's --undefine also removes what this file lists")
-    elif after != before:
+    if after != before:
         plan.put[CLAIMS_KEY] = after
         plan.must_commit = True
     others = {change.name: set(before.get(change.name, ())) - {file.owner} for change in plan.changes}

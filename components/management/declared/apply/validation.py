@@ -181,7 +181,7 @@ def _check_trigger(trigger: Trigger, description: ClassDescription) -> None:
         raise unknown_action_error(description, trigger.action)
     for name in trigger.arguments:
         if (argument := action.argument(name)) and argument.has_secrets:
-            message = f"the argument {name} is sensitive, and every local user can read the cluster's settings"
+            message = f"the argument {name} is sensitive, and every operator can read the cluster's settings"
             raise BadAttribute(message, "give the secret to the controller as an option")
     checked_arguments(description, action, trigger.arguments, as_text=True)
     try:

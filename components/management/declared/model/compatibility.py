@@ -1,7 +1,7 @@
-"""What released formats and nodes up to 0.6.0 need. Pure: no I/O.
+"""Reads the journal formats 1 and 2. Pure: no I/O.
 
-Up to 0.5.0, covey knew the classes `File` and `Service` by name instead of asking their controllers. So what those
-releases have stored or send does not say that a file can be restored, and only this module supplies that.
+0.4.0 and 0.5.0 wrote them. They knew the class `File` by name instead of asking its controller, so their records do
+not say that a file can be restored.
 """
 
 from __future__ import annotations
@@ -9,56 +9,14 @@ from __future__ import annotations
 from typing import Any, Literal
 
 import msgspec
-from msgspec.structs import replace
 
 from .....controllers.schema.catalog import FILE_CLASS
-from .....controllers.schema.classes import ClassDescription
-from .declaration import Declaration, RolloutPolicy, Tombstone, Trigger
+from .declaration import RolloutPolicy, Trigger
 from .units import Units
 
 _UNDO_OF_CREATION = {"Type": "absent"}
 _REMOVED_CONTENT = "found:removed"
 """A released journal sets these values to undo the creation of a file, and this `Content` to undo its removal."""
-
-
-def is_restorable(description: ClassDescription) -> bool:
-    """Return whether a class can be saved and restored, given a description that a node before 0.6.0 may have sent."""
-    return description.is_restorable or is_built_in_file(description)
-
-
-def may_have_diffs(description: ClassDescription, declaration: Declaration) -> bool:
-    """Return whether to ask a node for the diffs of a declaration.
-
-    A node before 0.6.0 does not say that its files are previewable, and would render any file as a template. So the
-    built-in class of files is asked only about declarations that have one.
-    """
-    if is_built_in_file(description):
-        return bool(declaration.values.get("Template"))
-    return description.is_previewable
-
-
-def is_built_in_file(description: ClassDescription) -> bool:
-    """Return whether this is covey's own class `File`, and not a plugin's replacement with the same name."""
-    # Besides the names, the test uses a mark of the built-in class: its attribute `Template` of type `content`.
-    template = description.attribute("Template")
-    has_templates = template is not None and template.type == "content"
-    return description.name == FILE_CLASS and description.controller == "file" and has_templates
-
-
-def is_reversible(declaration: Declaration) -> bool:
-    """Return whether a declaration is a removal that can be undone. Before 0.6.0, that of a file had no mark."""
-    tombstone = declaration.tombstone
-    return tombstone is not None and (tombstone.is_reversible or declaration.cls == FILE_CLASS)
-
-
-def released_part(tombstone: Tombstone) -> Tombstone:
-    """Return a tombstone without the fields that a node up to 0.6.0 may drop when it rewrites the pending removals.
-
-    A node's digest of a removal covers only this part, so that such a rewrite does not look like a new version.
-    """
-    return replace(
-        tombstone, is_reversible=False, last_values={}, makes_way=False, needs_record=False, last_undeclared=None
-    )
 
 
 class ReleasedRecord(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -100,7 +58,7 @@ class ReleasedJournal(msgspec.Struct):
 
 
 def upgrade_journal(journal: ReleasedJournal) -> dict[str, Any]:
-    """Return the records of a released journal as the plain data of today's, which `node/states.py` defines."""
+    """Return the records of a released journal as the plain data of today's, which `node/state/states.py` defines."""
     upgraded = {
         cls: {resource_id: _upgrade_record(cls, record) for resource_id, record in records.items()}
         for cls, records in journal.records.items()

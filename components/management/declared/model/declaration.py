@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
 from .....bus.messages import Role
 from .....config.fields.quantity_text import parse_seconds
@@ -85,6 +85,11 @@ class Tombstone(msgspec.Struct, frozen=True, omit_defaults=True):
     needs_record: bool = False
     last_undeclared: int | None = None
 
+    @property
+    def identity(self) -> Tombstone:
+        """The fields that tell one version of a removal from another. Journals store a digest of exactly these."""
+        return Tombstone(self.token, self.role, self.settings, self.restores)
+
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """An entry of the section, as written. Without `nodes`, it concerns every node that has the class."""
@@ -109,6 +114,11 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     """Set if this stands for a pending removal, and never in a cluster file. `values` then has only the key, and
     `nodes` and `per_node` have the nodes' definition ids instead of their names."""
 
+    def __post_init__(self) -> None:
+        # Up to 0.5.0, the removal of a file was stored without this mark. That form also lacks `needs_record`.
+        if self.tombstone and not self.tombstone.needs_record and self.cls == FILE_CLASS:
+            force_setattr(self, "tombstone", replace(self.tombstone, is_reversible=True))
+
     @property
     def group(self) -> str:
         """The class, as far as the order is concerned. The removals of a class have an order of their own."""
@@ -125,9 +135,9 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         return hashlib.sha256(msgspec.json.encode([self.cls, self.values], order="sorted")).hexdigest()[:16]
 
     @property
-    def needs_rollouts(self) -> bool:
-        """Whether it has a key that a node without `ResourcesCapability.ROLLOUTS` would ignore."""
-        return bool(self.per_node or self.after or self.on_change or self.rollout)
+    def is_reversible(self) -> bool:
+        """Whether it is a removal that can be undone."""
+        return self.tombstone is not None and self.tombstone.is_reversible
 
     @property
     def triggers(self) -> tuple[Trigger, ...]:
@@ -167,6 +177,14 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
             else:
                 values[name] = value
         return replace(self, values=values, per_node={})
+
+
+def is_built_in_file(description: ClassDescription) -> bool:
+    """Return whether this is covey's own class `File`, and not a plugin's replacement with the same name."""
+    # Besides the names, the test uses a mark of the built-in class: its attribute `Template` of type `content`.
+    template = description.attribute("Template")
+    has_templates = template is not None and template.type == "content"
+    return description.name == FILE_CLASS and description.controller == "file" and has_templates
 
 
 def removal_group(cls: str) -> str:
@@ -283,7 +301,7 @@ def _replace_references(
             return {name: visit(attribute, item, field.field(name)) for name, item in value.items()}
         if not field.sensitive and isinstance(value, list):
             return [visit(attribute, item, field) for item in value]
-        message = "has a sensitive value, and every local user can read the cluster's settings"
+        message = "has a sensitive value, and every operator can read the cluster's settings"
         hint = "write {file: PATH}, and store the secret in that file on each node with mode 0600"
         raise _bad_value(description, attribute, message, hint)
 

@@ -33,7 +33,7 @@ class Origin(Enum):
     FOREIGN = "foreign"
     """It was found, and its adoption has failed or has never reached its node."""
     UNKNOWN = "unknown"
-    """Its node cannot be asked, or runs a release before 0.7.0, which does not always tell."""
+    """Its node cannot be asked, or cannot identify it."""
 
 
 class Ability(Enum):

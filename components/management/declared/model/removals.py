@@ -36,7 +36,7 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     on_change: tuple[Trigger, ...] = ()
     rollout: RolloutPolicy | None = None
     restores: bool = False
-    """Whether a rollback has confirmed it. While a node runs 0.6.0 or older, only a restorable class has this."""
+    """Whether a rollback has confirmed it. 0.4.0 to 0.6.0 have stored this only for a restorable class."""
     is_reversible: bool = False
     """Whether its class is restorable, so that it need not wait for the check of the other changes."""
     last_values: dict[str, Any] = {}

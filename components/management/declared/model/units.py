@@ -1,7 +1,7 @@
 """Keeps the meaning of declared numbers when a plugin changes an attribute's unit. Pure: no I/O.
 
 The first time that a declaration has a plain number for an attribute, the cluster records the attribute's unit. The
-record never changes, so it also holds for the versions in the history and those that release 0.3.0 has stored.
+record never changes, so it also holds for the versions in the history.
 """
 
 from __future__ import annotations

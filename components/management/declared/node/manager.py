@@ -471,21 +471,9 @@ class DeclaredResources:
         while self._convergence.awaiting_turn():
             await asyncio.sleep(SECRET_DELAY_SECONDS)
             try:
-                is_supported = await self.rollouts.roll_out_secrets()
+                await self.rollouts.roll_out_secrets()
             except CoveyError as error:
                 log.info("cannot start a rollout of the changed secrets yet: %s", error)
-                continue
-            if not is_supported:
-                self._apply_secrets_at_once()
-
-    def _apply_secrets_at_once(self) -> None:
-        """Stop holding changed secrets back until the next assignment.
-
-        A node without `ResourcesCapability.PARKING` prevents their rollout.
-        """
-        for reconciler in self._reconcilers.values():
-            reconciler.declared.secrets_take_turns = False
-            reconciler.wake.set()
 
     def _applied(self) -> Applied:
         """Return what the cluster must know about this node's work outside its turns.

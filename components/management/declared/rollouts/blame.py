@@ -49,8 +49,6 @@ def has_held_up_changes(rollout: Rollout, nodes: Sequence[Node]) -> bool:
     """Return whether parking the changes of the owners that have a failed turn would let others go on."""
     if rollout.progress.state not in ("halted", "stuck"):
         return False
-    if not all(node.is_upgraded for node in nodes):
-        return False  # A successor could park nothing, and would retry the failure.
     failed_owners = _find_new_failures(rollout, nodes)
     if not failed_owners:
         return False

@@ -199,13 +199,12 @@ class RolloutDriver:
         ]
 
     async def findings(self) -> list[Finding]:
-        """Report a rollout that cannot continue, and the nodes that keep failing or would ignore a rollout."""
+        """Report a rollout that cannot continue, and the nodes that keep failing."""
         members = (await self._fetch_cluster()).members
         status = self._describe(members)
         findings = list(_find_failing_nodes(self._mirror.rollout, members))
         findings += _describe_halted(await read_halted(self._bus), members)
         findings += _find_standstill(self._mirror.rollout, members, status)
-        findings += _find_older_nodes(members, self._mirror.declarations.values(), status.is_open)
         return findings
 
     async def retry(self, *states: RolloutState, names: Collection[str] | None = None) -> bool:
@@ -241,23 +240,19 @@ class RolloutDriver:
                 return
         raise Busy("the rollout keeps changing, so the declarations have not followed their classes' scopes")
 
-    async def roll_out_secrets(self) -> bool:
+    async def roll_out_secrets(self) -> None:
         """Start a rollout for the nodes with changed secrets, if this node needs one and none is running.
 
-        No failed declaration is retried. Return False only if some node lacks `ResourcesCapability.PARKING`, so that
-        the caller must apply the secrets without one. After True, it asks again while they wait. Raises CoveyError.
+        No failed declaration is retried. The caller asks again while the secrets wait. Raises CoveyError.
         """
         cluster = await self._fetch_cluster()
-        if not all(member.node.is_upgraded for member in cluster.members):
-            return False
         present = self._mirror.rollout
         revision = self._mirror.revision(PROGRESS_KEY)
         if self._mirror.held:
-            return True  # The secrets wait until the hold ends.
+            return  # The secrets wait until the hold ends.
         for member in cluster.members:
             if member.number == self._node and needs_secret_rollout(present, member.node):
                 await self._store_rollout(revision, next_rollout(present, present.wanted, cluster, listed=()))
-        return True
 
     async def _fetch_cluster(self) -> Cluster:
         """Read the nodes and the failover services, and wait until the mirror is current too. Raises CoveyError."""
@@ -468,26 +463,6 @@ def _find_standstill(rollout: Rollout, members: list[Member], status: RolloutSta
         yield Finding("doctor.rollout", "error", None, halted.message, halted.hint)
     elif status.state == "waiting":
         yield Finding("doctor.rollout", "warning", None, status.message, status.hint)
-
-
-def _find_older_nodes(members: list[Member], declarations: Collection[Declaration], is_open: bool) -> Iterator[Finding]:
-    """Yield a finding for each node whose release lacks what the declarations or an open rollout need."""
-    needs_rollouts = is_open or any(each.needs_rollouts for each in declarations)
-    for member in members:
-        if needs_rollouts and member.is_outdated:  # It lacks `ResourcesCapability.ROLLOUTS`.
-            message = (
-                f"{member.node.name} runs an older release, which applies every change at once and ignores `rollout`, "
-                "`per_node`, `after` and `on_change`"
-            )
-            yield Finding("doctor.rollout", "warning", member.number, message, "upgrade it")
-    for member in members:
-        # To a node without `DcmCapability.LABELS`, no node needs a turn for a change with a selector.
-        if member.ignores_selectors and any(each.selector for each in declarations):
-            message = (
-                f"{member.node.name} runs an older release, which ignores the declarations that select nodes by "
-                "labels, and may end their rollouts early"
-            )
-            yield Finding("doctor.rollout", "error", member.number, message, "upgrade it")
 
 
 def list_online(table: VersionTable, actors: Actors, arriving: Collection[str]) -> list[int]:

@@ -29,7 +29,6 @@ from msgspec.structs import replace
 from .....config.labels import matches
 from ....interfaces.declarations import ACTOR_NAME_PREFIX
 from ..model.assignment import Assignment, Turn
-from ..model.compatibility import is_reversible
 from ..model.declaration import Declaration
 
 RolloutState = Literal["none", "running", "stuck", "halted", "waiting", "complete"]
@@ -61,10 +60,6 @@ class Node(NamedTuple):
     is_online: bool = True
     given_up: Mapping[str, str] = {}
     """The reason for each declaration that has failed on the node outside a turn, and that it no longer tries."""
-    is_upgraded: bool = True
-    """Whether it has `ResourcesCapability.PARKING`."""
-    checks_skipped: bool = True
-    """Whether it has `ResourcesCapability.RESTORE`, and so checks a change in `Progress.skipped` in a later turn."""
     awaiting: frozenset[str] = frozenset()
     """The declarations for which it needs a turn, because their secret files have changed there."""
     labels: Mapping[str, str] = {}
@@ -446,7 +441,7 @@ def _may_precede_check(removal: Declaration) -> bool:
     It may if it can be undone, or if a new resource cannot be created until the old one is gone.
     """
     assert removal.tombstone is not None
-    return is_reversible(removal) or removal.tombstone.makes_way
+    return removal.is_reversible or removal.tombstone.makes_way
 
 
 def concerns(declaration: Declaration, node: Node) -> bool:

@@ -128,8 +128,6 @@ def _member_row(rollout: Rollout, member: Member, parked: TurnRecord | None) -> 
     """Return a node's row, if it has or needs a turn. `parked` is its failure with a change that is parked."""
     number = member.number
     node = member.node
-    if member.is_outdated:
-        return RolloutNode(number, node.name, "unsupported", message="it runs an older release")
     record = rollout.progress.turns.get(node.id)
     has_nothing_to_show = record is None or record.state in ("done", "offline")
     if has_nothing_to_show and node.given_up:  # The first one is shown like a failed turn.
@@ -173,7 +171,7 @@ def _summarize(state: RolloutState, rows: list[RolloutNode]) -> str:
         case "halted":
             return f"the rollout has halted{_describe_cause(rows, HALTING)}"
         case "waiting":
-            nodes = _name_nodes(rows, ["waiting", "offline", "unsupported"])
+            nodes = _name_nodes(rows, ["waiting", "offline"])
             return f"the rollout waits for {nodes}, because no online node could try all of its changes"
     # The only state left is "complete".
     if offline := _name_nodes(rows, ["offline"]):

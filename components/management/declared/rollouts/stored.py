@@ -9,8 +9,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from .....config.capabilities import DcmCapability, ResourcesCapability
-from ....client.features import FEATURES_PREFIX
 from ....interfaces.registry_keys import NODES_PREFIX
 from ....resources.messages import APPLIED_PREFIX, ROLLOUT_KEY
 from ....sections.owners import OWNERS_KEY, split_path
@@ -29,15 +27,7 @@ CHANGES_KEY = "/declared-rollout/changes"
 REPORTS_PREFIX = "/declared-rollout/reports/"
 """Each node's last `Report` under its number, until the rollout is complete."""
 
-_ACTOR_FEATURES = (
-    ResourcesCapability.ROLLOUTS.name,
-    ResourcesCapability.PARKING.name,
-    ResourcesCapability.RESTORE.name,
-    DcmCapability.LABELS.name,
-)
-"""What every node that can be an actor has."""
-
-CLUSTER_PREFIXES = (NODES_PREFIX, FEATURES_PREFIX, APPLIED_PREFIX, ACTORS_PREFIX, OWNERS_KEY, *SERVICE_PREFIXES)
+CLUSTER_PREFIXES = (NODES_PREFIX, APPLIED_PREFIX, ACTORS_PREFIX, OWNERS_KEY, *SERVICE_PREFIXES)
 """The keys about nodes, owners and failover services on which a rollout depends."""
 
 MAX_CHANGES_BYTES = 960 * 1024
@@ -65,16 +55,11 @@ class Applied(msgspec.Struct, frozen=True):
 
 
 class Member(NamedTuple):
-    """A defined node. One that `is_outdated` lacks `ResourcesCapability.ROLLOUTS`, and takes no turns.
-
-    `failing` says why the node keeps retrying some declarations outside a turn.
-    """
+    """A defined node. `failing` says why it keeps retrying some declarations outside a turn."""
 
     number: int
     node: Node
-    is_outdated: bool
     failing: Mapping[str, str] = {}
-    ignores_selectors: bool = False
     is_copying: bool = False
 
 
@@ -82,33 +67,22 @@ def read_members(
     entries: Mapping[str, Any], online: Collection[int], wanted: Mapping[str, Declaration]
 ) -> list[Member]:
     """Return the actors and the nodes in order, given the values under `CLUSTER_PREFIXES` and who is `online`."""
-    advertised = {each["definition_id"]: each["features"] for each in values_under(FEATURES_PREFIX, entries).values()}
     stored_work = {value["node"]: value for value in values_under(APPLIED_PREFIX, entries).values()}
     actors = actor_definitions(read_actors(entries))
-    # There are actors only if all nodes are upgraded.
-    advertised |= {each["definition_id"]: _ACTOR_FEATURES for each in actors}
     members = []
     for definition in (*actors, *values_under(NODES_PREFIX, entries).values()):
         number = definition["number"]
-        features = advertised.get(definition["definition_id"])
-        # Releases before 0.3.0 advertise no features, but neither does a node that has never been online. So a node
-        # without any counts as outdated only while it is online.
-        is_outdated = number in online if features is None else ResourcesCapability.ROLLOUTS.name not in features
-        # A downgraded node may still have labels in its definition. Its turn must not count as a proof for them.
-        ignores_selectors = is_outdated if features is None else DcmCapability.LABELS.name not in features
         node = Node(
             id=definition["definition_id"],
             name=definition["name"],
-            is_online=number in online and not is_outdated,
-            is_upgraded=ResourcesCapability.PARKING.name in (features or ()),
-            checks_skipped=ResourcesCapability.RESTORE.name in (features or ()),
-            labels={} if ignores_selectors else definition.get("labels", {}),
+            is_online=number in online,
+            labels=definition.get("labels", {}),
         )
         applied = msgspec.convert(stored_work.get(number, {}), Applied)
         node = node._replace(given_up=_still_given_up(applied, node, wanted))
         if node.is_online:
             node = node._replace(awaiting=frozenset(name for name in applied.awaiting if name in wanted))
-        members.append(Member(number, node, is_outdated, applied.failing, ignores_selectors, applied.is_copying))
+        members.append(Member(number, node, applied.failing, applied.is_copying))
     return sorted(members)
 
 

@@ -117,14 +117,12 @@ class _Succession:
         self._present = present
         self._wanted = wanted
         self._owners = {name: change.owner for name, change in present.changes.items()} | dict(owners)
-        self._is_upgraded = all(node.is_upgraded for node in nodes)
-        """Whether all nodes can park a failure, repeat a doubtful turn, and take turns for removals."""
         all_names = wanted.keys() | present.wanted.keys()
         self._changed = {name for name in all_names if wanted.get(name) != present.wanted.get(name)}
         self._changed_declarations = {name for name in self._changed & wanted.keys() if not wanted[name].tombstone}
 
         self._parked: dict[str, Failure] = {}
-        if self._is_upgraded and listed is not None:
+        if listed is not None:
             retried = self._changed | {name for name in wanted if source_name(name) in listed}
             self._parked = _park(present, nodes, retried, {self._owners.get(name) for name in retried})
             # What a node has given up and is not retried must give it no turn.
@@ -136,8 +134,6 @@ class _Succession:
         awaiting = {name for node in self.nodes for name in node.awaiting}
         self.candidates = wanted.keys() & (self._changed | present.changes.keys() | given_up | awaiting)
         """The declarations for which some node may need a turn."""
-        if not self._is_upgraded:  # A node that lacks `ResourcesCapability.PARKING` removes a resource without a turn.
-            self.candidates = {name for name in self.candidates if not wanted[name].tombstone}
 
         self._inherited = {
             node.id: _inherited(present, wanted, self.candidates, node, identify)
@@ -150,13 +146,12 @@ class _Succession:
 
         It says which version each node has, whether the change is parked, and which nodes need a turn in any case.
         """
+        is_interrupted = name in self._changed or name in self._parked
+        doubtful = _doubtful(self._present, name, self.nodes, is_interrupted)
+        # A node with a changed secret also needs a turn for the version that it has already.
+        awaiting = [node.id for node in self.nodes if name in node.awaiting and node.id not in doubtful]
         change = replace(self._versions(name), parked=self._parked.get(name), owner=self._owners.get(name))
-        if self._is_upgraded:
-            is_interrupted = name in self._changed or name in self._parked
-            doubtful = _doubtful(self._present, name, self.nodes, is_interrupted)
-            # A node with a changed secret also needs a turn for the version that it has already.
-            awaiting = [node.id for node in self.nodes if name in node.awaiting and node.id not in doubtful]
-            change = replace(change, doubtful=(*doubtful, *awaiting))
+        change = replace(change, doubtful=(*doubtful, *awaiting))
         if self._wanted[name].tombstone:
             change = replace(change, companions=self._companions(name))
         return change

@@ -52,9 +52,6 @@ def advance(
     """
     if not rollout.progress.is_open:
         return rollout.progress
-    if not all(node.is_upgraded for node in nodes):
-        # A node without `ResourcesCapability.PARKING` would drop the fields for unchecked changes.
-        services = ()
     step = _Step(rollout, nodes, ages, services)
     step.update_active_turns({report.turn: report for report in reports})
     step.blame_failed_services()
@@ -480,8 +477,6 @@ class _Step:
 
     def _mark_skipped(self, awaited: set[str]) -> None:
         """Count the changes as unchecked whose check has run on no node, although all have had their turn."""
-        if not all(node.checks_skipped for node in self.nodes):
-            return  # A node without `ResourcesCapability.RESTORE` does not understand `Progress.skipped`.
         for name in awaited - self.unchecked.keys():
             policy = self.rollout.wanted[name].rollout
             has_had_turn = any(self._has_passed(node) and name in self.rollout.pending(node) for node in self.nodes)

@@ -20,7 +20,6 @@ from functools import partial
 from typing import Any
 
 from .....bus.rpc.client import Client
-from .....config.capabilities import ResourcesCapability
 from .....controllers.schema.classes import ClassDescription, from_wire
 from .....controllers.schema.content import (
     MAX_CONTENT_BYTES,
@@ -30,8 +29,7 @@ from .....controllers.schema.content import (
     is_content_reference,
 )
 from .....controllers.schema.values import format_value
-from .....errors import BadAttribute, Busy, CoveyError, Failed, KeyNotFound, QuotaExceeded, Refused, TooLarge
-from ....client.features import require_feature
+from .....errors import BadAttribute, Busy, CoveyError, Failed, KeyNotFound, QuotaExceeded, TooLarge
 from ....interfaces.cluster_file import Change
 from ....interfaces.declarations import TOO_LARGE, Place, list_places
 from ....interfaces.registry import Consistency, Operation, call_registry
@@ -123,10 +121,6 @@ class ContentStore:
         resolved = await asyncio.to_thread(resolve_contents, entries, classes, file.sources, stored)
         if not resolved.places:  # No changed entry has a content.
             return resolved, Plan()
-        try:
-            await require_feature(self._bus, ResourcesCapability.ROLLOUTS.name, "a value of the type content")
-        except Refused as error:
-            resolved.problems.append(resolved.places[0].problem(error.message, error.hint))
         plan = Plan(compare={COLLECTED_KEY: await revision_of(self._bus, COLLECTED_KEY)})
         sizes = await self._read_sizes()
         self.stage([data for reference, data in resolved.texts.items() if reference not in sizes])

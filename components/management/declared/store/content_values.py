@@ -93,7 +93,7 @@ def _read_value(place: Place, sources: Mapping[str, ContentSource]) -> ContentSo
 def warn_about_secrets(resolved: Resolved, sources: Mapping[str, ContentSource]) -> Iterator[Problem]:
     """Yield a warning for each content of a changed entry that looks secret.
 
-    Every local user can read a content. The signs are a private key in the content or in the values beside it, a `Mode`
+    Every operator can read a content. The signs are a private key in the content or in the values beside it, a `Mode`
     that keeps other users out, and a source that they cannot read.
     """
     with_key = {source.reference for source in sources.values() if source.has_private_key}
@@ -113,7 +113,7 @@ def warn_about_secrets(resolved: Resolved, sources: Mapping[str, ContentSource])
             reason = "its source is not readable by other users"
         else:
             continue
-        message = f"every local user of every node can read the {place.attribute} of {place.name}, but {reason}"
+        message = f"every operator can read the {place.attribute} of {place.name}, but {reason}"
         yield place.problem(message, "keep a secret in a file on each node, and write {file: PATH}", "warning")
 
 

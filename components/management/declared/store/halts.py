@@ -30,7 +30,7 @@ async def read_halted(bus: Client) -> list[tuple[int, HaltedStep]]:
     pending = {(node, item.tombstone_name) for item in removals for node in item.nodes}
 
     def is_undecided(node: int, step: HaltedStep) -> bool:
-        """Tell by the registry, since an offline node or an actor of 0.8.0 does not update its report."""
+        """Tell by the registry, since an offline node does not update its report."""
         return verdicts.get(step.id) != "keep" if step.is_restoring else (node, step.removal) in pending
 
     return [(node, step) for node, step in steps if is_undecided(node, step)]

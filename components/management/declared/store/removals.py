@@ -65,9 +65,9 @@ async def _amend(bus: Client, key: str, kind: type[T], amended: Callable[[T], T]
 async def is_from_rollback(bus: Client, removal: Removal) -> bool:
     """Return whether a removal was ordered by a rollback, according to the settings' history. Raises CoveyError.
 
-    The flag `removal.restores` also marks a rollback's removals, but releases up to 0.6.0 set it only for restorable
-    classes. The result is False if the removal's version is unknown (0.4.0 does not record it) or is not in the
-    history.
+    This completes a stored removal of 0.4.0 to 0.6.0, whose `restores` marks a rollback only for a restorable class.
+    Decoding cannot set that flag, because journals have a digest of it. The result is False if the removal's version
+    is unknown or is not in the history.
     """
     if removal.follows is None:
         return False
@@ -87,7 +87,7 @@ async def drop_removals(bus: Client, is_over: Callable[[Removal, int], bool]) ->
 async def note_skipped(bus: Client, removals: Collection[Removal], *, is_final: bool) -> None:
     """Store that these removals were skipped, as `Endings.with_skipped` describes. Raises CoveyError.
 
-    Nothing is stored until an apply has created the key, which it does once no node runs 0.6.0 or older.
+    Nothing is stored until an apply has created the key.
     """
     await _amend(bus, ENDINGS_KEY, Endings, lambda endings: endings.with_skipped(removals, is_final))
 

@@ -30,8 +30,8 @@ class UnitRecord:
     ) -> Units:
         """Return the recorded units of a class, reading them again if those of `all_values` are not cached.
 
-        Units may be missing, since release 0.3.0 has recorded none. With `complete`, the missing ones are recorded
-        now. Raises CoveyError.
+        A unit is missing if the attribute had none when its number was declared, or if no apply has recorded it. With
+        `complete`, the missing ones are recorded now. Raises CoveyError.
         """
         cls = description.name
         needed = units_in_use([description], all_values).keys()

@@ -16,7 +16,8 @@ from contextlib import suppress
 
 from .....bus.messages import SubnetRoute
 from .....bus.transport.prefix_table import Prefixes
-from .....bus.transport.traffic import host_of, is_loopback
+from .....bus.transport.traffic import is_loopback
+from .....config.utilities.host_port import host_of, split_host_port
 from ....dcm.network.path_mtu import COMMON_MTUS
 from ....interfaces.health import BlackHole, NodeReport, ProbeResult
 
@@ -79,8 +80,7 @@ async def measure_black_hole(source: str, endpoint: str, mtu: int) -> int | None
 
 async def _send_packet(source: str, endpoint: str, size: int | None, seconds: float) -> bool:
     """Return whether a packet of `size` bytes (None: a full one) arrives within `seconds`; raises OSError."""
-    host = host_of(endpoint)
-    port = int(endpoint.rpartition(":")[2])
+    host, port = split_host_port(endpoint)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family) as connection:
         connection.setblocking(False)

@@ -12,7 +12,7 @@ import msgspec
 
 from .....bus.rpc.calls.long_polls import MAX_LONG_POLLS
 from .....bus.server.local import open_files
-from .....bus.transport.traffic import host_of
+from .....config.utilities.host_port import host_of
 from .....config.utilities.suggestions import format_some
 from .....errors import Stranded
 from ....dcm.identity.join_check import REMEDIES
@@ -438,7 +438,7 @@ def _check_crash_loops(survey: Survey) -> Iterator[Finding]:
 
 def _check_hosts(survey: Survey) -> Iterator[Finding]:
     for health in survey.health:
-        yield from check_disk_space(health.number or None, health.name, health.free, health.used)
+        yield from check_disk_space(health.number or None, health.name, health.free, health.used or 0)
         yield from check_file_limit(health.number or None, health.name, health.open_files)
         yield from health.unit_findings
         yield from health.provider_findings
@@ -452,9 +452,9 @@ def _check_hosts(survey: Survey) -> Iterator[Finding]:
             )
 
 
-def check_disk_space(node: int | None, subject: str, free: int, used: int | None) -> Iterator[Finding]:
-    """Yield a finding if a state directory is short of space. Before 0.3.0, nodes do not report `used`."""
-    fraction = used / (used + free) if used else 1.0 if used is None or not free else 0.0
+def check_disk_space(node: int | None, subject: str, free: int, used: int) -> Iterator[Finding]:
+    """Yield a finding if a state directory is short of space."""
+    fraction = used / (used + free) if free else 1.0
     is_error, is_low = (
         free < size and fraction > limit for size, limit in zip(FREE_SPACE_LIMITS_BYTES, DISK_USE_LIMITS, strict=True)
     )

@@ -10,11 +10,11 @@ from contextlib import suppress
 import msgspec
 
 from .....bus.messages import Role
-from .....bus.rpc.services.service import verb
+from .....bus.rpc.services.service import Request, verb
 from .....bus.transport.prefix_table import Prefixes
-from .....bus.transport.traffic import host_of
 from .....config.host.adapter_selection import is_fixed
-from .....errors import CoveyError, NoVerb, Timeout
+from .....config.utilities.host_port import host_of
+from .....errors import CoveyError, Timeout
 from ....client.link_loads import fetch_own_loads
 from ....daemon.dcm_service import DcmHost
 from ....dcm.endpoints import peer_endpoints
@@ -29,12 +29,13 @@ from ....interfaces.health import DoctorReport, Finding, Health, NodeReport, cal
 from ....interfaces.networks import Distance
 from ....interfaces.queue import SERVICE as QUEUE_SERVICE
 from ....interfaces.resources import call_resources
+from ....interfaces.withheld import OPERATOR_HINT, WITHHELD, may_see_data
 from ....sections.plan import APPLICATIONS_SECTION, FUNCTION, hidden_sections
 from ...cluster_file.drift.handlers import DriftHandlers
 from . import checks, probes, systemd_unit, udp_paths
 from .black_holes import find_black_holes
 from .confirmation import confirm_failures
-from .groups import check_group_limits, check_server_releases
+from .groups import check_group_limits
 from .node_names import check_node_names
 from .providers import check_providers
 from .queues import check_dispatcher
@@ -68,10 +69,13 @@ class DoctorHandlers:
         crash_loops = await asyncio.to_thread(find_crash_loops, local_node.cluster_layout.core) if replica else ()
         return Health(number, name, NodeReport(), self._daemon.machine.state, crash_loops=crash_loops)
 
-    @verb()
-    async def doctor(self) -> list[Finding]:
-        """Check the whole cluster. Errors come first."""
-        return (await self.doctor_report()).findings
+    @verb(Role.LOOK)
+    async def doctor(self, request: Request) -> list[Finding]:
+        """Check the whole cluster. Errors come first.
+
+        A caller below operator gets every finding, but only those about nodes, networks and the registry in full.
+        """
+        return (await self._report(brief=False, with_data=may_see_data(request))).findings
 
     @verb(Role.COMPONENT)
     async def doctor_report(self, *, brief: bool = False) -> DoctorReport:
@@ -79,6 +83,9 @@ class DoctorHandlers:
 
         With `brief`, only the checks that the built-in conditions need are certain to run. None probes the network.
         """
+        return await self._report(brief=brief, with_data=True)
+
+    async def _report(self, *, brief: bool, with_data: bool) -> DoctorReport:
         checked: dict[str, bool] = {}
         survey, blocked, resource_findings, plugin_findings = await asyncio.gather(
             self._survey(brief),
@@ -86,14 +93,18 @@ class DoctorHandlers:
             self._resource_findings(checked, brief),
             self._plugin_findings(checked),
         )
-        findings = [*udp_paths.check_udp_paths(survey, blocked), *checks.run_doctor(survey, brief), *resource_findings]
         # Without a quorum, a node's own claim to be online may be out of date.
         online = [each.number for each in survey.health if each.state == "online" and survey.status.quorate]
         (drift, unchecked_declarations), registry_findings = await asyncio.gather(
             self._drift([each.number for each in survey.health], online, brief),
             self._registry_findings(survey, checked, brief),
         )
-        findings += [*drift, *registry_findings]
+        setting_findings = [*resource_findings, *drift, *registry_findings]
+        if not with_data:
+            survey = msgspec.structs.replace(survey, health=tuple(map(_health_without_errors, survey.health)))
+            setting_findings = [_without_text(finding) for finding in setting_findings]
+            plugin_findings = [_without_text(finding) for finding in plugin_findings]
+        findings = [*udp_paths.check_udp_paths(survey, blocked), *checks.run_doctor(survey, brief), *setting_findings]
         findings += [
             Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
             for message in _describe_section_conflicts(self._host.graphs().offered_by)
@@ -110,8 +121,6 @@ class DoctorHandlers:
         pending = []
         if not checked.get(QUEUE_SERVICE):
             pending.append(check_dispatcher(bus, survey))
-        if is_working_member:
-            pending.append(check_server_releases(bus, survey))
         if is_working_member and not brief:
             cluster_name = survey.status.name or "CLUSTER"
             pending.append(check_node_names(bus, cluster_name, self._local_node.nodes, survey.status.view.members))
@@ -211,8 +220,7 @@ class DoctorHandlers:
         dcm = call_dcm(self._local_node.bus, node=number, timeout=HEALTH_TIMEOUT_SECONDS)
         try:
             if brief:
-                with suppress(NoVerb):  # A node without `DcmCapability.BRIEF_HEALTH` has only the full report.
-                    return await dcm.health_brief()
+                return await dcm.health_brief()
             health = await dcm.health()
         except CoveyError as error:
             is_member = number in await online_members(self._local_node.bus)
@@ -299,6 +307,21 @@ class DoctorHandlers:
             crashed=dict(self._daemon.crashed),
             plugins=tuple((row.name, row.reason) for row in plugins if row.state == "failed"),
         )
+
+
+def _without_text(finding: Finding) -> Finding:
+    hint = f"see `covey explain {finding.code}`, or {OPERATOR_HINT}"
+    return msgspec.structs.replace(finding, message=WITHHELD, hint=hint)
+
+
+def _health_without_errors(health: Health) -> Health:
+    """Withhold the errors of plugins and processes, which may quote their options."""
+    return msgspec.structs.replace(
+        health,
+        crashed=dict.fromkeys(health.crashed, WITHHELD),
+        plugins=tuple((name, WITHHELD) for name, _ in health.plugins),
+        crash_loops=tuple(f"a process keeps crashing; {WITHHELD}" for _ in health.crash_loops),
+    )
 
 
 def _describe_section_conflicts(offered_by: Mapping[str, str]) -> Iterator[str]:

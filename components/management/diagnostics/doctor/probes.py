@@ -66,9 +66,10 @@ def check_stopped_node(state_dir: Path) -> list[Finding]:
     else:
         hint = "run `covey node start FILE`, or start the system service"
         findings = [Finding("doctor.no_daemon", "error", None, f"no daemon is running on {layout.state_dir}", hint)]
+    is_private = os.path.lexists(layout.dcm) and not os.access(layout.dcm, os.X_OK)
     try:
         store = Store(layout)
-        for cluster_id in sorted(store.clusters().defined()):
+        for cluster_id in () if is_private else sorted(store.clusters().defined()):
             for type_, (path, kind) in store.files(cluster_id).items():
                 read_document(path, kind, type_)
     except LocalDamaged as error:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Iterator
 
 from .....bus.rpc.client import Client
-from .....bus.transport.traffic import host_of
+from .....config.utilities.host_port import host_of
 from .....config.utilities.suggestions import format_some
 from .....errors import CoveyError
 from ....interfaces.health import Finding

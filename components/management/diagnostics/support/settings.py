@@ -38,8 +38,8 @@ def node_file_paths() -> tuple[Path, ...]:
 
 def cluster_file_paths(components: Iterable[Contributions]) -> tuple[Path, ...]:
     """Return the settings of the cluster file that are shown. Nothing in the first four sections is secret."""
-    from .....config.conditions import ResponseSection
-    from .....config.declared_resources import DeclarationEntry
+    from ....sections.declaration_entry import DeclarationEntry
+    from ...alerts.models.conditions import ResponseSection
     from ...cluster_file.application_section import ApplicationEntry
 
     paths = ["covey", "networks", "subnets", "conditions", *_controller_paths()]

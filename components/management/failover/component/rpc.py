@@ -13,6 +13,7 @@ import covey
 import msgspec
 from msgspec.structs import asdict, replace
 
+from .....config.utilities.polling import Poll
 from ....interfaces.cluster_file import Effect
 from ....interfaces.dcm import call_dcm
 from ....interfaces.failover import (
@@ -22,7 +23,6 @@ from ....interfaces.failover import (
     VERSION,
     Definition,
     Dependent,
-    FailoverCapability,
     Service,
     StartOutcome,
     State,
@@ -33,6 +33,7 @@ from ....interfaces.limits import check_limit
 from ....interfaces.registry import call_registry
 from ....interfaces.resources import call_resources
 from ....interfaces.shutdown import Remainder
+from ....interfaces.withheld import may_see_data, withhold
 from ..host.check_command import run_check
 from ..host.watchdog import is_watchdog_running
 from ..interface import (
@@ -108,22 +109,23 @@ class FailoverService:
         self._checks = checks
         self._bus = context.bus
 
-    @covey.verb()
-    async def ls(self) -> list[Service]:
-        """List the services with their states and nodes."""
+    @covey.verb(covey.Role.LOOK)
+    async def ls(self, request: covey.Request) -> list[Service]:
+        """List the services with their states and nodes. The reasons need the role operator."""
         mirror = await self._load()
         situations = await self._situations(mirror, _service_names(mirror))
-        return [_row(mirror, situation) for situation in situations]
+        return [_visible_to(request, _row(mirror, situation)) for situation in situations]
 
-    @covey.verb()
-    def last_known(self) -> list[Service]:
+    @covey.verb(covey.Role.LOOK)
+    def last_known(self, request: covey.Request) -> list[Service]:
         """List the services as this node last knew them. Unlike `ls`, this works without a quorum."""
         mirror = self._mirror
         me = self._context.local.node_name
         own = self.own_statuses()
-        return [explain.outdated_row(mirror.situation(name), me, own.get(name)) for name in _service_names(mirror)]
+        rows = [explain.outdated_row(mirror.situation(name), me, own.get(name)) for name in _service_names(mirror)]
+        return [_visible_to(request, row) for row in rows]
 
-    @covey.verb()
+    @covey.verb(covey.Role.OPERATOR)
     async def start_outcomes(self) -> list[StartOutcome]:
         """Return how far each service has got with its definition, for an apply that waits."""
         mirror = await self._load()
@@ -132,7 +134,7 @@ class FailoverService:
             for situation in await self._situations(mirror, sorted(mirror.definitions))
         ]
 
-    @covey.verb()
+    @covey.verb(covey.Role.OPERATOR)
     async def predict(
         self,
         request: covey.Request,
@@ -155,7 +157,7 @@ class FailoverService:
             effects += [Effect(situation.name, *each) for each in predictions]
         return effects
 
-    @covey.verb()
+    @covey.verb(covey.Role.OPERATOR)
     async def predict_labels(self, *, name: str, labels: dict[str, str]) -> list[Effect]:
         """Return what would happen to the services if the node of this name had these labels."""
         mirror = await self._load()
@@ -171,7 +173,7 @@ class FailoverService:
         mirror = await self._load()
         return [each for name in _service_names(mirror) for each in find_remainders(mirror.situation(name))]
 
-    @covey.verb()
+    @covey.verb(covey.Role.OPERATOR)
     async def why(self, *, name: str) -> ExplainedService:
         """Return a service's entry, with an `explanation` of its placement as a list of sentences."""
         mirror = await self._load(name)
@@ -189,7 +191,7 @@ class FailoverService:
             explanation.append(f"Warning: {suggestion}.")
         return ExplainedService(**asdict(_row(mirror, situation)), explanation=explanation)
 
-    @covey.verb()
+    @covey.verb(covey.Role.OPERATOR)
     async def history(self, *, name: str | None = None) -> list[ServiceEvent]:
         """Return the recent events of a service (default: all), oldest first."""
         mirror = await self._load(name)
@@ -247,7 +249,7 @@ class FailoverService:
         await self._audit(request, "fence", node=node)
         return FenceResult(node, True, [DeviceStatus(each, devices[each].level, "off") for each in used])
 
-    @covey.verb()
+    @covey.verb(covey.Role.OPERATOR)
     async def dependents(self, *, settings: list[str], controllers: list[str]) -> list[Dependent]:
         """Return the services on this node that need a restart to follow changes of these settings or controllers.
 
@@ -269,7 +271,7 @@ class FailoverService:
                 rows.append(Dependent(name, used_settings, used_controllers, explain.restart_hint(name)))
         return rows
 
-    @covey.verb()
+    @covey.verb(covey.Role.OPERATOR)
     async def findings(self) -> list[covey.Finding]:
         """Return the problems of all services, for `covey doctor`."""
         mirror = await self._load()
@@ -299,9 +301,6 @@ class FailoverService:
         if force and request.role < covey.Role.ADMIN:
             raise covey.Denied("force requires the admin role")
         node = await self._node_name(to)
-        if force:
-            feature = FailoverCapability.BACKLOGS.name
-            await covey.require_feature(self._bus, feature, "`failover move --force`", component="failover")
         with suppress(TimeoutError):
             async with asyncio.timeout(min(BACKLOG_WAIT_SECONDS, request.budget / 2 or BACKLOG_WAIT_SECONDS)):
                 await self._wait_for_instance_reports(request, name)
@@ -375,7 +374,6 @@ class FailoverService:
     @covey.verb(covey.Role.OPERATOR)
     async def stop(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
         """Stop a service and keep it stopped, and wait until that is confirmed. Fails if its node cannot confirm it."""
-        await (await self._load(name)).require_version(FailoverCapability.STOP_AND_STANDBY.number, "`failover stop`")
 
         def change(situation: Situation) -> State:
             outcomes.check_managed(situation)
@@ -398,7 +396,6 @@ class FailoverService:
     @covey.verb(covey.Role.OPERATOR)
     async def restart(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
         """Stop a service and start it on the same node with the current settings, and wait until it runs."""
-        await (await self._load(name)).require_version(FailoverCapability.RESTART.number, "`failover restart`")
         await self._wait_for_instance_reports(request, name)
         node = ""
         see_why = f"see `covey failover why {name}`"
@@ -432,7 +429,6 @@ class FailoverService:
     async def standby(self, request: covey.Request, *, name: str | int, wait: bool = True) -> list[Service]:
         """Keep all services off a node, given by name or number, and wait until they have left. It keeps its vote."""
         node = await self._node_name(name)
-        await (await self._load()).require_version(FailoverCapability.STOP_AND_STANDBY.number, "`failover standby`")
         await self._wait_for_instance_reports(request)
         mirror = await self._load()
         moving = [each for each in _service_names(mirror) if outcomes.is_active_on(mirror.situation(each), node)]
@@ -463,7 +459,7 @@ class FailoverService:
             if was_to_move and service.state not in ("running", "failing", "paused"):
                 message = f"{node} is in standby, but {service.name} is {service.state}: {service.reason}"
                 raise covey.Failed(message, f"`covey failover unstandby {node}` lets it return")
-        return await self.ls()
+        return await self.ls(request)
 
     @covey.verb(covey.Role.OPERATOR)
     async def unstandby(self, request: covey.Request, *, name: str | int) -> list[Service]:
@@ -471,7 +467,7 @@ class FailoverService:
         node = str(name) if name in (await self._load()).standby else await self._node_name(name)
         await self._bus.registry.delete(STANDBY + node)
         await self._audit(request, "unstandby", node=node)
-        return await self.ls()
+        return await self.ls(request)
 
     @covey.verb(covey.Role.OPERATOR)
     async def pause(self, request: covey.Request, *, name: str | None = None) -> list[Service]:
@@ -566,9 +562,9 @@ class FailoverService:
         for name in mirror.definitions if probe else ():
             while not await _request_probe(await self._load(), name):  # noqa: ASYNC110
                 await asyncio.sleep(POLL_SECONDS)
-        deadline = covey.lease_clock() + PROBE_WAIT_SECONDS
-        while _is_probing(await mirror.load()) and covey.lease_clock() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_SECONDS)
+        async for _ in Poll(POLL_SECONDS, timeout=PROBE_WAIT_SECONDS):
+            if not _is_probing(await mirror.load()):
+                break
         reported = {name for member in mirror.members.values() for name in member.services}
         situations = await self._situations(mirror, sorted(reported.union(_service_names(mirror))))
         return [step for situation in situations for step in steps_after_hold(situation)]
@@ -744,12 +740,12 @@ class FailoverService:
 
     async def _wait_until(self, name: str, holds: Callable[[Situation], bool], wait: bool = True) -> Service:
         """Poll until a condition holds, and return the service's entry. Without `wait`, return it at once."""
-        while True:
+        async for _ in Poll(POLL_SECONDS):
             mirror = await self._load(name)
             situation = mirror.situation(name)
             if not wait or holds(situation):
-                return _row(mirror, situation)
-            await asyncio.sleep(POLL_SECONDS)
+                break
+        return _row(mirror, situation)
 
     async def _record(self, request: covey.Request, name: str, command: str, argument: str) -> None:
         detail = f"{command} {argument}".strip() + f", by uid {request.uid}"
@@ -778,6 +774,22 @@ class FailoverService:
 
 def _row(mirror: Mirror, situation: Situation) -> Service:
     return explain.row(situation, mirror.essential, mirror.absent_servers)
+
+
+def _visible_to(request: covey.Request, service: Service) -> Service:
+    """Withhold the texts from a caller below operator. They may quote a check, a fence command or their output."""
+    if may_see_data(request):
+        return service
+    if service.instances:
+        service = replace(service, instances=[replace(each, note=withhold(each.note)) for each in service.instances])
+    return replace(
+        service,
+        reason=withhold(service.reason),
+        moved=withhold(service.moved),
+        recovered=withhold(service.recovered),
+        unprotected=withhold(service.unprotected or ""),
+        pending_fencing=withhold(service.pending_fencing),
+    )
 
 
 def _check_not_fenced(service: Service, before: State, after: State) -> None:

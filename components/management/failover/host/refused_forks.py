@@ -17,9 +17,7 @@ from pathlib import Path
 
 import psutil
 
-from .....config.host.cgroups import cgroup_root
-
-MEMBERSHIPS = Path("/proc/self/cgroup")
+from .....config.host.cgroups import cgroup_root, read_cgroups
 
 V1_ROOT = Path("/sys/fs/cgroup/pids")
 
@@ -69,11 +67,7 @@ def count_refused_forks() -> int:
 
 def _list_cgroups() -> list[Path]:
     """Return this process's cgroup and its ancestors, in the hierarchy that limits tasks."""
-    paths: dict[str, Path] = {}
-    with suppress(OSError):
-        for line in MEMBERSHIPS.read_text().splitlines():
-            _, controller, path = line.split(":", 2)
-            paths[controller] = Path(path.lstrip("/"))
+    paths = {controllers: Path(path.lstrip("/")) for controllers, path in read_cgroups().items()}
     root = V1_ROOT if "pids" in paths else cgroup_root()
     own = paths.get("pids") or paths.get("")  # The line for cgroup v2 names no controller.
     if root is None or own is None:

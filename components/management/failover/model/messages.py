@@ -18,8 +18,6 @@ RECOVERIES = PREFIX + "recoveries/"
 """For each service, the last `Event` of the kind `RECOVERED`."""
 HISTORY = "/failover-history/"
 """A list of `Event` for each service. This prefix and the next are outside `PREFIX`, which every node watches."""
-VERSIONS = "/failover-versions/"
-"""The `VERSION` with which each node last took part in failover. Only release 0.3.0 reads it."""
 TAKERS = "/failover-takers/"
 """Before the id of a lock's lease, and under that lease: the node's definition and the host's boot that took it."""
 

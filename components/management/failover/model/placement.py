@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
-from ....interfaces.failover import ONLY_A_STOP, FailoverCapability, FailoverVersion, ServiceRecords
+from ....interfaces.failover import ONLY_A_STOP, ServiceRecords
 from ....interfaces.shutdown import SHUTDOWN
 from .messages import Event, Member, Mode, Order, Status
 from .replication import Replication
@@ -180,9 +180,6 @@ class Situation(ServiceRecords):
         current = {node: member for node, member in self.members.items() if member.generation == self.generation}
         statuses = {node: member.services.get(self.name, Status()) for node, member in current.items()}
         instances = {node: status.instance for node, status in statuses.items() if status.instance}
-        hosts = self.definition.nodes or self.members
-        hosting = [member for node, member in self.members.items() if node in hosts]
-        upgraded = all(member.has(FailoverCapability.CONFIRMED_OFFSETS) for member in hosting)
         return Replication(
             self.definition,
             self.state,
@@ -191,7 +188,6 @@ class Situation(ServiceRecords):
             self.holder,
             self.standby,
             self.generation,
-            upgraded,
             is_shut_down=self.stop_reason == SHUTDOWN,
         )
 
@@ -274,25 +270,12 @@ class Situation(ServiceRecords):
         """Return a sort key with two reasons to rank a node lower, the weightier one first.
 
         1. The node has not yet met the service's requirements for long enough that the service may move back to it.
-        2. Its backlog is unknown or not empty, and the ranking takes backlogs into account.
+        2. Its backlog is unknown or not empty, and the service has run before.
         """
         must_meet_requirements_longer = bool(self.hold_down(node))
-        is_demoted_for_backlog = self.is_behind(node) and self._ranks_by_backlog
+        # Backlogs do not count before the first start, whose node would otherwise depend on which node reports first.
+        is_demoted_for_backlog = bool(self.state.owner) and self.is_behind(node)
         return must_meet_requirements_longer, is_demoted_for_backlog
-
-    @cached_property
-    def _ranks_by_backlog(self) -> bool:
-        """Whether nodes with a backlog rank lower. They do not before the service's first start."""
-        if not self.state.owner:
-            return False  # Otherwise the node of the first start would depend on which node reports first.
-        return self._may_rank_by(FailoverCapability.BACKLOGS)
-
-    def _may_rank_by(self, capability: FailoverVersion) -> bool:
-        """Return whether the ranking may use a capability, which requires that every reporting node has it.
-
-        A node without it would rank the nodes differently, and two nodes could then wait for each other.
-        """
-        return all(member.has(capability) for member in self.members.values())
 
     def backlog(self, node: str) -> list[str] | None:
         """Return declarations of the service that a node has yet to apply, or None until it has compared them."""
@@ -301,8 +284,7 @@ class Situation(ServiceRecords):
         reported = self.labels[node].backlog
         if reported.revision == self.declarations_revision:
             return reported.services.get(self.name)
-        will_report = self.members.get(node, Member()).has(FailoverCapability.BACKLOGS)
-        return None if will_report else []
+        return None if node in self.members else []
 
     def lost_by_move(self, node: str) -> list[str]:
         """Return the declarations that the owner has applied and `node` has not. Return [] if that is unknown."""
@@ -331,8 +313,6 @@ class Situation(ServiceRecords):
     def hold_down(self, node: str) -> float:
         """Return for how many seconds a node must have met its requirements before a failback, or 0 if it has."""
         if not self.definition.failback or self.state.is_owned_by(node):
-            return 0.0
-        if not self._may_rank_by(FailoverCapability.HOLD_DOWN):
             return 0.0
         return self._report(node).hold_down
 
@@ -379,8 +359,8 @@ class Situation(ServiceRecords):
             return "the cluster is held"
         if self.stop_reason:
             return ONLY_A_STOP
-        if not state.escalate:  # A node before 0.5.0 stores no `fence_waiver`.
-            return state.fence_waiver or "a node of an older release has ruled that out"
+        if not state.escalate:
+            return state.fence_waiver or "its node has ruled that out"
         if len(state.blocked) > 1:
             return "the stop has failed on several nodes"
         if state.fenced:
@@ -403,8 +383,6 @@ class Situation(ServiceRecords):
         if self.formers:
             return f"its resources may still be active as part of the service {self.formers[0]}"
         for other in sorted(self.members.keys() - {ignoring}):
-            if self._has_dropped_status(other) and not ignoring:
-                continue  # A holder serves on meanwhile, since a successor of 0.8.0 would wait for that node.
             phase = self._phase(other)
             if phase != "stopped" and (other, phase) != (node, "found"):
                 return f"{other} {ACTIVITY[phase]}"
@@ -416,11 +394,6 @@ class Situation(ServiceRecords):
         if self.replication:
             return self.replication.obstacle(node, [other for other in self.members if not self.unfit_host(other)])
         return ""
-
-    def _has_dropped_status(self, node: str) -> bool:
-        """Return whether a leaving node of 0.8.0 or earlier is done with the service, and so no longer reports it."""
-        member = self.members[node]
-        return member.leaving and self.name not in member.services
 
     def _doubt_about_last_run(self, node: str, ignoring: str) -> str:
         """Return why the service may still be active on a host that has run it before, or ""."""

@@ -85,11 +85,6 @@ class Replication:
     """The nodes that an operator has excluded."""
     generation: int = 0
     """Changes with a restore of the registry, whose roster is outdated. It is 0 until it has been stored."""
-    upgraded: bool = True
-    """Whether all of the service's nodes that report have `FailoverCapability.CONFIRMED_OFFSETS`.
-
-    All nodes must make the same choice, so confirmed offsets, handicaps and promotions by hand count only then.
-    """
     is_shut_down: bool = False
     """Whether the whole cluster is being shut down."""
 
@@ -160,7 +155,7 @@ class Replication:
     def required_offset(self, node: str) -> int:
         """Return the offset that a node's copy is known to have had. The last primary had what any replica has."""
         roster = self.roster
-        if roster is None or not roster.synchronous or not self.upgraded:
+        if roster is None or not roster.synchronous:
             return 0
         offsets = [roster.confirmed.get(node, 0)]
         # The position of a running primary is published less often than it grows, so a replica may seem to be ahead.
@@ -175,7 +170,7 @@ class Replication:
         `required_offset` may then be too low for the owner. A report of a replica that streams predates the stop.
         """
         roster = self.roster
-        if roster is None or not roster.synchronous or not self.upgraded:
+        if roster is None or not roster.synchronous:
             return False
         replicas = [self.instance(node) for node in roster.synced if node != self.state.owner]
         return bool(replicas) and all(each.position is None or each.streaming for each in replicas)
@@ -194,7 +189,7 @@ class Replication:
     def has_foreign_writes(self, node: str) -> bool:
         """Return whether a node's copy was promoted by hand, and no admin has accepted it since."""
         instance = self.instance(node)
-        if not self.upgraded or not instance.promoted_by_hand:
+        if not instance.promoted_by_hand:
             return False
         if node == self.owner or self.roster is None:
             return False
@@ -233,7 +228,7 @@ class Replication:
     def handicap(self, node: str) -> str:
         """Return why a replica that is fit should become the primary only if no other can, or ""."""
         instance = self.instance(node)
-        if not self.upgraded or instance.role == "primary":
+        if instance.role == "primary":
             return ""
         if instance.unfit:
             return instance.unfit
@@ -330,7 +325,7 @@ class Replication:
 
     def _led_since(self, roster: Roster, node: str, term: int) -> int:
         """Return the first of the consecutive terms of a node that claims `term`, or 0 if that is not tracked."""
-        if not (self.upgraded and roster.synchronous):
+        if not roster.synchronous:
             return 0
         if node == self.state.owner and roster.led_since:
             return roster.led_since
@@ -343,9 +338,7 @@ class Replication:
     def before_restart(self) -> Roster | None:
         """Like `after_stop`, but for `failover restart`, after which the instance may start as a primary."""
         roster = self.after_stop()
-        if roster is None or not self.upgraded:
-            return roster
-        return replace(roster, shutdown=self.instance(self.owner).shutdown)
+        return replace(roster, shutdown=self.instance(self.owner).shutdown) if roster else None
 
     @property
     def has_seen_stop(self) -> bool:
@@ -358,7 +351,7 @@ class Replication:
         """Record the offset that all members have. Only a replayed offset or a shutdown is sure to outlast a crash."""
         own = self.instance(self.state.owner)
         replicas = roster.members.keys() - {self.state.owner}
-        if not (roster.synchronous and self.upgraded) or any(map(self.has_other_data, roster.members)):
+        if not roster.synchronous or any(map(self.has_other_data, roster.members)):
             return roster
         followers = [self._follower_report(node, roster) for node in replicas]
         offset = min((each.replayed or 0 for each in followers), default=0)

@@ -14,7 +14,7 @@ from .resources import is_agent
 def digest_settings(ref: ResourceRef, description: Mapping[str, Any], values: Mapping[str, Any]) -> Digests:
     """Digest the attributes that a user chooses. Sensitive ones are left out, since a digest lets one test guesses.
 
-    The others are no secret: `covey resource show` prints them for every user.
+    The others are no secret: `covey resource show` prints them for every operator.
     """
     essential: dict[str, str] = {}
     optional: dict[str, str] = {}

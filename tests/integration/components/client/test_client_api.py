@@ -225,7 +225,7 @@ async def test_invalid_models_are_rejected_without_revealing_their_input(bus: Bu
         assert "Count: Input should be greater than 0" in invalid.message and "77" not in invalid.message
         assert (type(bug), valid) == (errors.InternalError, "ok")
         with pytest.raises(errors.UsageError, match="SecretStr"):
-            await bus.publish("login", Login(password=SecretStr("x")))
+            await bus.call("registry", "put", key="/app/login", value=Login(password=SecretStr("x")))
 
 
 @pytest.mark.slow

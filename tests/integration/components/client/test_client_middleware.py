@@ -77,7 +77,7 @@ async def coroutine(request):
     return plain(request)
 
 
-@covey.verb(together=msgspec.defstruct("Empty", []))
+@covey.verb(covey.Role.LOOK, together=msgspec.defstruct("Empty", []))
 def batch(requests):
     return [plain(requests.request(0))] * len(requests.arguments)
 

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 from covey.components.client.cluster_readiness import Obstacle, find_obstacles, wait_until_ready
-from covey.components.daemon.readiness_handlers import ReadinessHandlers
 from covey.components.interfaces.dcm import call_dcm
 from covey.errors import Timeout
 from covey.testing import HostedCluster, HostedNode, clock, cluster
@@ -65,14 +64,6 @@ def gates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     del sys.modules["covey_gates"]
 
 
-@pytest.fixture(params=["current", "older"])
-def release(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Run the test also with nodes that lack `dcm.readiness`."""
-    if request.param == "older":
-        monkeypatch.delattr(ReadinessHandlers, "readiness")
-    return str(request.param)
-
-
 def obstacles(node: HostedNode, numbers: list[int] | None = None) -> list[Obstacle]:
     status = node.run(call_dcm(node.bus).cluster_status())
     return node.run(find_obstacles(node.bus, status, numbers))
@@ -94,7 +85,7 @@ def rejoin(node: HostedNode) -> None:
             node.clock.advance(0.05)
 
 
-def test_a_slow_discovery_is_named_and_waited_for(gates: Any, release: str, cluster: Start) -> None:
+def test_a_slow_discovery_is_named_and_waited_for(gates: Any, cluster: Start) -> None:
     first, second = cluster(2)
     gates.closed.add("n2")
     rejoin(second)
@@ -107,7 +98,7 @@ def test_a_slow_discovery_is_named_and_waited_for(gates: Any, release: str, clus
     assert listed_gates(first) == listed_gates(second) == [(1, "first"), (2, "first")]
 
 
-def test_a_failed_controller_is_an_obstacle_until_it_is_blocked(gates: Any, release: str, cluster: Start) -> None:
+def test_a_failed_controller_is_an_obstacle_until_it_is_blocked(gates: Any, cluster: Start) -> None:
     gates.broken.add("n2")
     first, second = cluster(2)
     wait(first, allow_failed=True)

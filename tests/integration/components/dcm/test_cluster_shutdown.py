@@ -10,7 +10,6 @@ from covey.components.dcm.membership import shutdown
 from covey.components.dcm.membership.shutdown import Shutdown
 from covey.errors import Busy, Failed
 from covey.testing import clock, cluster
-from support.capabilities import hide_feature
 from support.failover.devices import Devices
 from support.failover.ledger import ledger
 from support.failover.pumps import SERVICE, pumps, wait_for_state
@@ -168,7 +167,7 @@ def test_the_deletion_of_a_cluster_warns_if_no_stop_could_be_confirmed(pumps, cl
     assert warnings == ["it is unknown whether the failover services have stopped: no response"]
 
 
-def test_services_start_again_if_a_shutdown_ends_halfway_and_older_nodes_are_named(pumps, cluster, monkeypatch):
+def test_services_start_again_if_a_shutdown_ends_halfway(pumps, cluster, monkeypatch):
     first, _ = with_commands(cluster(2, controllers={"pumps": {}}))
     apply(first, f"{SERVICE}    nodes: [n2, n1]\n")
     wait_for_state(first, "running")
@@ -181,7 +180,3 @@ def test_services_start_again_if_a_shutdown_ends_halfway_and_older_nodes_are_nam
         first.run(asyncio.wait([first.clock.loop.create_task(first.bus.call("dcm", "cluster_offline", timeout=5))]))
     assert not pumps.running
     assert wait_for_state(first, "running") == "n2"
-
-    hide_feature(monkeypatch, shutdown, "FailoverCapability.SHUTDOWN")
-    errors, (warning,) = take_offline(first)
-    assert not errors and "not stopped first" in warning and "runs an older release" in warning

@@ -2,28 +2,29 @@
 
 from __future__ import annotations
 
-import asyncio
+import os
 from contextlib import closing
-from pathlib import Path
 
 import pytest
-from covey import CoveyError, connect, verb
+from covey import verb
 from covey.bus.rpc.services.service import rpc_methods
 from covey.components.dcm.settings import JOIN_TOPICS
 from covey.testing import Cluster, running_cluster
+from support.bus.other_users import UID
+from support.nodes.as_other_user import call_as
 
 ROLES = {
     "look": """
-        contributions features node_assess version settings_status readiness
+        contributions features node_assess version readiness
         stop_extensions moved_away
         address_ls called cluster_ls cluster_places cluster_status components definition_gone describe doctor
-        enrol join_message local network_explain network_ls network_traffic node_boot_log node_ls node_moving node_show
-        cluster_drift cluster_history
-        component_wake components_settled node_verdict ping plugin_why plugins subnet_ls verdict whereabouts
+        enrol join_message local network_explain network_ls network_traffic node_ls node_moving node_show
+        component_wake components_settled node_verdict ping plugins subnet_ls verdict whereabouts
     """,
     "operator": """
         cluster_apply cluster_diff cluster_dump cluster_halted_steps cluster_resume cluster_rollback
         cluster_offline cluster_online log_audit log_show network_measure node_offline node_online node_uses
+        cluster_drift cluster_history node_boot_log plugin_why settings_status
     """,
     "admin": """
         address_define address_modify address_undefine cluster_define cluster_modify cluster_undefine network_define
@@ -36,7 +37,7 @@ ROLES = {
     "component": """
         cluster_erase network_try node_other_cluster doctor_report health_brief
         audit controllers_start define_message function_wait health life plugin_state ready registry_begin renew
-        is_rejoining has_feature
+        is_rejoining
         locate step extend_stop component_assignment component_raised component_started drift_report settings_commit
         controllers_dependents
         controllers_try controllers_wait controllers_catch_up controller_is_current applications_catch_up
@@ -63,17 +64,9 @@ def test_a_node_serves_exactly_these_methods() -> None:
 
 
 @pytest.mark.system
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_no_method_of_the_read_only_role_shows_a_password_in_the_node_file() -> None:
-    async def call_all(state: Path) -> dict[str, str]:
-        responses = {}
-        async with connect(state, read_only=True) as bus:
-            for method in ROLES["look"].split():
-                try:
-                    responses[method] = str(await bus.call("dcm", method))
-                except CoveyError as error:
-                    responses[method] = str(error)
-        return responses
-
+    methods = ROLES["look"].split()
     with closing(Cluster(1, isolation="inline", hardware=True)) as cluster:
         node = cluster[1]
         agent = "{agent: 'ocf:heartbeat:Dummy', parameters: {password: hunter22}}"
@@ -82,7 +75,9 @@ def test_no_method_of_the_read_only_role_shows_a_password_in_the_node_file() -> 
         )
         cluster.up()
         assert "hunter22" in str(node.call("dcm", "local"))
-        responses = asyncio.run(call_all(node.state))
+        cluster.folder.chmod(0o711)
+        outcomes = call_as(UID, node.state, *(("dcm", method, {}) for method in methods))
+    responses = dict(zip(methods, map(str, outcomes), strict=True))
     assert "'options_withheld': True" in responses["local"]
     assert [method for method, text in responses.items() if "hunter22" in text] == []
 

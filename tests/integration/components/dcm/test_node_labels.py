@@ -7,7 +7,6 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from covey.components.client import features
 from covey.components.daemon.reload import ReloadHandlers
 from covey.components.dcm.lifecycle import own_labels
 from covey.components.dcm.membership import modify_handlers
@@ -28,7 +27,7 @@ def stored_labels(node: HostedNode, number: int) -> dict[str, str]:
     return node.call("registry", "get", key=f"/nodes/{number}")["value"]["labels"]
 
 
-def test_a_reload_returns_with_the_labels_stored(cluster: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reload_returns_with_the_labels_stored(cluster: Start) -> None:
     first, second = cluster(2, labels={1: DB, 2: WEB})
     assert [node["labels"] for node in second.call("dcm", "node_ls")] == [DB, WEB]
 
@@ -40,10 +39,6 @@ def test_a_reload_returns_with_the_labels_stored(cluster: Start, monkeypatch: py
     with pytest.raises(InvalidFile, match="has no value"):
         second.set_labels({"role": ""})
     assert second.set_labels({})["labels"] == stored_labels(first, 2) == {}
-
-    monkeypatch.setattr(features, "_query_node", AsyncMock(return_value=False))
-    assert "needs all nodes upgraded" in second.set_labels(WEB)["warnings"][0]
-    assert stored_labels(first, 2) == WEB
 
 
 def test_a_node_does_not_join_until_its_labels_are_stored(cluster: Start, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import functools
 from typing import Any
 
 import pytest
 from covey.bus.peers.dialer import JOIN_IDLE_TIMEOUT_SECONDS
 from covey.bus.peers.endpoints import with_source
 from covey.bus.peers.tcp_connection import TcpConnection
-from covey.bus.server.broker_service import BrokerService
 from covey.bus.transport.traffic import Traffic
-from covey.components.dcm.network_handlers import NetworkHandlers
-from covey.errors import NoVerb, Refused
+from covey.errors import Refused
 from covey.testing import clock, cluster
 
 __all__ = ["clock", "cluster"]
@@ -70,28 +67,3 @@ def test_a_path_is_tried_from_its_own_source_address(cluster, monkeypatch) -> No
     port = second.call("dcm", "local")["nodes"][2]["port"]
     first.run(first.bus.call("bus", "traffic", node=with_source(f"{host}:{port}", "", other_network)))
     assert (host, other_network) in sources
-
-
-def test_an_older_node_is_reported_as_unknown(cluster, monkeypatch) -> None:
-    def unknown_to_node_2(original: Any, number_of: Any) -> Any:
-        def method(self: Any, **arguments: Any) -> Any:
-            if number_of(self) == 2:
-                raise NoVerb("no such method")
-            return original(self, **arguments)
-
-        return functools.wraps(original)(method)
-
-    network_try = unknown_to_node_2(NetworkHandlers.network_try, lambda self: self._local_node.bus.node.number)
-    monkeypatch.setattr(NetworkHandlers, "network_try", network_try)
-    monkeypatch.setattr(
-        BrokerService,
-        "echo",
-        unknown_to_node_2(BrokerService.echo, lambda self: self._broker.router.directory.node.number),
-    )
-    first = cluster(2)[1]
-    first.call("dcm", "network_define", name="spare", priorities={"registry": 0})
-    subnet = first.call("dcm", "subnet_ls")[1]["prefix"]
-    warnings = ["it is unknown whether the new routes work for n2 (older release)"]
-    text = f"covey: 1\nsubnets:\n  back: {{prefix: {subnet}, network: spare}}\n"
-    assert first.call("dcm", "cluster_apply", text=text, plan=True)["warnings"] == warnings
-    assert first.call("dcm", "subnet_modify", subnet=subnet, network="spare")["warnings"] == warnings

@@ -1,4 +1,4 @@
-"""A whole node makes room for new groups, if its features allow that."""
+"""A whole node makes room for new groups."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -18,7 +18,6 @@ from covey.bus.rpc.client import Client, connect
 from covey.components.client import groups as groups_client
 from covey.components.client.groups import Group, GroupEvent, GroupEvents, GroupProposal
 from covey.components.groups import service as groups_service
-from covey.components.groups.messages import FORGETTING_KEY
 from covey.components.groups.pollers import Pollers
 from covey.components.groups.requests import JoinGroup
 from covey.components.groups.settings import Settings
@@ -236,7 +235,6 @@ async def test_the_iteration_of_a_forgotten_groups_member_ends(folder: Path, mon
     engine = partial(groups_service.GroupsEngine, settings=Settings(max_groups=2))
     monkeypatch.setattr(groups_service, "GroupsEngine", engine)
     monkeypatch.setattr(groups_client, "POLL_SECONDS", 0.1)
-    monkeypatch.setattr(groups_service, "call_dcm", lambda _: Mock(has_feature=AsyncMock(return_value=True)))
     async with node(folder, 1, free_port(), (), MAINS) as one, client(one) as bus:
         await one.until("registry.writes")
         async with Group(bus, "first") as slow:
@@ -244,7 +242,6 @@ async def test_the_iteration_of_a_forgotten_groups_member_ends(folder: Path, mon
             async with Group(bus, "second") as second:
                 assert [(event.kind, event.missed) for event in await next_events(second, 1)] == [("joined", 0)]
             assert [(event.kind, event.missed) async for event in slow] == [("failed", 1)]
-        assert await bus.call("registry", "get", key=FORGETTING_KEY)
 
 
 async def test_a_member_fails_if_its_exit_has_overtaken_its_join(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -559,17 +559,14 @@ async def test_a_worker_without_its_grant_cancels_its_job_when_the_lease_ends(no
             await asyncio.wait_for(sleeper.cancelled.wait(), 10)
 
 
-@pytest.mark.parametrize("knows_offers", [True, False])
 @on_node
-async def test_an_idle_worker_starts_a_job_at_once(node, queue, monkeypatch, knows_offers):
+async def test_an_idle_worker_starts_a_job_at_once(node, queue, monkeypatch):
     real_call = node.bus.call
     named = []
 
     async def call(service, method, *arguments, **keywords):
         if method == "wait_ready" and "worker" in f"{arguments}{keywords}":
             named.append(method)
-            if not knows_offers:
-                raise covey.BadArguments("unknown field `worker`")
         return await real_call(service, method, *arguments, **keywords)
 
     monkeypatch.setattr(node.bus, "call", call)

@@ -10,14 +10,14 @@ from unittest.mock import AsyncMock, Mock
 
 import covey
 import pytest
+from covey.bus.rpc.client import connect
 from covey.cli.core.session import connect_to_node
-from covey.components.client import features
 from covey.components.client.queue_start import are_queues_unused, start_queues
 from covey.components.daemon.hosting import demand
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.plugins.loading import shipped_components
-from covey.components.interfaces.queue import FORMAT_2_FEATURE, OFFERS_FEATURE, SERVICE, call_queue
-from covey.errors import Denied, InvalidFile, QueuesDown, Refused
+from covey.components.interfaces.queue import SERVICE, Outcome, call_queue
+from covey.errors import Denied, QueuesDown, Refused
 from covey.plugins import discovery
 from covey.testing import clock, cluster, node
 from support.bus.other_users import AS_USER, USER, other_users
@@ -57,27 +57,42 @@ def test_an_application_starts_queues_and_may_use_only_its_own(cluster: Callable
             await start_queues(app)
             await start_queues(first.bus)
             queues = call_queue(app)
-            assert not (await queues.jobs(queue="bank")).total
-            assert not await queues.wait_ready(queue="bank", wait=0)
+            assert not (await queues.jobs(queue="shop.mail")).total
+            assert not await queues.wait_ready(queue="shop.mail", wait=0)
             with pytest.raises(covey.JobNotFound):
-                await queues.job(queue="bank", id="a")
+                await queues.job(queue="shop.mail", id="a")
             with pytest.raises(Denied):
                 await queues.put(queue="bank", id="a")
             assert await are_queues_unused(app)
             assert (await queues.put(queue="shop.mail", id="a")).created
-            assert (await queues.exchange(queue="shop.mail", worker="w", sequence=1, take=1)).jobs
+            (taken,) = (await queues.exchange(queue="shop.mail", worker="w", sequence=1, take=1)).jobs
             assert not await are_queues_unused(app)
             for target in (queues, call_queue(app, node=1)):
                 for call in (
                     target.put(queue="bank", id="a"),
                     target.exchange(queue="bank", worker="x", sequence=1, take=1),
+                    target.job(queue="bank", id="a"),
+                    target.jobs(queue="bank"),
+                    target.wait_ready(queue="bank", wait=0),
                     target.retry(queue="bank"),
                     target.remove(queue="bank"),
                 ):
                     with pytest.raises(Denied) as caught:
                         await call
                     assert "add 'bank' to `applications.shop.queues`" in caught.value.hint
+            async with covey.connect(second.state, name=AS_USER, read_only=True) as reader:
+                assert (await call_queue(reader).jobs(queue="shop.mail")).total == 1
+            waiting = asyncio.ensure_future(queues.job(queue="shop.mail", id="a", wait=5))
             await first.bus.call("dcm", "cluster_apply", text=grant(), timeout=60)
+            outcome = {
+                "queue": "shop.mail",
+                "worker": "w",
+                "sequence": 2,
+                "outcomes": (Outcome(taken.id, taken.claim),),
+            }
+            await call_queue(first.bus).exchange(**outcome)
+            with pytest.raises(Denied):
+                await waiting
             with pytest.raises(Denied):
                 await queues.exchange(queue="shop.mail", worker="w", sequence=2, take=1)
             assert (await queues.stats()).queues
@@ -133,29 +148,16 @@ def test_the_name_is_reserved_before_first_use_and_a_block_is_explained(node: Ho
         node.run(start_queues(node.bus))
 
 
-def test_a_guest_of_the_console_reads_jobs_like_registry_values_and_changes_none(node: HostedNode) -> None:
+def test_a_read_only_connection_of_an_admin_reads_jobs_and_changes_none(node: HostedNode) -> None:
     async def main() -> None:
         await node.bus.queue("mail").put("hello", id="a")
-        async with connect_to_node(node.state, read_only=True) as guest:
-            assert await guest.call("registry", "get", key="/queues/jobs/mail/a")
-            assert (await call_queue(guest).job(queue="mail", id="a")).body == "hello"
+        async with connect_to_node(node.state, read_only=True) as reader:
+            assert await reader.call("registry", "get", key="/queues/jobs/mail/a")
+            assert (await call_queue(reader).job(queue="mail", id="a")).body == "hello"
             with pytest.raises(Denied):
-                await call_queue(guest).remove(queue="mail")
+                await call_queue(reader).remove(queue="mail")
 
     node.run(main())
-
-
-def test_an_older_node_prevents_queues_and_their_grants(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(features, "_includes", lambda _, feature: feature != SERVICE)
-    node.call("dcm", "cluster_apply", text=grant())
-    assert node.call("registry", "get", key="/cluster/applications/shop")["value"] == {"users": [USER]}
-    with pytest.raises(InvalidFile, match="`queues` needs all nodes upgraded"):
-        node.call("dcm", "cluster_apply", text=grant("*"))
-    node.run(start_queues(node.bus))
-    with pytest.raises(Refused, match="n1 runs an older release"):
-        node.call(SERVICE, "put", queue="mail", id="a")
-    assert node.call(SERVICE, "findings") == []
-    assert node.run(are_queues_unused(node.bus))
 
 
 def test_the_alerts_of_queues_fire_and_end_by_themselves(node: HostedNode) -> None:
@@ -223,19 +225,21 @@ def test_a_handler_with_a_bug_raises_an_alert_until_a_retry_succeeds(node: Hoste
     node.run(main())
 
 
-def test_format_2_waits_for_the_last_node(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    def put(job_id: str) -> tuple[int, bool]:
-        node.run(node.bus.queue("mail").put(id=job_id))
-        fence = node.call("registry", "get", key="/queues/dispatcher")["value"]
-        return fence["format"], "omitted" in node.call("registry", "get", key=f"/queues/jobs/mail/{job_id}")["value"]
+def test_a_dispatcher_raises_format_1_and_keeps_its_jobs(node: HostedNode) -> None:
+    old_job = {"state": "ready", "number": 1, "data": "gaRib2R5Bw==", "attempts": 5, "created": 1, "since": 1}
+    old_values = {"/queues/dispatcher": {"format": 1}, "/queues/jobs/mail/old": old_job}
 
-    with monkeypatch.context() as patch:
-        patch.setattr(features, "_includes", lambda _, feature: feature != FORMAT_2_FEATURE)
-        assert put("early") == (1, False)
-    node.clock.advance("6s")
-    assert put("late") == (2, True)
+    async def store_old_values() -> None:
+        writes = [{"op": "put", "key": key, "value": value} for key, value in old_values.items()]
+        async with connect(node.state, component=True) as bus:
+            await bus.call("registry", "txn", then=writes)
+
+    node.run(store_old_values())
+    node.run(node.bus.queue("mail").put(8))
+    assert node.call("registry", "get", key="/queues/dispatcher")["value"] == {"format": 2}
     exchange = {"queue": "mail", "worker": "w", "sequence": 1, "take": 2, "defaults": {"attempts": 9}}
-    assert [job["attempts"] for job in node.call(SERVICE, "exchange", **exchange)["jobs"]] == [5, 9]
+    jobs = node.call(SERVICE, "exchange", **exchange)["jobs"]
+    assert [(job["body"], job["attempts"]) for job in jobs] == [(7, 5), (8, 9)]
 
 
 def test_a_block_on_the_primary_is_explained_and_raises_an_alert(cluster: Callable[..., HostedCluster]) -> None:
@@ -271,8 +275,7 @@ def _no_entry_point(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("_no_entry_point")
-def test_a_node_without_the_plugin_is_not_called_older(node: HostedNode) -> None:
-    node.run(covey.require_feature(node.bus, SERVICE, "a queue"))
+def test_a_node_without_the_plugin_says_so(node: HostedNode) -> None:
     with pytest.raises(Refused, match="covey-queue is not installed on n1"):
         node.run(node.bus.queue("mail").put())
 
@@ -284,7 +287,7 @@ async def test_a_backlog_is_not_read_to_start_the_component(monkeypatch: pytest.
     watch.assert_not_called()
 
 
-def test_offers_wait_for_the_last_node(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_for_an_idle_worker_is_stored_as_an_offer(node: HostedNode) -> None:
     async def put_for_idle_worker(queue: str) -> str:
         """Return the stored state of a job whose worker polls, but never takes it."""
         await node.bus.queue("other").put()  # This starts the component.
@@ -296,8 +299,4 @@ def test_offers_wait_for_the_last_node(node: HostedNode, monkeypatch: pytest.Mon
         assert await poll
         return (await node.bus.registry.get(f"/queues/jobs/{queue}/a")).value["state"]
 
-    with monkeypatch.context() as patch:
-        patch.setattr(features, "_includes", lambda _, feature: feature != OFFERS_FEATURE)
-        assert node.run(put_for_idle_worker("early")) == "ready"
-    node.clock.advance("6s")
-    assert node.run(put_for_idle_worker("late")) == "running"
+    assert node.run(put_for_idle_worker("mail")) == "running"

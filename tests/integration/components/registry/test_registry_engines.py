@@ -351,6 +351,63 @@ async def test_an_application_writes_only_its_own_keys_and_locks(registry: Regis
     assert await registry.keys() == {"/app/shop/a": 1}
 
 
+@on_both_engines(1)
+async def test_an_application_reads_only_its_own_keys_and_locks(registry: Registry) -> None:
+    own = ["/app/locks/shop.x/1", "/app/shop", "/app/shop/a"]
+    foreign = ["/app/bank/a", "/app/locks/a%2Fb/1", "/app/locks/covey.actor:x/1", "/app/locks/shop/1", "/app/shopping"]
+    leases = {key: (await registry.put(key=key, value=1, ttl=600))["lease"] for key in own + foreign}
+    wider = ["/", "/app/", "/app/shop", "/app/l", "/app/locks/", "/app/locks/shop", "/app/locks/a%2", "/app/locks/co"]
+    grant = Grant(("shop",), keys=("/app/shop",), locks=("shop.*", "a%2*", "co*"))
+    for node in (1, 2):
+        broker = registry.servers[node].broker
+        broker.local.set_grants({UID: grant})
+        with other_users():
+            async with connect(endpoint=broker.endpoint, name=AS_USER) as app:
+                call = functools.partial(app.call, "registry", timeout=30.0)
+                for key in own:
+                    found = await call("get", key=key)
+                    compare = [{"key": key, "mod_revision": found["mod_revision"]}]
+                    assert (await call("txn", compare=compare))["succeeded"]
+                    assert (await call("lease_ttl", lease=leases[key]))["keys"] == [key]
+                listing = await call("ls", prefix=["/app/shop/", "/app/locks/shop."], after="/")
+                assert [item["key"] for item in listing["items"]] == ["/app/locks/shop.x/1", "/app/shop/a"]
+                refused = [call("leases"), call("system", kind="groups")]
+                for key in foreign:
+                    refused += [
+                        call("get", key=key, consistency="stale"),
+                        call("get", key=key, node=3 - node),
+                        call("put", key=key, value=2, if_revision=0),
+                        call("txn", compare=[{"key": key, "mod_revision": 0}], then=[put("/app/shop/b", 1)]),
+                        call("lease_ttl", lease=leases[key]),
+                    ]
+                for prefix in wider + foreign:
+                    refused += [call("ls", prefix=prefix), call("watch", prefix=["/app/shop/", prefix])]
+                errors_raised = await asyncio.gather(*refused, return_exceptions=True)
+                assert {type(error) for error in errors_raised} == {errors.Denied}
+                with pytest.raises(errors.Denied) as caught:
+                    await call("ls", prefix="/app/shop")
+                assert "use '/app/shop/'" in caught.value.hint
+
+
+@on_both_engines(1)
+async def test_a_watch_outlasts_other_changes_of_the_grants_and_ends_with_its_own(registry: Registry) -> None:
+    for node, called_node in ((1, 1), (2, 2), (2, 1)):
+        grants = registry.servers[node].broker.local
+        async with application(registry.on(node), "shop", UID) as shop:
+            start = (await shop("watch", prefix="/app/shop/"))["to"] + 1
+            watch = functools.partial(shop, "watch", node=called_node, from_revision=start, wait=20)
+            kept, withdrawn, idle = (asyncio.ensure_future(watch(prefix=f"/app/shop/{name}/")) for name in "abc")
+            await shop("ls", prefix="/app/shop/", node=called_node)  # The watches were received before this.
+            grants.set_grants({UID: Grant(("shop",), keys=("/app/shop/a",))})
+            await registry.on(1).txn(then=[put("/app/shop/a/1", 1), put("/app/shop/b/1", 1)])
+            assert [event["key"] for event in (await kept)["events"]] == ["/app/shop/a/1"]
+            if called_node != node:  # Only the caller's node announces the change.
+                await registry.put(key="/app/shop/c/1", value=1)
+            for ended in (withdrawn, idle, shop("get", key="/app/shop/b/1", node=called_node)):
+                with pytest.raises(errors.Denied):
+                    await asyncio.wait_for(ended, 10)
+
+
 @asynccontextmanager
 async def application(registry: Registry, name: str, uid: int) -> AsyncIterator[Callable[..., Awaitable[Any]]]:
     """Call the registry as the only application of a node."""
@@ -400,4 +457,5 @@ async def test_an_application_is_told_that_a_lease_is_not_its_own(registry: Regi
                 with pytest.raises(errors.Denied, match="does not belong to the application shop") as caught:
                     await shop(method, lease=lease)
                 assert "only its own leases" in caught.value.hint
+                assert "/app/mail/" not in caught.value.message
     assert await registry.keys() == {"/app/mail/a": 1}

@@ -1,15 +1,13 @@
-"""The quota through a node that is not a registry server: changing it, `doctor`, and upgrades."""
+"""The quota through a node that is not a registry server: changing it, and `doctor`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from unittest.mock import AsyncMock
 
 import pytest
-from covey.components.client import features
 from covey.components.daemon.process.test_harness import HostedCluster
 from covey.components.registry.settings import GIB, MIB
-from covey.errors import BadArguments, QuotaExceeded, Refused
+from covey.errors import BadArguments, QuotaExceeded
 from covey.testing import clock, cluster
 
 __all__ = ["clock", "cluster"]  # fixtures
@@ -17,7 +15,7 @@ __all__ = ["clock", "cluster"]  # fixtures
 
 @pytest.mark.slow
 def test_a_full_registry_is_reported_and_recovers_when_its_quota_is_raised(
-    cluster: Callable[..., HostedCluster], monkeypatch: pytest.MonkeyPatch
+    cluster: Callable[..., HostedCluster],
 ) -> None:
     _, node = cluster(2)
 
@@ -32,11 +30,7 @@ def test_a_full_registry_is_reported_and_recovers_when_its_quota_is_raised(
     for quota_bytes in (-1, MIB - 1, 3 * GIB + 1):
         with pytest.raises(BadArguments):
             node.call("dcm", "registry_quota", quota_bytes=quota_bytes)
-    with monkeypatch.context() as patched:
-        patched.setattr(features, "_query_node", AsyncMock(return_value=False))
-        with pytest.raises(Refused, match="older release"):
-            node.call("dcm", "registry_quota", quota_bytes=MIB)
-        node.call("dcm", "registry_quota", quota_bytes=2 * GIB)
+    node.call("dcm", "registry_quota", quota_bytes=2 * GIB)
     assert node.call("registry", "status")["quota_bytes"] == 2 * GIB
 
     node.call("dcm", "registry_quota", quota_bytes=MIB)

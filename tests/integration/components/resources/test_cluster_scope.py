@@ -14,7 +14,6 @@ from covey.components.management.declared.node.node_decisions import turn_outcom
 from covey.components.resources.actors import candidacy
 from covey.errors import Refused
 from covey.testing import clock, cluster
-from support.capabilities import hide_feature
 from support.nodes.zones_plugin import install_zones
 
 __all__ = ["clock", "cluster"]  # fixtures
@@ -306,15 +305,6 @@ def test_a_change_of_scope_removes_nothing_and_keeps_set_values(backend, cluster
     assert [(row["name"], row["state"]) for row in rollout(first)["nodes"]] == [("n1", "done"), ("n2", "done")]
     assert [(row["id"][:2], row["attributes"]["Remark"]) for row in rows(first)] == [("1-", "mine"), ("2-", "mine")]
     assert not backend.callers("undefine")
-
-
-def test_no_node_acts_until_all_are_upgraded(backend, cluster, monkeypatch):
-    hide_feature(monkeypatch, candidacy, "ResourcesCapability.ACTORS")
-    node = cluster(controllers=ZONES)[1]
-    node.clock.advance("3s")
-    with pytest.raises(covey.Retry, match="needs all nodes upgraded"):
-        node.call("resources", "define", cls="Record", values={"Name": "new", "Target": "a"})
-    assert backend.calls == []
 
 
 def test_an_exec_class_runs_its_commands_on_the_actor_with_the_fencing_token(cluster, tmp_path):

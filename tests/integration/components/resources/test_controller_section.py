@@ -6,13 +6,11 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 from covey.bus.messages import Role
 from covey.cli.cluster.settings_file import as_yaml
-from covey.components.client import features
 from covey.components.client.operations.removals import require_known_resources
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.node.cluster_controllers import cached_controllers
@@ -350,13 +348,8 @@ def test_an_operators_plan_warns_about_a_class_that_the_file_may_add(
         apply(node, f"covey: 1\n{use}\n", plan=True)
 
 
-def test_the_section_is_refused_while_a_node_lacks_the_feature(
-    cluster: Start, root: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_section_can_be_changed_while_a_node_is_offline(cluster: Start, root: Path) -> None:
     first, second = cluster(2, controllers=ENABLED)
-    with monkeypatch.context() as patched:
-        patched.setattr(features, "_query_node", AsyncMock(return_value=False))
-        assert refusal(first, ocf(root, "text: x")).endswith("n1 runs an older release")
     second.call("dcm", "node_offline", wait=True, timeout=60)
     second_id = first.call("registry", "get", key="/features/2")["value"]["definition_id"]
     assert second_id == second.call("dcm", "local")["definition_id"]

@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 from covey.bus.messages import Role
-from covey.components.client import features
 from covey.components.client.operations.removals import resources_to_undefine
 from covey.components.interfaces.hold import REMOVALS_KEY, VERDICTS_KEY
 from covey.components.interfaces.registry_keys import NODES_PREFIX
@@ -59,7 +58,7 @@ def _identify(declaration):
 
 
 def connect_plans(monkeypatch):
-    """Send the calls that a plan makes over the bus to its `Cluster`, whose nodes have every feature."""
+    """Send the calls that a plan makes over the bus to its `Cluster`."""
 
     async def call_at_once(function, *arguments):
         return function(*arguments)
@@ -70,8 +69,6 @@ def connect_plans(monkeypatch):
     monkeypatch.setattr(asyncio, "to_thread", call_at_once)
     for module in (service, removal_plan, halted_plan, halts):
         monkeypatch.setattr(module, "read_prefix", Cluster.read_prefix)
-    for module in (features, removal_plan, review):
-        monkeypatch.setattr(module, "require_feature", do_nothing)
     monkeypatch.setattr(removal_plan, "find_in_flight", find_none)  # That only changes the wording of a warning.
     monkeypatch.setattr(node_preview, "call_peer", lambda cluster, node, **_: cluster.by_number[node])
     monkeypatch.setattr(section, "plan_rollout", lambda apply, *arguments: apply.bus.plan_rollout(apply, *arguments))

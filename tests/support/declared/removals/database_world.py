@@ -122,7 +122,7 @@ class DatabaseWorld:
         self._keeps = True
 
     def switch_client(self, _):
-        """Change between a client of 0.8.0, which knows nothing of halted steps, and a present one."""
+        """Change between the command and a program that calls the daemon itself, and so names no halted steps."""
         self._asks = not self._asks
 
     def _edit(self, file, choice):

@@ -5,23 +5,27 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 from covey.bus.transport.keys import key_file_problem, load_keys, make_keys
 from covey.cli.node import start
-from covey.components.daemon.process.state_directory import lock_state_directory, repair_directories, repair_modes
+from covey.components.daemon.process.state_directory import close_state_directory, lock_state_directory, repair_modes
 from covey.components.dcm.identity import sources
 from covey.components.dcm.recovery.stopped_node import lock_stopped_node
 from covey.components.dcm.storage.layout import Layout
+from covey.components.dcm.storage.quarantine import quarantine
+from covey.components.dcm.storage.store import Store
 from covey.config.cluster_secret import read_secrets
 from covey.config.node import load_node
+from covey.controllers.builtin.filesystem.listed_names import ListedNames
 from covey.errors import CoveyError, IdentityUnreadable, InvalidFile, KeySymlink, Refused
 
 CLUSTER = "c" * 32
-DIRECTORIES = {"dcm": 0o755, "dcm/logs": 0o755, CLUSTER: 0o755, f"{CLUSTER}/registry": 0o700, "other": 0o700}
-FILES = {"dcm/logs/node.log": 0o640, "dcm/identity.json": 0o644, f"{CLUSTER}/registry/log": 0o600, "other/data": 0o600}
+DIRECTORIES = dict.fromkeys(["dcm", CLUSTER, "controllers", "quarantine"], 0o700) | {"run": 0o755}
 
 
 def apply_fs_group(volume: Path) -> None:
@@ -29,19 +33,43 @@ def apply_fs_group(volume: Path) -> None:
         path.chmod(path.stat().st_mode | (0o2770 if path.is_dir() else 0o660))
 
 
-def test_only_coveys_own_files_get_their_modes_back(tmp_path: Path) -> None:
-    modes = DIRECTORIES | FILES
-    for name, mode in modes.items():
-        create = Path.mkdir if name in DIRECTORIES else Path.touch
-        create(tmp_path / name)
-        (tmp_path / name).chmod(mode)
-    (tmp_path / "dcm/link").symlink_to("../other/data")
-    (tmp_path / "dcm").chmod(0o775)  # A lax umask is no reason for a repair.
-    assert repair_directories(Layout(tmp_path)) == 0
+def list_modes(directory: Path) -> dict[str, int]:
+    return {path.name: path.stat().st_mode & 0o777 for path in directory.iterdir()}
+
+
+@pytest.fixture(params=[0o000, 0o022, 0o077], ids=oct)
+def any_umask(request: pytest.FixtureRequest) -> Iterator[None]:
+    previous = os.umask(request.param)
+    yield
+    os.umask(previous)
+
+
+@pytest.mark.usefixtures("any_umask")
+def test_only_run_is_created_open(tmp_path: Path) -> None:
+    layout = Layout(tmp_path / "lib" / "covey")
+    with lock_state_directory(layout.state_dir):
+        Store(layout).create_directories()
+        Store(layout).make_cluster(SimpleNamespace(id=CLUSTER, name="lab"))
+        quarantine(layout, CLUSTER, "d" * 32)
+        ListedNames(layout.state_dir / "controllers" / "names.json", Mock()).update({"/"})
+    assert list_modes(layout.state_dir) == DIRECTORIES
+    assert list_modes(tmp_path) | list_modes(tmp_path / "lib") == {"lib": 0o755, "covey": 0o755}
+    assert list_modes(layout.run) == {"lock": 0o644}
+
+
+def test_a_start_closes_only_coveys_own_entries(tmp_path: Path, caplog) -> None:
+    for name in (*DIRECTORIES, "other"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name).chmod(0o755)
+    for name in ("lock", "last"):
+        (tmp_path / "run" / name).touch()
+        (tmp_path / "run" / name).chmod(0o644)
     apply_fs_group(tmp_path)
-    assert repair_directories(Layout(tmp_path)) == 7
-    repaired = {name: (tmp_path / name).stat().st_mode & 0o777 for name in modes}
-    assert repaired == modes | {"other": 0o770, "other/data": 0o660}
+    (tmp_path / "files").symlink_to("other")
+    close_state_directory(Layout(tmp_path))
+    assert list_modes(tmp_path) == DIRECTORIES | {"other": 0o775, "files": 0o775}
+    assert list_modes(tmp_path / "run") == {"lock": 0o644, "last": 0o600}
+    assert f"other users can access {tmp_path / 'files'}" in caplog.text
 
 
 def test_a_configured_key_is_repaired_only_after_fs_group(tmp_path: Path, caplog, monkeypatch) -> None:

@@ -7,11 +7,12 @@ from collections.abc import Callable, Collection
 from itertools import product
 
 import pytest
-from covey.bus.transport.traffic import Traffic, host_of
+from covey.bus.transport.traffic import Traffic
 from covey.components.dcm.definitions import NetworkDefinition, NetworkTable, NodeDefinition, SubnetDefinition
 from covey.components.dcm.network.routes import compute_routes
 from covey.components.dcm.network.topology import CORE_SERVICES, Networks
 from covey.components.dcm.network.trial import MAX_PEERS, Path, Report, Trial
+from covey.config.utilities.host_port import host_of
 from covey.errors import Refused
 
 SERVERS = (1, 2, 3)
@@ -70,21 +71,16 @@ def test_a_new_source_address_is_tried() -> None:
     assert Trial(old, new, [1, 2], [1]).requests()[1] == {Path(2, "10.3.0.2", "10.2.0.1")}
 
 
-def test_offline_and_older_nodes_are_named_and_do_not_count_towards_the_majority() -> None:
-    old, new, too_old = topology(4), topology(4, A={"registry": 0}), Report(too_old=True)
-    assert run(Trial(old, new, [1, 2, 3], SERVERS), n3=too_old) == [
-        "it is unknown whether the new routes work for n3 (older release)",
-        "it is unknown whether the new routes work for n4 (not online)",
-    ]
+def test_offline_nodes_are_named_and_do_not_count_towards_the_majority() -> None:
+    old, new = topology(4), topology(4, A={"registry": 0})
+    assert run(Trial(old, new, [1, 2, 3], SERVERS)) == ["it is unknown whether the new routes work for n4 (not online)"]
     with pytest.raises(Refused, match="2 registry servers must confirm the new routes, but only 1 can"):
-        run(Trial(old, new, [1, 2, 4], SERVERS), n2=too_old)
+        run(Trial(old, new, [1, 4], SERVERS))
 
 
 def test_other_services_need_no_majority() -> None:
-    trial, too_old = Trial(topology(), topology(A={"bulk": 0}), SERVERS, SERVERS), Report(too_old=True)
-    assert run(trial, n2=too_old, n3=too_old) == [
-        "it is unknown whether the new routes work for n2, n3 (older release)"
-    ]
+    trial = Trial(topology(), topology(A={"bulk": 0}), [1], SERVERS)
+    assert run(trial) == ["it is unknown whether the new routes work for n2, n3 (not online)"]
 
 
 def test_a_majority_also_confirms_its_unchanged_routes() -> None:
@@ -92,7 +88,7 @@ def test_a_majority_also_confirms_its_unchanged_routes() -> None:
     attached, subnets = {1: (1,), 2: (1,), 3: (1, 2)}, {1: "A", 2: "B"}
     trial = Trial(build(attached, subnets, {}), build(attached, subnets, {"B": {"registry": 0}}), SERVERS, SERVERS)
     with pytest.raises(Refused, match="n1 cannot reach n2"):
-        run(trial, lambda _, path: path.node == 3, n3=Report(too_old=True))
+        run(trial, lambda _, path: path.node == 3)
 
 
 def test_an_online_node_that_does_not_report_prevents_the_change() -> None:

@@ -16,9 +16,8 @@ from covey.components.dcm.membership.excluded_hosts import (
     read_refused_addresses,
     read_stranded_hosts,
 )
-from covey.components.dcm.node.cluster_queries import query_definition_status
 from covey.components.interfaces.nodes import HostClaim
-from covey.errors import BadArguments, NoQuorum
+from covey.errors import NoQuorum
 
 NODE = NodeDefinition(1, "n1", "id-1", "1" * 32, ("127.1.0.1/16",), 7400, "1" * 64)
 
@@ -130,14 +129,3 @@ async def test_only_a_key_refusal_from_an_unlisted_address_after_a_recovery_is_r
     await recorder.record_refusal("wrong_key", "127.1.0.6")
     assert await read_refused_addresses(registry, [], []) == ["127.1.0.2", "127.1.0.3"]
     assert await read_refused_addresses(registry, [], [host(2)]) == ["127.1.0.3"]
-
-
-async def test_a_member_that_rejects_the_claim_is_asked_without_it() -> None:
-    class ReleasedMember:
-        async def call(self, service: str, method: str, /, **arguments: Any) -> Any:
-            if "claim" in arguments:
-                raise BadArguments("unknown field `claim`")
-            return {"standing": "unknown", "definition_id": NODE.definition_id}
-
-    status = await query_definition_status(ReleasedMember(), ["127.1.0.2:7401"], "c" * 32, NODE)  # type: ignore[arg-type]
-    assert status is not None and status.state == "unknown"

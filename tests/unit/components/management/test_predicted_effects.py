@@ -20,9 +20,9 @@ A, B, C = (ResourceRef("Job", key) for key in "abc")
 BEFORE = Definition((A, B))
 
 
-def predicted(definition: Definition, version: int = 3, **flags: Any) -> list[tuple[str, bool, str]]:
-    state = State("n1", 7, BEFORE.fingerprint, active=True, resources=BEFORE.resources, **flags)
-    members = {"n1": Member({"web": Status("running", BEFORE.fingerprint)}, version=version)}
+def predicted(definition: Definition, active: tuple = BEFORE.resources, **flags: Any) -> list[tuple[str, bool, str]]:
+    state = State("n1", 7, BEFORE.fingerprint, active=True, resources=active, **flags)
+    members = {"n1": Member({"web": Status("running", BEFORE.fingerprint)})}
     situation = Situation("web", definition, state, members, "n1")
     return [
         (each.action, each.certain, each.note)
@@ -66,8 +66,8 @@ def test_a_hold_has_hazards_wherever_the_service_is_active(absent, standby, expe
     assert (effect.is_hazard, effect.note) == (True, "no node could run it when the hold ends")
 
 
-def test_an_older_guard_restarts_the_whole_service() -> None:
-    assert predicted(Definition((A,)), version=2) == [
+def test_the_whole_service_restarts_if_its_stored_state_lists_no_resources() -> None:
+    assert predicted(Definition((A,)), active=()) == [
         ("restart", True, "its resources cannot be changed while it runs")
     ]
 

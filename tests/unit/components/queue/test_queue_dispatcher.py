@@ -52,7 +52,6 @@ class Site:
         self.dispatcher = await Dispatcher.take_over(
             self, lambda: datetime.fromtimestamp(self.clock() + self.skew, UTC)
         )
-        self.dispatcher.makes_offers = True
         self.running = asyncio.create_task(self.dispatcher.run())
 
     async def put(self, job_id):

@@ -354,14 +354,6 @@ def test_only_finished_queues_expire_sooner_when_names_run_out(monkeypatch):
 FORMAT_1 = {"state": "ready", "number": 1, "data": "gaRib2R5Bw==", "attempts": 5, "created": 1, "since": 1}
 
 
-def test_format_1_is_written_without_the_later_fields():
-    machine = with_running_job()
-    machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1, error=JobError("test", "it failed", ("a:B",), "trace"))])
-    stored = msgspec.to_builtins(machine.find("q", "a").in_format_1())
-    assert stored.keys() == FORMAT_1.keys() | {"attempt", "due", "worker", "claim", "error"}
-    assert stored["error"] == {"code": "test", "message": "it failed"}
-
-
 def test_format_1_is_read():
     assert decode_record(FORMAT_1).describe(("q", "a")).body == 7
 

@@ -20,7 +20,7 @@ def router_on_node_2(bus: Mock) -> routing.Router:
 
 
 async def test_a_former_primary_returns_a_forwarded_request_to_its_sender() -> None:
-    """A sender repeats a request after NoService, also in 0.8.0. Here it would wait for a dispatcher in vain."""
+    """A sender repeats a request after NoService. Here it would wait for a dispatcher in vain."""
     with pytest.raises(covey.NoService):
         await router_on_node_2(Mock()).route(Mock(service=SERVICE), "stats", {}, dict, AsyncMock())
 
@@ -37,15 +37,11 @@ async def test_a_waiting_request_goes_to_a_new_primary_without_a_back_off(monkey
     assert await router.route(CLIENT, "stats", {}, int, AsyncMock()) == 3
 
 
-async def test_a_leaving_primary_that_has_stopped_its_queue_is_named_and_replaced(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Release 0.8.0 keeps the leadership, and stops its queue together with its failover services."""
+async def test_a_leaving_primary_that_has_stopped_its_queue_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     results = {
         "plugins": [{"name": SERVICE, "state": "found"}],
         "local": {"node_name": "n1"},
         "node_show": {"phase": "leaving"},
-        "hand_over": {},
     }
     bus = Mock(call_as=AsyncMock(side_effect=covey.NoService("it has stopped")))
     bus.call = AsyncMock(side_effect=lambda service, method, **arguments: results[method])
@@ -53,4 +49,3 @@ async def test_a_leaving_primary_that_has_stopped_its_queue_is_named_and_replace
     monkeypatch.setattr(routing, "enable_queues", AsyncMock())
     with pytest.raises(covey.QueuesDown, match="n1, the registry's primary, is leaving"):
         await router_on_node_2(bus).route(CLIENT, "stats", {}, dict, AsyncMock())
-    bus.call.assert_awaited_with("registry", "hand_over", to=2, timeout=routing.EXPLAIN_SECONDS)

@@ -142,16 +142,22 @@ def test_a_restart_gives_a_lease_its_full_ttl(driver: Any, make_driver: Any) -> 
     assert not exists(restarted, "/app/a")
 
 
-def test_only_a_grant_changes_the_format(driver: Any, tmp_path: Path) -> None:
+def test_a_request_for_a_future_lease_writes_no_entry(driver: Any) -> None:
     size = len(driver.open_writes().disk)
-    for request in (RevokeLease("", "0" * 16, OWNER), attach("0" * 16, "/app/a"), RenewLease("0" * 16, OWNER)):
+    for request in (RevokeLease("", "f" * 16, OWNER), attach("f" * 16, "/app/a")):
         assert isinstance(driver.execute(request), errors.LeaseNotFound)
     assert len(driver.disk) == size
+
+
+def test_only_a_grant_changes_the_format(driver: Any, tmp_path: Path) -> None:
+    driver.open_writes()
+    for request in (RevokeLease("", "0" * 16, OWNER), attach("0" * 16, "/app/a"), RenewLease("0" * 16, OWNER)):
+        assert isinstance(driver.execute(request), errors.LeaseNotFound)
     backup.write(tmp_path / "before", driver.execute(Backup()), TAKEN_AT)
     driver.execute(RevokeLease("", grant(driver), OWNER))
     backup.write(tmp_path / "after", driver.execute(Backup()), TAKEN_AT)
     assert [(tmp_path / name).read_bytes().split()[1] for name in ("before", "after")] == [b"1", b"2"]
-    with pytest.raises(ValueError, match="state hash"):  # A release that ignores the new fields would fail in this way.
+    with pytest.raises(ValueError, match="state hash"):
         Store.from_image(msgspec.structs.replace(driver.machine.store.to_image(), format=1))
 
 

@@ -556,6 +556,7 @@ def test_the_status_describes_a_writable_registry(driver: Any) -> None:
     driver.execute(put("/app/a"))
     status = driver.execute(Status())
     assert status | {"state_hash": ""} == {
+        "engine": "embedded",
         "phase": "writes",
         "writable": True,
         "closed_because": None,

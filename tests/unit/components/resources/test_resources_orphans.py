@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from covey.components.interfaces.plugins import PluginRow
+from covey.components.resources.rpc import orphans
 from covey.components.resources.rpc.orphans import Orphan, Orphans
 from covey.components.resources.settings import Settings
 from covey.config.utilities.node_names import NodeNames
@@ -42,11 +44,9 @@ def test_a_plugin_that_is_installed_but_not_running_has_no_orphans(state: str, v
     assert find_orphans([plugin("gpu", state)], value) == []
 
 
-@pytest.mark.parametrize("fields", [{"idle": True}, {"reason": "nothing to do: no options"}], ids=["now", "released"])
-def test_resources_of_a_controller_without_options_are_orphans(fields: dict[str, Any]) -> None:
-    assert find_orphans([replace(plugin("gpu", "found"), **fields)], {"controller": "gpu"}) == [
-        Orphan("Gpu", 1, "gpu", True)
-    ]
+def test_resources_of_a_controller_without_options_are_orphans() -> None:
+    idle = replace(plugin("gpu", "found"), idle=True)
+    assert find_orphans([idle], {"controller": "gpu"}) == [Orphan("Gpu", 1, "gpu", True)]
 
 
 def test_a_class_that_its_plugin_dropped_is_purged_by_class_name() -> None:
@@ -63,3 +63,14 @@ def test_a_gone_resource_without_a_controller_name_does_not_hide_the_plugin() ->
     assert find_orphans([plugin("other", "failed")], {"gone": True}, {"controller": "gpu"}) == [
         Orphan("Gpu", 1, "gpu", False)
     ]
+
+
+async def test_the_plugins_of_an_offline_node_are_no_evidence(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has not read the cluster file, so its controller exec lacks the classes that are defined there."""
+
+    def call_dcm(_bus: Any, node: int, timeout: float) -> Mock:
+        local = Mock(boot_id="boot" if node == 1 else "")
+        return Mock(local=AsyncMock(return_value=local), plugins=AsyncMock(return_value=[]))
+
+    monkeypatch.setattr(orphans, "call_dcm", call_dcm)
+    assert await Orphans(Mock(), NodeNames(), Settings()).plugins([1, 2]) == {1: []}

@@ -90,7 +90,8 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
     for resource_id, record in reversed(list(declared.records.items())):  # The last change is undone first.
         _review_options(now, declared, resource_id, observation)
         _review_postponed_restoration(now, record, resource_id, observation)
-        if declared.restores_deleted and isinstance(record.undo, Undefine):  # 0.8.0 has recorded that.
+        # An undo never deletes data, whatever the journal says. Only the class's description shows that it has data.
+        if declared.restores_deleted and isinstance(record.undo, Undefine):
             _drop_undo(now, record, LEFT_AS_IT_IS)
         if isinstance(record.state, Settled):
             if record.is_released and resource_id in upcoming and not upcoming[resource_id].tombstone:
@@ -119,7 +120,7 @@ def _review_data_step(declared: DeclaredClass, resource_id: str) -> None:
     if (step := record.halted) is None:
         return
     entry = declared.entry_of(resource_id)
-    if not step.key and entry and entry.target:  # 0.8.0 has recorded none.
+    if not step.key and entry and entry.target:  # A step that the journal's decoder has inferred lacks the key.
         record.data_step = replace(step, key=entry.target.key)
     if not step.is_restoring and not declared.is_pending(step.removal):  # It is cancelled, or replaced by a new one.
         record.data_step = None

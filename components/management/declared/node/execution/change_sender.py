@@ -340,8 +340,8 @@ class ChangeSender:
     async def _is_spared(self, change: PlannedChange) -> bool:
         """Return whether to skip a deletion, because it comes from a rollback that must not delete this resource.
 
-        A rollback may delete only what covey has created. A node of 0.6.0 or older may have ordered other deletions
-        too. Raises Refused if the source of such a deletion cannot be looked up, because it is no longer pending.
+        A rollback may delete only what covey has created. A stored removal may lack the mark of its rollback, so the
+        history decides. Raises Refused if the deletion cannot be looked up there, because it is no longer pending.
         """
         if not change.is_spared_by_rollback:
             return False

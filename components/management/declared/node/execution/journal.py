@@ -16,11 +16,9 @@ import msgspec
 
 from ......bus.rpc.client import Client
 from ......bus.rpc.timing.retry_delay import RetryDelay
-from ......config.capabilities import ResourcesCapability
 from ......config.utilities.atomic_files import write_atomic
 from ......controllers.schema.classes import resource_id
 from ......errors import ChangedMeanwhile
-from .....client.features import has_feature
 from .....interfaces.registry import Comparison, Operation, call_registry
 from .....resources.messages import Term
 from .....sections.service import read_stored, revision_of
@@ -39,21 +37,6 @@ FILE_NAME = "declared.journal"
 
 FORMAT: Final = 6
 
-ADDED_FIELDS = {
-    4: ("is_foreign", "managed_since", "released_for", "matched_digests", "copy_digests", "overwritten", "selector"),
-    5: (
-        "has_unused_copy",
-        "has_removal_error",
-        "applied_digest",
-        "options_digest",
-        "has_had_other_options",
-    ),
-}
-"""The fields of a record that each format has added. 0.6.0 writes format 3, 0.7.0 format 4, and 0.8.0 format 5.
-
-Format 6 has added `data_step`. An actor writes that in any format, so that an upgraded successor knows of it.
-"""
-
 MAX_STORED_BYTES = 960 * 1024
 """The compressed size of an actor's journal, which must fit in one value."""
 
@@ -68,7 +51,7 @@ class _Header(msgspec.Struct):
 
 
 class _File(msgspec.Struct):
-    """A journal in the format of 0.6.0 or a later one. 0.4.0 and 0.5.0 wrote the formats 1 and 2."""
+    """A journal from format 3 on. 0.6.0 has written that, 0.7.0 format 4, and 0.8.0 format 5."""
 
     format: Literal[3, 4, 5, 6]
     records: Records
@@ -122,17 +105,6 @@ def _infer_removal(record: Record) -> DataStep:
     is_restoring = not (record.copy_digests or record.is_created) or isinstance(record.state, Reverting)
     key = record.undo.key if isinstance(record.undo, Restore) else {}
     return DataStep(key, problem, record.name, is_restoring)
-
-
-def _as_format(data: bytes, number: int) -> bytes:
-    """Convert an encoded journal to an earlier format, by dropping the fields of the later ones."""
-    unknown = [field for later, fields in ADDED_FIELDS.items() if later > number for field in fields]
-    records = msgspec.msgpack.decode(data)["records"]
-    for by_id in records.values():
-        for record in by_id.values():
-            for field in unknown:
-                record.pop(field, None)
-    return msgspec.msgpack.encode({"format": number, "records": records})
 
 
 class Journal(ABC):
@@ -229,8 +201,6 @@ class RegistryJournal(Journal):
         self._key = JOURNALS_PREFIX + term.controller
         self._revision = 0
         """The last known revision of the key. It is 0 while the key does not exist."""
-        self._format = 3
-        """The newest format that all nodes are known to read, since any of them may be the next actor."""
         super().__init__(f"the registry key {self._key}")
 
     async def _read(self) -> bytes | None:
@@ -239,22 +209,11 @@ class RegistryJournal(Journal):
         self._revision = stored.revisions.get("", 0)
         if not self._revision:
             return None
-        data = zlib.decompress(base64.b64decode(stored.values[""]))
-        self._format = max(self._format, msgspec.msgpack.decode(data, type=_Header).format)
-        return data
+        return zlib.decompress(base64.b64decode(stored.values[""]))
 
     async def _write(self, data: bytes) -> str:
         """Store the content compressed and as text. Only its size can make this fail, since the rest is retried."""
-        needed = (
-            ResourcesCapability.REMOVAL_TABLE,
-            ResourcesCapability.UNUSED_COPIES,
-            ResourcesCapability.SINGLE_ATTEMPTS,
-        )
-        for number, feature in enumerate(needed, start=4):
-            if number == self._format + 1 and await self._retry(partial(has_feature, self._bus, feature.name)):
-                self._format = number
-        content = data if self._format >= FORMAT else _as_format(data, self._format)
-        value = base64.b64encode(zlib.compress(content)).decode()
+        value = base64.b64encode(zlib.compress(data)).decode()
         if len(value) > MAX_STORED_BYTES:
             return f"it would take {len(value)} bytes, and the limit is {MAX_STORED_BYTES}"
         await self._retry(partial(self._put, value))

@@ -123,8 +123,7 @@ class Surroundings:
         """Like `observe_for`, but first read the units of the declared numbers and the secret files. Raises CoveyError.
 
         The registry keeps the unit that each plain number had when it was first declared, since a plugin may change it.
-        Release 0.3.0 has stored none. With `store_units`, the missing ones are written to the registry now; a status
-        or a preview only reads.
+        With `store_units`, the missing ones are written to the registry now; a status or a preview only reads.
         """
         if description := self.observe_for(cls, declared).description:
             all_values = [entry.declaration.values for entry in declared.entries.values()]

@@ -22,7 +22,6 @@ from typing import NamedTuple
 
 from ......config.utilities.suggestions import format_some
 from ...model.assignment import Outcome, Turn
-from ...model.compatibility import is_reversible
 from ...model.declaration import Declaration, RolloutPolicy
 from ..class_decisions.reports import turn_warnings
 from ..state.record import Record
@@ -358,7 +357,7 @@ def is_rename(declarations: Iterable[Declaration]) -> bool:
     The changed resource may then be the successor of the removed one, under another key.
     """
     declarations = list(declarations)
-    removing = {each.cls for each in declarations if is_reversible(each)}
+    removing = {each.cls for each in declarations if each.is_reversible}
     return any(each.cls in removing for each in declarations if not each.tombstone)
 
 

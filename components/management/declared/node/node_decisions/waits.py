@@ -24,7 +24,6 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable
 
-from ...model.compatibility import is_reversible
 from ..state.entries import Entry, Wait
 from ..state.states import Passed, Settled
 from ..state.workload import Workload
@@ -161,7 +160,7 @@ class _Walk:
         """
         turn = self._turn
         description = self._workload.observe(entry.declaration.cls).description
-        can_be_undone = description is not None and description.is_restorable and is_reversible(entry.declaration)
+        can_be_undone = description is not None and description.is_restorable and entry.declaration.is_reversible
         if turn and name in turn.names:
             if can_be_undone or turn.has_passed:
                 return None

@@ -250,7 +250,7 @@ class NodePreview:
     async def _with_ability(self, rows: list[DeclaredChange], description: ClassDescription) -> list[DeclaredChange]:
         """Note in each `release` row whether its class can delete and restore resources.
 
-        If it cannot delete, the `note` says so too, because a planning node of 0.6.0 or older ignores `ability`.
+        If it cannot delete, the `note` says so too, which is the reason that a refused `--undefine` gives.
         """
         can_undefine = True  # This is assumed if the controller does not respond.
         service = f"controller.{description.controller}"
@@ -392,9 +392,8 @@ async def _ask(
 def _may_be_previewed(entry: Entry, description: ClassDescription) -> bool:
     """Return whether a controller may see a declaration: it is valid, and its author's role may change the class.
 
-    A controller runs as the daemon's user, so its preview could reveal what an operator may not read. A node without
-    `ResourcesCapability.CHANGE_ROLES` lets an operator plan any class, so this node tests the `approval`, the mark of
-    an admin.
+    A controller runs as the daemon's user, so its preview could reveal what an operator may not read. The class may
+    be stricter here than the planning node knows, so this node tests the `approval`, the mark of an admin.
     """
     return entry.target is not None and not entry.declaration.lacks_approval(description)
 

@@ -11,8 +11,7 @@ from ......controllers.schema.file_declarations import is_absence
 from ......controllers.schema.key_notation import key_text
 from ......errors import BadAttribute
 from ...model.assignment import Assignment
-from ...model.compatibility import is_built_in_file, is_reversible
-from ...model.declaration import Declaration, Target, declared_key, interpret
+from ...model.declaration import Declaration, Target, declared_key, interpret, is_built_in_file
 from ...model.halts import Verdict
 from ...model.units import Units, parse_quantities, with_units
 from .entries import Entry, ExpectedResult, Wait, is_comparable
@@ -52,7 +51,10 @@ class DeclaredClass:
         self.guarded: Mapping[str, str] = {}
         """The declarations of a guarded turn, each with the turn's id."""
         self.secrets_take_turns = False
-        """Whether a changed secret of a declaration with `rollout:` waits until that is among the `guarded`."""
+        """Whether a changed secret of a declaration with `rollout:` waits until that is among the `guarded`.
+
+        It does not in the copy that a plan uses, which shows what the turn would do.
+        """
         self.awaited: Collection[str] = ()
         """The declarations that a later turn may bring to this node, or remove. Their records are kept."""
         self.assignment = Assignment({})
@@ -492,7 +494,7 @@ class DeclaredClass:
         That takes `rollout:` or a guarded turn. A removal also needs a class that is restorable, both on this node now
         and when the removal was planned. `is_reversible` tells the latter.
         """
-        if entry.declaration.tombstone and not (self.is_restorable and is_reversible(entry.declaration)):
+        if entry.declaration.tombstone and not (self.is_restorable and entry.declaration.is_reversible):
             return False
         return entry.declaration.rollout is not None or self.names_by_id[entry.id] in self.guarded
 

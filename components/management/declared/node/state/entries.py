@@ -16,7 +16,6 @@ from ......controllers.schema.file_declarations import is_absence
 from ......controllers.schema.key_notation import key_text
 from ......errors import CoveyError
 from .....resources.rpc.failover_rules import ManagedResource
-from ...model.compatibility import released_part
 from ...model.declaration import Declaration, Secrets, Target, list_references
 
 ATTEMPT_MEMORY_SECONDS = 300.0
@@ -214,14 +213,13 @@ class Entry:
         """A digest of the whole declaration, by which a record says what it is about.
 
         For a removal, it covers only the `Tombstone`, because its `after` changes as other removals are carried out.
-        `released_part` leaves out the fields that a node up to 0.6.0 may drop, so that their loss is no change.
         """
         if self._version is not None:
             cached_for, version = self._version
             if cached_for is self.declaration:
                 return version
         tombstone = self.declaration.tombstone
-        version = digest(released_part(tombstone) if tombstone else self.declaration)
+        version = digest(tombstone.identity if tombstone else self.declaration)
         self._version = self.declaration, version
         return version
 

@@ -66,8 +66,6 @@ class Workload:
             declared.node_name = node_name
             declared.awaited = awaited
             declared.assignment = assignment
-            # Changed secrets are applied without a turn while a node without `ResourcesCapability.PARKING` prevents
-            # their rollout. That node may be upgraded by now, so each assignment makes them wait for a turn again.
             declared.secrets_take_turns = True
             declared.declare(since, by_class.get(cls, {}), applied)
             declared.note_verdicts(since, assignment.verdicts)

@@ -111,7 +111,6 @@ def _predict_for_owner(before: Definition, situation: Situation) -> Iterator[Pre
     definition = situation.definition
     owner = situation.state.owner
     machine = ServiceMachine(owner)
-    machine.guard_version = situation.members.get(owner, Member(version=machine.guard_version)).version
     reports = owner in situation.members
     probed = _after_probes(situation)
     status = probed.status(owner) or Status()

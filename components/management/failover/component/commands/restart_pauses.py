@@ -15,7 +15,6 @@ from functools import partial
 import covey
 
 from ......bus.rpc.timing.wakeups import wait_for_event
-from .....interfaces.failover import FailoverCapability
 from ...model.placement import Situation
 from ..explanations import explain
 from ..shared_state.history import new_event, record_event
@@ -38,12 +37,6 @@ def check_restartable(situation: Situation, *, affected: bool) -> None:
         raise covey.Refused(message, f"see `covey failover why {name}`")
     if state == "running" and situation.successor(node):
         raise covey.Refused(f"the service {name} is about to move", f"see `covey failover why {name}`")
-    older = sorted(
-        each for each, member in situation.members.items() if not member.has(FailoverCapability.RESTART_PAUSES)
-    )
-    if state == "running" and affected and older:
-        hint = f"upgrade it, or run `covey failover pause {name}` first and resume it afterwards"
-        raise covey.Refused(f"{older[0]} runs an older release, which cannot keep {name} paused for a restart", hint)
 
 
 def is_owner_ready(situation: Situation) -> bool:

@@ -11,7 +11,7 @@ import covey
 import msgspec
 
 from ......config.labels import explain_no_match, format_labels
-from .....interfaces.failover import FailoverCapability, Service, ServiceResource
+from .....interfaces.failover import Service, ServiceResource
 from .....interfaces.health import Severity
 from .....interfaces.hold import HELD
 from .....interfaces.shutdown import SHUTDOWN
@@ -30,8 +30,6 @@ RETRY_NOTE = "a class or resource that was only just defined takes a few seconds
 NO_SUCCESSOR = "no other node can run the service"
 
 RUNNING_STATES = ("running", "failing")
-
-OLD_RELEASE = Hazard("unprotected", "its older release neither verifies a stop nor kills", "upgrade that node")
 
 NO_FENCE_DEVICE = Hazard(
     "unprotected",
@@ -644,11 +642,8 @@ def _force_clear(name: str) -> str:
 
 def _safety_hazards(situation: Situation, node: str) -> list[Hazard]:
     """Return what is unsafe on a node. A lack of protection matters only where the service can run."""
-    definition = situation.definition
     status = situation.status(node)
     hazards = list(status.hazards) if status else []
-    if not situation.members[node].has(FailoverCapability.ENFORCED_STOPS) and not definition.fence:
-        hazards.append(OLD_RELEASE)
     if lacks_fence_device(situation, node):
         hazards.append(NO_FENCE_DEVICE)
     can_run = situation.allows(node) and status is not None and not status.missing

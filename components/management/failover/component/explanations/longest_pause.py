@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from .....interfaces.failover import Definition, FailoverCapability
+from .....interfaces.failover import Definition
 from ...model.fencing import Target
 from ...model.placement import Situation
 
@@ -59,8 +59,6 @@ def _limits(situation: Situation, owner: Target) -> Iterator[Limit]:
     definition = _definition_in_force(situation)
     yield Limit(_longest_pause_within(_seconds_until_stop(definition)), "its `lease`")
     member = situation.members[owner.node]
-    if not member.has(FailoverCapability.REJOIN_IN_PLACE):
-        yield Limit(0.0, f"the older release on {owner.node}")
     for service in owner.owned:
         if not service.state.paused:
             yield from _host_limits(service, has_watchdog=member.has_watchdog)

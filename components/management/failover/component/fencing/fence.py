@@ -120,7 +120,7 @@ async def run_agent(device: Device, metadata: Metadata, node: str, action: str) 
             parameters[name] = value
         else:
             parameters[name] = await asyncio.to_thread(read_secret, value["file"])
-        # Release 0.4.0 recognised fewer names of secrets, and so may have stored one as a literal value.
+        # An apply refuses a literal secret, but a device that is already stored may have one.
         if not isinstance(value, str) or covey.is_literal_secret(name, value):
             secrets.append(parameters[name])
     lines = "".join(f"{name}={value}\n" for name, value in (parameters | {"action": action}).items())

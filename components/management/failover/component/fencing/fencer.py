@@ -14,6 +14,7 @@ import covey
 import msgspec
 
 from ......bus.rpc.timing.wakeups import wait_for_event
+from ......config.utilities.polling import Poll
 from .....interfaces.dcm import call_dcm
 from .....interfaces.failover import CHECKING, FENCED, FENCING, LOCKS, MEMBERS, Fenced
 from .....interfaces.liveness import call_liveness
@@ -250,10 +251,7 @@ class Fencer:
     async def _find_other_cluster(self, mirror: Mirror, node: str, seconds: float) -> str:
         if node not in mirror.nodes:
             return ""
-        try:
-            return await call_dcm(self._bus).node_other_cluster(number=mirror.nodes[node].number, wait=seconds)
-        except covey.NoVerb:  # The daemon lacks `DcmCapability.OTHER_CLUSTER` until it is restarted.
-            return ""
+        return await call_dcm(self._bus).node_other_cluster(number=mirror.nodes[node].number, wait=seconds)
 
     async def _has_departed(self, mirror: Mirror, node: str) -> bool:
         if node not in mirror.nodes:
@@ -275,11 +273,10 @@ class Fencer:
 
     async def _verify_silence(self, mirror: Mirror, node: str) -> None:
         """Raise Failed if the node still responds: a device with the wrong address or plug turns off another host."""
-        deadline = covey.lease_clock() + SILENCE_WITHIN_SECONDS
-        while await self._responds(mirror, node):
-            if covey.lease_clock() > deadline:
-                raise covey.Failed(f"its device reports {node} as off, but it still responds", "check its plug")
-            await asyncio.sleep(0.1)
+        async for _ in Poll(0.1, timeout=SILENCE_WITHIN_SECONDS):
+            if not await self._responds(mirror, node):
+                return
+        raise covey.Failed(f"its device reports {node} as off, but it still responds", "check its plug")
 
     async def _try_methods(self, target: Target, attempt: Attempt) -> tuple[Method, bool]:
         """Return the first method that succeeds, and whether it has confirmed that the power is off."""

@@ -29,7 +29,7 @@ FRESH_PLAN_SECONDS = 5.0
 """How long the plan that was made for a hand-over is used without another look at the controllers."""
 
 PROBE_TIMEOUT_SECONDS = 15.0
-"""How long the start of new resources waits for online nodes that do not report, such as those of release 0.1.0."""
+"""How long the start of new resources waits for online nodes that do not report, such as those without failover."""
 
 KEEP_SECONDS = 5.0
 """Seconds for which resources that were found active may stay so without a lock, after contact with the registry."""
@@ -144,7 +144,6 @@ class Agent:
         if retiring and is_unknown_to_guard and name not in shared.plans:
             return False
         token = self._lock.token if self._lock else None
-        self._machine.guard_version = shared.link.version
         self._machine.leaving = shared.leaving
         self._machine.expelled = shared.expelled
         decision = self._machine.decide(now, situation, shared.link.status(name), token, retiring=retiring)

@@ -12,7 +12,6 @@ from .....interfaces.failover import CHECKING, DEVICE_PROBLEMS, LOCKS
 from ...interface import DeviceStatus
 from ...model.messages import Device
 from ..fencing.fencer import LOCK_TTL_SECONDS, Fencer
-from ..shared_state.former_nodes import delete_keys_of_former_nodes
 from ..shared_state.mirror import Mirror
 from .manager import MEMBER_TTL_SECONDS
 
@@ -109,10 +108,21 @@ class DeviceChecks:
             self._published = None
             if problems:
                 await self._context.bus.registry.put(key, problems)
-                await delete_keys_of_former_nodes(self._context.bus, DEVICE_PROBLEMS)
+                await _delete_problems_of_former_nodes(self._context.bus)
             else:
                 await self._context.bus.registry.delete(key)
             self._published = problems
+
+
+async def _delete_problems_of_former_nodes(bus: covey.Connection) -> None:
+    """Delete what undefined or renamed nodes have published, since they cannot withdraw it."""
+    # The nodes are read last, so that a node that joins meanwhile keeps its key.
+    entries = await bus.registry.ls(DEVICE_PROBLEMS)
+    names = {entry.value["name"] for entry in await bus.registry.ls("/nodes/")}
+    for entry in entries:
+        if entry.key.removeprefix(DEVICE_PROBLEMS) not in names:
+            # `entry.guard` is the condition that the key has not changed since it was read.
+            await bus.registry.txn([entry.guard], [{"op": "delete", "key": entry.key}])
 
 
 async def device_findings(bus: covey.Connection, mirror: Mirror, only: str = "") -> list[covey.Finding]:

@@ -1,4 +1,4 @@
-"""The component's connection to the node's guard, which it starts, and restarts if it dies or hangs."""
+"""The component's connection to the node's guard, which it starts, and replaces if it dies, hangs or is outdated."""
 
 from __future__ import annotations
 
@@ -54,11 +54,6 @@ class GuardLink:
         self._number = time.monotonic_ns()  # above the numbers of earlier runs
         self._writer: asyncio.StreamWriter | None = None
 
-    @property
-    def version(self) -> int:
-        """The version of the guard, which may have outlived an upgrade."""
-        return self.report.version if self.report else VERSION
-
     def order(self, service: str, order: Order, plan: Plan | None) -> None:
         """Send an order unless it is the current one."""
         last = self._commands.get(service)
@@ -109,15 +104,22 @@ class GuardLink:
             self._writer.write(encode_line(command))
 
     async def _listen(self, reader: asyncio.StreamReader, pid: int) -> None:
+        is_terminating = False
         try:
             async for line in read_timely_lines(reader, lambda missed: self._set_late(missed >= LATE_HEARTBEATS)):
                 report = msgspec.json.decode(line, type=Report)
                 self._set_late(False)
                 self.seen_running |= {name for name, (_, each) in report.services.items() if each.phase == "running"}
-                if pid and self._can_replace(report):
-                    log.warning("replacing the guard, process %d, which belongs to an older release", pid)
+                is_outdated = bool(pid) and report.version < VERSION
+                if is_outdated and self._is_safe_to_kill(report):
+                    log.warning("replacing the guard, process %d, which is outdated", pid)
                     os.kill(pid, signal.SIGKILL)  # On SIGTERM it would stop the services.
                     return
+                if is_outdated and self._watchdog and not is_terminating:
+                    # It would keep its watchdog armed, and ignore newer settings, for as long as a service runs.
+                    log.warning("restarting the services of the guard, process %d, which is outdated", pid)
+                    os.kill(pid, signal.SIGTERM)
+                    is_terminating = True
                 if report != self.report:
                     self.report = report
                     self.problem = ""
@@ -132,11 +134,11 @@ class GuardLink:
             self.late = late
             self._changed()
 
-    def _can_replace(self, report: Report) -> bool:
-        """Whether the guard is outdated, and can be killed without interrupting an action or setting off a watchdog."""
+    def _is_safe_to_kill(self, report: Report) -> bool:
+        """Whether the guard can be killed without interrupting an action or setting off a watchdog."""
         phases = {status.phase for _, status in report.services.values()}
         harmless = {"stopped"} if self._watchdog else {"stopped", "blocked", "found", "running"}
-        return report.version < VERSION and phases <= harmless
+        return phases <= harmless
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         spawned = -RESPAWN_SECONDS

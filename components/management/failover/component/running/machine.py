@@ -20,7 +20,7 @@ from typing import Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from .....interfaces.failover import ONLY_A_STOP, VERSION, FailoverCapability, State
+from .....interfaces.failover import ONLY_A_STOP, State
 from .....interfaces.shutdown import SHUTDOWN
 from ...model.messages import FOUND_ACTIVE, NO_RENEWAL, ORDERED, Member, Mode, Status
 from ...model.placement import Situation
@@ -58,8 +58,6 @@ class ServiceMachine:
     """The decisions of the node `me`, with one method for each situation."""
 
     def __init__(self, me: str, definition_id: str = "") -> None:
-        self.guard_version = VERSION
-        """The version of this node's guard, which may have outlived an upgrade."""
         self.leaving = False
         """Whether the node is giving up its services."""
         self.expelled = False
@@ -100,7 +98,6 @@ class ServiceMachine:
             own = Member(
                 {situation.name: replace(status, disowns_lock=self.is_lock_foreign)},
                 retiring,
-                self.guard_version,
                 generation=situation.generation,
                 definition_id=self._definition_id,
             )
@@ -405,9 +402,7 @@ class ServiceMachine:
         """Return whether the owner can change over to the defined resources without a hand-over."""
         state = situation.state
         if situation.definition.extends(state.resources):
-            return FailoverCapability.APPEND_IN_PLACE.is_in(self.guard_version)
-        if not FailoverCapability.EDIT_IN_PLACE.is_in(self.guard_version):
-            return False
+            return True
         # Two services that exchange resources would wait for each other, unless they stop first.
         return bool(state.resources) and not situation.formers
 
@@ -473,8 +468,7 @@ class ServiceMachine:
             return False
         if self._successor_since is None:
             self._successor_since = now
-        can_prepare = situation.members[successor].has(FailoverCapability.PREPARED_MOVES)
-        return status.prepared or not can_prepare or now >= self._successor_since + PREPARE_TIMEOUT_SECONDS
+        return status.prepared or now >= self._successor_since + PREPARE_TIMEOUT_SECONDS
 
     def _hand_over(self, now: float, situation: Situation, status: Status | None) -> Decision:
         """Stop the service, record that, and release the lock."""
@@ -550,7 +544,7 @@ def _has_primary(status: Status | None) -> bool:
 
 
 def _is_being_edited(situation: Situation) -> bool:
-    """Whether the owner has yet to change over to the defined resources. A node of 0.2.0 records none."""
+    """Whether the owner has yet to change over to the defined resources. A stored state may list none."""
     state = situation.state
     definition = situation.definition
     return state.fingerprint != definition.fingerprint or state.resources not in ((), definition.resources)

@@ -18,9 +18,8 @@ from ......bus.rpc.timing.wakeups import wait_for_event
 from .....interfaces.dcm import call_dcm
 from .....interfaces.failover import MEMBERS, VERSION
 from .....interfaces.liveness import call_liveness
-from ...model.messages import ORDERED, VERSIONS, Member, Status
+from ...model.messages import ORDERED, Member, Status
 from ..fencing.fencer import Fencer
-from ..shared_state.former_nodes import delete_keys_of_former_nodes
 from ..shared_state.history import History, describe_change
 from ..shared_state.mirror import RETRY, Mirror
 from ..shared_state.takers import Taker
@@ -154,7 +153,7 @@ class Manager:
             except covey.Timeout:
                 if await self._read_membership() == "member":
                     return False
-            except covey.CoveyError:  # The DCM has crashed, or predates 0.7.0 and lacks `DcmCapability.REJOINING`.
+            except covey.CoveyError:  # The DCM has crashed.
                 return False
 
     async def _read_membership(self) -> Literal["member", "expelled", "unknown"]:
@@ -277,7 +276,7 @@ class Manager:
         return Member(
             statuses,
             self._shared.leaving,
-            self._link.version,
+            VERSION,
             os.geteuid(),
             mirror.generation,
             has_watchdog,
@@ -292,19 +291,9 @@ class Manager:
         if first:
             self.changed()
 
-    async def _advertise_version(self) -> None:
-        key = VERSIONS + self._shared.me
-        registry = self._context.bus.registry
-        with suppress(covey.KeyNotFound):
-            if (await registry.get(key)).value == VERSION:
-                return
-        await delete_keys_of_former_nodes(self._context.bus, VERSIONS)
-        await registry.put(key, VERSION)
-
     async def _report(self) -> None:
         """Publish this node's statuses under a lease."""
         published = None
-        advertised = False
         retry = covey.RetryDelay(*RETRY)
         while True:
             try:
@@ -317,9 +306,6 @@ class Manager:
                     published = None
                     await self._lease.put(MEMBERS + self._shared.me, msgspec.to_builtins(member))
                     published = member
-                if not advertised:
-                    await self._advertise_version()
-                    advertised = True
             except covey.CoveyError as error:
                 await retry.wait_after(error, log, "publish this node's report")
                 continue

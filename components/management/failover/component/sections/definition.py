@@ -11,7 +11,7 @@ from pydantic import ConfigDict, Field, TypeAdapter, field_validator
 from ......config.fields import strict_model
 from ......config.fields.label_types import Selector, validate_selector
 from ......config.labels import NO_NODE
-from .....interfaces.failover import Definition, FailoverCapability, ResourceRef
+from .....interfaces.failover import Definition, ResourceRef
 
 MAX_SERVICES = 100
 MAX_RESOURCES = 32
@@ -45,9 +45,9 @@ class RequirementEntry(_Reference):
     when: Annotated[Annotated[str, Field(min_length=1)] | None, PUBLIC] = Field(
         default=None, description="Expression that must be true. Default: it runs, or a unit restarts.", examples=["Up"]
     )
-    check: Annotated[
-        tuple[covey.Verbatim, ...], covey.Setting(public="0", since=FailoverCapability.REQUIREMENT_CHECKS.name)
-    ] = Field(default=(), description="A program and its arguments that must succeed too, within 5 s.")
+    check: Annotated[tuple[covey.Verbatim, ...], covey.Setting(public="0")] = Field(
+        default=(), description="A program and its arguments that must succeed too, within 5 s."
+    )
 
     def ref(self) -> ResourceRef:
         """Return the stored form."""
@@ -60,9 +60,7 @@ class ResourceEntry(_Reference):
     start: _Word = Field(default="Start", description="The action that starts it.")
     stop: _Word = Field(default="Stop", description="The action that stops it, and succeeds if it is stopped.")
     running: str = Field(default="", description="Expression that is true while it runs.", examples=["'Count > 0'"])
-    check_only: Annotated[bool, covey.Setting(since=FailoverCapability.CHECK_SETTINGS.name)] = Field(
-        default=False, description="Check it while the service runs, but never start or stop it."
-    )
+    check_only: bool = Field(default=False, description="Check it while the service runs, but never start or stop it.")
 
     def ref(self) -> ResourceRef:
         """Return the stored form."""
@@ -88,18 +86,14 @@ class ReplicatedEntry(_Reference):
 class ServiceEntry(StrictModel):
     """A service, which runs on one node at a time."""
 
-    replicated: Annotated[ReplicatedEntry | None, covey.Setting(since=FailoverCapability.REPLICATION.name)] = Field(
+    replicated: ReplicatedEntry | None = Field(
         default=None, description="Runs as a replica on all `nodes`, and is promoted before the `resources` start."
     )
     resources: tuple[ResourceEntry, ...] = Field(
         default=(), min_length=1, max_length=MAX_RESOURCES, description="Started in this order and stopped in reverse."
     )
-    requires: Annotated[tuple[RequirementEntry, ...], covey.Setting(since=FailoverCapability.CHECK_SETTINGS.name)] = (
-        Field(
-            default=(),
-            max_length=MAX_REQUIREMENTS,
-            description="A node may run the service only while all of these hold.",
-        )
+    requires: tuple[RequirementEntry, ...] = Field(
+        default=(), max_length=MAX_REQUIREMENTS, description="A node may run the service only while all of these hold."
     )
     nodes: Annotated[tuple[covey.Verbatim, ...] | Selector, PUBLIC] = Field(
         default=(),
@@ -109,10 +103,7 @@ class ServiceEntry(StrictModel):
     stop_timeout: Annotated[covey.Duration, covey.between("1s", "1h"), PUBLIC] = Field(
         default=_DEFAULT.stop_timeout, description="Time that stopping all resources can take."
     )
-    start_timeout: Annotated[
-        Annotated[covey.Duration, covey.between("1s", "1d")] | None,
-        covey.Setting(public=True, since=FailoverCapability.START_TIMEOUT.name),
-    ] = Field(
+    start_timeout: Annotated[Annotated[covey.Duration, covey.between("1s", "1d")] | None, PUBLIC] = Field(
         default=None,
         description="Time that starting all resources, or the restart of a required unit, can take before the service "
         "moves. Default: the start actions' own deadlines, and 1 min for a required unit.",
@@ -123,10 +114,7 @@ class ServiceEntry(StrictModel):
     monitor: Annotated[covey.Duration, covey.between("100ms", "1h"), PUBLIC] = Field(
         default=_DEFAULT.monitor, description="Time between checks of the running resources."
     )
-    failures: Annotated[
-        Annotated[int, Field(ge=1, le=100)] | None,
-        covey.Setting(public=True, since=FailoverCapability.CHECK_SETTINGS.name),
-    ] = Field(
+    failures: Annotated[Annotated[int, Field(ge=1, le=100)] | None, PUBLIC] = Field(
         default=None,
         description="Consecutive failed checks before a restart. Default: one if a resource has stopped, and "
         "otherwise as many as fail in 10 s.",
@@ -138,9 +126,7 @@ class ServiceEntry(StrictModel):
         default=_DEFAULT.failure_window, description="How long a failure counts."
     )
     failback: bool = Field(default=False, description="Move it back when a preferred node returns.")
-    kill: Annotated[bool, covey.Setting(since=FailoverCapability.ENFORCED_STOPS.name)] = Field(
-        default=True, description="Kill its processes if a stop fails or would outlast the lease."
-    )
+    kill: bool = Field(default=True, description="Kill its processes if a stop fails or would outlast the lease.")
     fence: Annotated[tuple[covey.Verbatim, ...], covey.Setting(public="0")] = Field(
         default=(), description="A program and its arguments that must succeed before a takeover. `{node}` is expanded."
     )

@@ -12,8 +12,7 @@ import msgspec
 from pydantic import Field
 
 from .....interfaces.dcm import call_dcm
-from .....interfaces.failover import DEVICES, FailoverCapability
-from .....interfaces.registry import call_registry
+from .....interfaces.failover import DEVICES
 from ...interface import DeviceProblem, call_failover
 from ...model.messages import Device
 from ..fencing.fence import Metadata, node_parameters, read_metadata, read_secret
@@ -93,20 +92,14 @@ class FencingSection(covey.Section):
             draft.error((), f"there would be {len(draft.after)} devices; the limit is {MAX_DEVICES}")
             return
         changed = {name: msgspec.convert(draft.after[name], Device) for name in draft.changed if name in draft.entries}
-        for name in sorted(draft.after.keys() - changed.keys()):  # Release 0.4.0 accepted more literal secrets.
+        for name in sorted(draft.after.keys() - changed.keys()):  # A stored device may have a literal secret.
             for parameter, value in msgspec.convert(draft.after[name], Device).parameters.items():
                 if covey.is_literal_secret(parameter, value):
-                    draft.warn(f"every local user can read `{parameter}` of the device {name}; use {{file: PATH}}")
+                    draft.warn(f"every operator can read `{parameter}` of the device {name}; use {{file: PATH}}")
         if not changed:
             return
-        await call_registry(self._bus).lease_check()
         mirror = await Mirror(self._bus).load()
         await mirror.load_cluster()
-        try:
-            await mirror.require_version(FailoverCapability.FENCE_DEVICES.number, "the section `fencing`")
-        except covey.Refused as error:
-            draft.error((), error.message, error.hint)
-            return
         node_names = [*mirror.nodes, *await draft.former_node_names(self._bus, mirror.nodes)]
         problems = [each for name, device in changed.items() for each in _check_entry(name, device, node_names)]
         for problem in problems:

@@ -40,12 +40,10 @@ async def _inspect_node(bus: covey.Connection, number: int, definitions: dict[st
         await call_dcm(bus, node=number, timeout=timeout + 1).component_wake(name="failover", wait=timeout)
     except covey.NoService:
         raise  # Its DCM is restarting, which says nothing about failover.
-    except (covey.NoVerb, covey.NotFound):
-        return Inspection(0)  # The node lacks `FailoverCapability.COMPONENT`.
+    except covey.NotFound:
+        return Inspection(0)
     try:
         return await call_failover(bus, node=number, timeout=timeout).inspect(services=definitions)
-    except covey.NoVerb:
-        return Inspection(1)  # The node lacks `FailoverCapability.INSPECT`, so it has the first version.
     except covey.NoService:
         plugins = await call_dcm(bus, node=number).plugins()
         if any(plugin.name == "failover" and plugin.state != "blocked" for plugin in plugins):

@@ -10,9 +10,7 @@ from typing import Any
 import covey
 import msgspec
 
-from ......config.labels import LABELS_FEATURE
-from .....interfaces.failover import OTHER_UNIT_SUFFIXES, SERVICES, STATES, Definition, FailoverCapability, ResourceRef
-from .....interfaces.registry import call_registry
+from .....interfaces.failover import SERVICES, STATES, Definition, ResourceRef
 from .....interfaces.resource_states import is_unit, state_attribute
 from .....interfaces.resources import call_resources
 from ...interface import Inspection, describe_loss
@@ -23,7 +21,6 @@ from ...model.settings import compare_settings
 from ..commands.effects import predict, with_unmet
 from ..explanations.explain import (
     NO_FENCE_DEVICE,
-    OLD_RELEASE,
     describe_no_match,
     lacks_fence_device,
     majority_hint,
@@ -66,23 +63,6 @@ class FailoverSection(covey.Section):
     def decode(self, value: Any) -> Any:
         return as_file_entry(value)
 
-    def needed_features(self, entry: ServiceEntry) -> Iterator[tuple[str, str]]:
-        yield from super().needed_features(entry)
-        definition = entry.definition()
-        units = [ref.key for ref in definition.resources + definition.watched if is_unit(ref)]
-        if any(unit.endswith(OTHER_UNIT_SUFFIXES) for unit in units):
-            yield FailoverCapability.OTHER_UNITS.name, "a socket, mount or timer unit"
-        if not all(ref.running for ref in definition.requires):
-            yield FailoverCapability.REQUIREMENT_CHECKS.name, "a requirement without `when`"
-        if definition.selector:
-            yield LABELS_FEATURE, "a selector in `nodes`"
-
-    async def require_feature(self, bus: covey.Client, feature: str, subject: str) -> None:
-        if feature == LABELS_FEATURE:  # Any node may rewrite the definitions of nodes, even one without failover.
-            await super().require_feature(bus, feature, subject)
-            feature = FailoverCapability.SELECTORS.name
-        await (await Mirror(self._bus).load()).require_version(int(feature.removeprefix("failover.")), subject)
-
     async def check(self, draft: covey.SectionDraft) -> None:
         """Check the changed services. Unchanged ones pass, so that a dump applies while a class is unavailable."""
         if len(draft.after) > MAX_SERVICES:
@@ -96,7 +76,6 @@ class FailoverSection(covey.Section):
         if not changed:
             await self._announce_effects(draft, mirror, {}, ())
             return
-        await call_registry(self._bus).lease_check()
         definitions = {name: msgspec.convert(value, Definition) for name, value in draft.after.items()}
         classes = [entry.cls for entry in (await self._resources.classes()).items]
         classes += draft.classes
@@ -336,7 +315,7 @@ def _check_credentials(draft: covey.SectionDraft, name: str, definition: Definit
         line = " ".join(words)
         if covey.is_literal_secret("command", line) or _CREDENTIAL_ARGUMENT.search(line):
             draft.warn(
-                f"{name}: {subject} has a password, which every local user can read; keep it in a file that only the "
+                f"{name}: {subject} has a password, which every operator can read; keep it in a file that only the "
                 "daemon's user can read, as in `[curl, -fsS, --netrc-file, /etc/covey/netrc, URL]`, or in a script"
             )
 
@@ -400,9 +379,7 @@ def _check_nodes(
         if inspection is None:
             hazards = [Hazard("takeover", "nothing was checked, since the node does not respond")]
         else:
-            cannot_enforce = inspection.takes_part and not FailoverCapability.ENFORCED_STOPS.is_in(inspection.version)
-            hazards = [OLD_RELEASE] if cannot_enforce and not definition.fence else []
-            hazards += inspection.hazards.get(name, ())
+            hazards = list(inspection.hazards.get(name, ()))
             for optional in (False, True):
                 hazards += compare_settings(digests[node], digests.get(reference, {}), reference, optional=optional)
         for hazard in hazards:

@@ -46,9 +46,6 @@ async def try_new_checks(
         failover = call_failover(bus, node=mirror.nodes[node].number, timeout=TRIAL_TIMEOUT_SECONDS)
         try:
             results = await failover.try_checks(commands=[list(words) for words in commands])
-        except covey.NoVerb:  # The node lacks `FailoverCapability.TRY_CHECKS`.
-            draft.warn(f"the new checks were not run on {node}, which has an older release")
-            return {}
         except covey.CoveyError as error:
             return dict.fromkeys(own, f"its check could not be run: {error.message}")
         problems = dict(zip(commands, results, strict=True))

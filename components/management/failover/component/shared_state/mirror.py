@@ -278,12 +278,6 @@ class Mirror:
         put = Operation("put", ROSTERS_KEY, {})
         await call_registry(self._bus, timeout=WRITE_TIMEOUT_SECONDS).txn(compare=(absent,), then=(put,))
 
-    async def require_version(self, version: int, subject: str) -> None:
-        """Raise Refused unless every node that may take part in failover understands a version of the values."""
-        # A member reports the version of its guard, which may have outlived an upgrade of the daemon.
-        known = {node: member.version >= version for node, member in self.members.items()}
-        await covey.require_feature(self._bus, f"failover.{version}", subject, component="failover", known=known)
-
     async def _holders(self) -> dict[str, covey.LockHolder]:
         return {holder.name.removeprefix(LOCKS): holder for holder in await self._bus.locks(LOCKS)}
 

@@ -64,7 +64,7 @@ class Taker:
         try:
             entry = await call_registry(self._bus, timeout=READ_TIMEOUT_SECONDS).get(key=TAKERS + lease)
         except covey.KeyNotFound:
-            # A node without `FailoverCapability.EVIDENCE` has taken the lock. It was this one if the guard has started
-            # the service since the host booted. A guard of 0.2.0 keeps no record of that, but reports it.
+            # Releases before 0.8.0 stored no signature, and a lock outlasts an upgrade. This node has taken such a
+            # lock if its guard has reported the service as running, or has started it since the host booted.
             return has_run or service in await asyncio.to_thread(started_services, self._guard_directory)
         return bool(entry.value == self._signature)

@@ -9,11 +9,10 @@ from typing import Any
 import pytest
 import yaml
 from covey.bus import wall_clock
-from covey.components.client import features
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.management.alerts.conditions import definition_watch
 from covey.components.resources.settings import Settings
-from covey.errors import NotFound, Refused, UsageError
+from covey.errors import NotFound, UsageError
 from covey.testing import clock, cluster
 from support.http_receiver import Receiver, http_receiver
 
@@ -102,7 +101,7 @@ def test_what_still_fires_is_sent_when_a_silence_expires_or_is_ended(cluster: St
     assert len(node.call("registry", "ls", prefix="/silences/")["items"]) == 1, "the expired one is deleted"
 
 
-def test_an_invalid_or_unsupported_silence_is_refused(cluster: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_invalid_silence_is_refused(cluster: Start) -> None:
     node, valid = cluster()[1], {"name": "node-down", "seconds": 60, "reason": "reboot"}
     for changes in ({"name": None}, {"seconds": 0}, {"seconds": 1e30}, {"reason": " "}, {"resource": ""}):
         with pytest.raises(UsageError):
@@ -110,9 +109,6 @@ def test_an_invalid_or_unsupported_silence_is_refused(cluster: Start, monkeypatc
     for changes in ({"name": "node-dwon"}, {"of_node": 7}):
         with pytest.raises(NotFound):
             node.call("resources", "condition_silence", **valid | changes)
-    monkeypatch.setattr(features, "_includes", lambda *_: False)
-    with pytest.raises(Refused, match="n1 runs an older release"):
-        node.call("resources", "condition_silence", **valid)
     assert node.call("resources", "condition_silences") == []
 
 

@@ -11,11 +11,10 @@ from typing import Any
 import pytest
 from covey.bus import wall_clock
 from covey.bus.wall_clock import current_timestamp
-from covey.components.client import features
 from covey.components.dcm.storage.store import write_document
 from covey.components.management.alerts.conditions.payloads import build_payload, webhook_body
 from covey.components.management.alerts.definitions import Condition, Record, Transition, Webhook
-from covey.errors import InvalidFile, QuotaExceeded, Refused
+from covey.errors import QuotaExceeded
 from covey.testing import HostedNode, clock, cluster, node
 from support.http_receiver import Receiver, http_receiver
 
@@ -103,20 +102,16 @@ def test_a_rejected_request_is_reported_and_holds_nothing_up(
     assert attempted == ({"fired"} if is_kept else {"fired", "rearmed"})
 
 
-def test_the_new_settings_are_refused_while_a_node_lacks_them(
-    node: HostedNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def query_node(_bus: Any, _node: int, feature: str, _component: str) -> bool:
-        return feature != "responses.2"
-
-    monkeypatch.setattr(features, "_query_node", query_node)
-    pager = {"format": "pagerduty", "url": "http://127.0.0.1:9/", "routing_key": {"file": "/none"}}
-    for response in ({"log": "info", "built_in_conditions": True}, {"webhook": pager, "on": "both"}):
-        responses = {"old": {"log": "info", "repeat": "1h"}, "new": response}
-        with pytest.raises(InvalidFile, match="older release"):
-            apply(node, responses=responses)
-        with pytest.raises(Refused, match="older release"):
-            node.call("resources", "condition_define", text=json.dumps({"covey": 1, "responses": responses}))
+def test_a_file_that_configures_a_retired_built_in_condition_applies_and_rolls_back(node: HostedNode) -> None:
+    name, responses = "registry-server-outdated", {"note": {"log": "info"}}
+    assert name not in {row["name"] for row in node.call("resources", "condition_ls", built_in=True)}
+    apply(node, conditions={name: {"responses": ["note"]}}, responses=responses)
+    version = node.call("dcm", "cluster_history")[-1]["version"]
+    dump = node.call("dcm", "cluster_dump")
+    assert dump["conditions"][name]["event"] == 'Code == "doctor.server_outdated"'
+    node.call("resources", "condition_undefine", name=name)
+    node.call("dcm", "cluster_rollback", version=version)
+    assert node.call("dcm", "cluster_dump") == dump
 
 
 def test_one_line_routes_built_in_conditions_and_no_others(node: HostedNode) -> None:

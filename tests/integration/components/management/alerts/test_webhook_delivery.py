@@ -8,7 +8,6 @@ import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
@@ -18,7 +17,6 @@ from covey.bus.messages import Role
 from covey.bus.rpc.driver import Background
 from covey.bus.rpc.services.service import Request
 from covey.bus.wall_clock import current_timestamp
-from covey.components.client import features
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.management.alerts.conditions.local_alerts import LocalAlerts
 from covey.components.management.alerts.conditions.payloads import build_payload, webhook_body
@@ -28,7 +26,7 @@ from covey.components.management.alerts.messages import ConditionsChanged
 from covey.components.management.alerts.rpc import condition_rpc
 from covey.components.management.cluster_file.apply import ClusterFileHandlers
 from covey.controllers.api.base import Node
-from covey.errors import Denied, InvalidFile, Refused
+from covey.errors import Denied
 from covey.testing import clock, cluster
 from support.http_receiver import Receiver, http_receiver
 from support.nodes.with_fake_dcm import free_port
@@ -129,20 +127,8 @@ def test_a_webhook_needs_the_admin_role_on_every_route(cluster: Start, monkeypat
     node.call("resources", "condition_define", text=file_with(note={"log": "info", "repeat": "1h"}))
 
 
-def test_the_new_fields_are_refused_while_a_node_lacks_them(cluster: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_inline_secret_gets_a_warning_that_does_not_show_it(cluster: Start) -> None:
     node = cluster()[1]
-    with monkeypatch.context() as patched:
-        patched.setattr(features, "_query_node", AsyncMock(return_value=False))
-        for response in (
-            {"webhook": "http://127.0.0.1/"},
-            {"log": "info", "repeat": "1h"},
-            {"log": "info", "retry_for": "0s"},
-        ):
-            with pytest.raises(Refused, match="n1 runs an older release"):
-                node.call("resources", "condition_define", text=file_with(chat=response))
-            with pytest.raises(InvalidFile, match="n1 runs an older release"):
-                node.call("dcm", "cluster_apply", text=file_with(chat=response))
-        node.call("resources", "condition_define", text=file_with(chat={"log": "info"}))
     (warning,) = node.call("dcm", "cluster_apply", text=file_with(chat={"webhook": f"http://127.0.0.1/{TOKEN}"}))[
         "warnings"
     ]

@@ -8,12 +8,10 @@ import stat
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 from covey.bus.messages import Role
 from covey.bus.rpc.services.service import Request
-from covey.components.client import features
 from covey.components.management.cluster_file.apply import ClusterFileHandlers
 from covey.components.registry import administration
 from covey.errors import Denied, InvalidFile, ReservedKey
@@ -90,9 +88,6 @@ def test_the_section_is_planned_dumped_and_rolled_back(node: HostedNode, tmp_pat
     for directory, problem in {"relative": "not an absolute path", node.state / "b": "inside the state"}.items():
         with pytest.raises(InvalidFile, match=problem):
             apply(node, directory)
-    with monkeypatch.context() as patch, pytest.raises(InvalidFile, match="needs all nodes upgraded"):
-        patch.setattr(features, "_query_node", AsyncMock(return_value=False))
-        apply(node, tmp_path)
 
     assert "has one node" in apply(node, tmp_path, every="12h")["warnings"][0]
     assert node.call("dcm", "cluster_dump")["backups"] == {

@@ -8,16 +8,19 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import Mock
 
 import covey
+import msgspec
 import pytest
 from covey.bus.rpc.client import connect
-from covey.components.client import features
+from covey.cli.registry.bulk import _read_current
+from covey.components.client.cluster_readiness import _read_services
 from covey.components.client.registry.api import Registry
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.node import applications
 from covey.components.interfaces import failover
+from covey.components.interfaces.registry import call_registry
 from covey.components.management.diagnostics.support.redactor import Redactor
 from covey.components.management.diagnostics.support.settings import cluster_file_paths, redact_settings
 from covey.errors import Denied, InvalidFile
@@ -89,7 +92,6 @@ def test_an_application_may_use_its_own_names_and_nothing_else(cluster: Start) -
 
     async def check_registry(app: covey.Connection) -> None:
         await first.bus.registry.put("/app/bank/a", 1)
-        assert (await app.registry.get("/app/bank/a")).value == 1
         await asyncio.gather(*(app.registry.put(f"/app/shop/{number}", 1) for number in range(300)))
         await app.call("registry", "put", node=1, key="/app/shop/remote", value=1, ttl=60)
         assert (await app.registry.delete_prefix("/app/shop/")).deleted == 301
@@ -98,17 +100,18 @@ def test_an_application_may_use_its_own_names_and_nothing_else(cluster: Start) -
             app.registry.put("/app/bank/a", 2),
             app.registry.put("/app/bank/a", 2, ttl=60),
             app.registry.delete("/app/bank/a"),
-            app.registry.delete_prefix("/app/"),
+            app.registry.get("/app/bank/a"),
+            app.registry.delete_prefix("/app/bank/"),
             app.registry.txn(then=[own], otherwise=[other]),
             app.call("registry", "put", node=1, key="/app/bank/a", value=2),
         ):
             assert "add '/app/bank/' to `applications.shop.keys`" in await refusal(call)
         await refusal(app.registry.put("/cluster/applications/shop", {}))
-        assert [(entry.key, entry.value) for entry in await app.registry.ls("/app/")] == [("/app/bank/a", 1)]
+        assert [(entry.key, entry.value) for entry in await first.bus.registry.ls("/app/")] == [("/app/bank/a", 1)]
         async with app.lock("shop.report") as lock, first.bus.lease(ttl=60) as foreign:
             assert lock.held
             await refusal(app.call("registry", "lease_revoke", lease=foreign.id))
-        assert await app.locks() == []
+        assert await app.locks("shop.") == []
         assert "`applications.shop.locks`" in await refusal(app.lock("bank.report").__aenter__())
         # The same uid can be another user on another node.
         async with covey.connect(first.state, name=AS_OPERATOR) as namesake, namesake.lease(ttl=60) as lease:
@@ -132,6 +135,8 @@ def test_an_application_may_use_its_own_names_and_nothing_else(cluster: Start) -
         async with first.bus.subscribe("bank.*", node=2) as bank, first.bus.subscribe("shop.*", node=2) as shop:
             await app.publish("bank.paid", "forged")
             await app.publish("shop.sold", 1)
+            with pytest.raises(covey.Denied, match="publishing"):
+                await app.flush()
             assert (await anext(shop)).body == 1
             await second.bus.publish("bank.paid", "real")
             assert (await anext(bank)).body == "real"
@@ -166,6 +171,55 @@ def test_connected_clients_follow_edits_and_have_nothing_while_their_node_is_off
     first.run(main())
 
 
+def test_a_user_without_a_role_reads_only_the_status_of_covey(node: HostedNode) -> None:
+    async def main() -> None:
+        async with connect(node.state, component=True) as client, covey.connect(node.state, name=AS_USER) as user:
+            for prefix in ("/queues/", "/backups/", failover.PREFIX, failover.SERVICES, covey.Registry.HOLD_KEY):
+                assert not await user.registry.ls(prefix, limit=1)
+            definition = failover.Definition((failover.ResourceRef("Flag", "private"),), ("n9",), fence=("private",))
+            report = failover.StatusSummary("stopped", definition.fingerprint, 3, failed="private")
+            for key, value in {
+                failover.SERVICES + "db": definition,
+                failover.STATES + "db": failover.State(epoch=3, failure="private"),
+                failover.MEMBERS + "n9": failover.MemberSummary({"db": report}),
+                "/queues/a-private": "private",
+            }.items():
+                await Registry(client).put(key, msgspec.to_builtins(value))
+            (service,) = await _read_services(user)
+            assert service.has_probed("n9") and not service.has_probed("n8")
+            listings = [await user.registry.ls(each) for each in (failover.SERVICES, failover.STATES, failover.MEMBERS)]
+            listings += [await user.registry.ls(each, limit=1) for each in ("/queues/", failover.PREFIX)]
+            assert all(listings) and "private" not in repr(listings)
+            for call in (
+                user.registry.ls("/queues/"),
+                user.registry.ls("/queues/", limit=1, after="/queues/a"),
+                user.registry.ls([failover.SERVICES]),
+                user.registry.ls("/nodes/"),
+                user.registry.get(failover.SERVICES + "db"),
+                user.call("registry", "watch", prefix=failover.SERVICES),
+                user.call("groups", "show", name="sys.registry"),
+                user.call("groups", "members", group="sys.registry"),
+                user.call("groups", "transcript", name="sys.registry"),
+                user.call("groups", "poll", group="sys.registry", wait=0),
+            ):
+                assert "needs the role operator" in await refusal(call)
+            assert await user.call("groups", "ls")
+
+    node.run(main())
+
+
+def test_an_application_imports_keys_whose_common_prefix_it_lacks(node: HostedNode) -> None:
+    define(node, keys=["/app/shop/", "/app/flag"])
+
+    async def main() -> None:
+        async with covey.connect(node.state, name=AS_USER) as app:
+            await app.registry.put("/app/flag", 1)
+            session = Mock(registry=lambda: call_registry(app))
+            assert await _read_current(session, {"/app/flag": 2, "/app/shop/a": 2}) == {"/app/flag": 1}
+
+    node.run(main())
+
+
 def test_a_user_who_is_created_later_gets_the_grant(
     node: HostedNode, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -181,10 +235,10 @@ def test_a_user_who_is_created_later_gets_the_grant(
     assert node.run(write())
 
 
-def test_the_section_is_validated_planned_and_dumped(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_section_is_validated_planned_and_dumped(node: HostedNode) -> None:
     for field, values, message in (
         ("keys", ["/", "/cluster/", "app/shop/"], "is not under /app/"),
-        ("keys", ["/app/", "/app/lo", "/app/locks/shop/"], "reaches the locks"),
+        ("keys", ["/app/", "/app/locks", "/app/locks/shop/"], "reaches the locks"),
         ("keys", ["/app/shop/*"], "not a pattern"),
         ("locks", ["*", "f*", "failover.db"], "reaches the locks of failover"),
         ("locks", ["*.shop"], "before its end"),
@@ -198,18 +252,17 @@ def test_the_section_is_validated_planned_and_dumped(node: HostedNode, monkeypat
         for value in values:
             with pytest.raises(InvalidFile, match=message):
                 define(node, **{field: [value]})
-    with monkeypatch.context() as patched, pytest.raises(InvalidFile, match="n1 runs an older release"):
-        patched.setattr(features, "_query_node", AsyncMock(return_value=False))
-        define(node)
     assert "applications" not in node.call("dcm", "cluster_dump")
     define(node)
     dump = node.call("dcm", "cluster_dump")
     assert dump["applications"] == {"shop": SHOP}
     assert redact_settings(dump, cluster_file_paths(()), Redactor()) == dump
     assert not node.run(apply(node.bus, dump, prune=True))["changed"]
-    mail = {"users": ["root"], "keys": ["/app/mail"], "services": ["shop.mail"]}
+    mail = {"users": ["root"], "keys": ["/app/mail", "/app/lock", "/app/mail-"], "services": ["shop.mail"]}
     warnings = node.run(apply(node.bus, {"applications": {"mail": mail}}, plan=True))["warnings"]
-    for warning, words in zip(warnings, ("not limited", "mean /app/mail/", "both serve 'shop.mail'"), strict=True):
+    for warning, words in zip(
+        warnings, ("not limited", "not cover /app/mail-2", "both serve 'shop.mail'"), strict=True
+    ):
         assert words in warning
 
 

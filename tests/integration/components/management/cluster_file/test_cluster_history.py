@@ -124,12 +124,12 @@ def test_a_rollback_needs_the_role_of_each_change(node: HostedNode, monkeypatch:
 
 
 def test_a_direct_write_is_noticed_and_has_no_author(node: HostedNode) -> None:
-    """Older releases, and plugins that were written for them, write the registry directly."""
-
     async def wait_for_version(number: int) -> None:
         await anext(node.bus.registry.watch(f"{versions.SUMMARIES_PREFIX}{number}"))
 
-    node.call("greeter", "write", values={"/conditions/old": {"class": "*", "event": "false"}})
+    node.call(
+        "greeter", "write", values={"/conditions/old": {"class": "*", "event": "false"}, "/guards/conditions": {}}
+    )
     node.run(wait_for_version(1))
     node.call("greeter", "write", values={"/greetings/a": {"text": "a"}, "/guards/greetings": {}})
     node.run(wait_for_version(2))

@@ -6,7 +6,6 @@ import pytest
 import yaml
 from covey.bus.messages import Role
 from covey.bus.rpc.services.service import Request
-from covey.components.daemon.hosting.feature_handlers import FeatureHandlers
 from covey.components.management.cluster_file.apply import ClusterFileHandlers
 from covey.components.management.cluster_file.history.recorder import SettingsHistory
 from covey.components.sections.owners import OWNERS_KEY
@@ -222,11 +221,3 @@ def test_adopting_an_entry_takes_the_role_for_changing_it(node, monkeypatch):
     for section in entries:
         with pytest.raises(Denied):
             apply(node, "web", {section: entries[section]})
-
-
-def test_an_entry_gets_an_owner_only_if_all_nodes_are_upgraded(node, monkeypatch):
-    apply(node, "web", greetings(a="1"))
-    monkeypatch.setattr(FeatureHandlers, "declared_features", lambda self: [])
-    with pytest.raises(InvalidFile, match="`owner` needs all nodes upgraded"):
-        apply(node, "web", greetings(b="1"))
-    assert "ignores the owners" in apply(node, "web", greetings(a="2"))["warnings"][0]

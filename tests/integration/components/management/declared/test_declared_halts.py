@@ -3,14 +3,13 @@
 import covey
 import pytest
 import yaml
-from covey.components.management.declared.apply import halted_plan, node_preview
+from covey.components.management.declared.apply import halted_plan
 from covey.components.management.declared.apply.halted_plan import LOSES_REMAINS, OVERWRITES, REPLACES_COPY
 from covey.components.management.declared.node.execution import journal
 from covey.controllers.runtime.operations import Operations
 from covey.errors import Denied, Failed, Refused
 from covey.testing import clock, cluster
 from support.bus.other_users import AS_OPERATOR, other_users
-from support.capabilities import hide_feature
 from support.declared.stores import site
 from support.nodes.hosted_commands import with_commands
 
@@ -270,17 +269,3 @@ def test_save_and_restore_get_five_minutes(site, monkeypatch):
     site.apply({})
     site.roll_back(version)
     assert [round(deadlines[name], -1) for name in ("save", "undefine", "restore")] == [300, 10, 300]
-
-
-def test_a_plan_warns_that_older_nodes_repeat_a_deletion_or_a_restore(site, monkeypatch):
-    def warns(result):
-        return node_preview.OLDER_NODES_RETRY in result.warnings
-
-    version = site.apply(site.entries("new"))["current_version"]
-    assert not warns(plan(site, {}, undefine=True))
-    hide_feature(monkeypatch, node_preview, "ResourcesCapability.SINGLE_ATTEMPTS")
-    assert not warns(apply(site, account(site), undefine=True, yes=True)), "the other classes behave as before"
-    with pytest.raises(Refused, match="still retry"):
-        apply(site, {}, undefine=True, yes=True, if_reversible=True)
-    assert warns(apply(site, {}, undefine=True, yes=True))
-    assert warns(roll_back(site, version, plan=True))

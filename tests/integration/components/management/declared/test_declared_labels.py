@@ -2,7 +2,6 @@
 
 import pytest
 import yaml
-from covey.components.client import features
 from covey.components.interfaces.catch_up import CAUGHT_UP_PREFIX
 from covey.errors import InvalidFile
 from covey.testing import clock, cluster
@@ -148,13 +147,10 @@ def test_a_newly_selected_template_sees_the_labels_that_have_selected_it(hosts):
     assert (hosts.on_disk(), hosts.on_disk("pool")[2]) == (["web"] * 3, "n1 n2 n3")
 
 
-def test_a_selector_is_checked_and_an_older_release_reads_it_as_no_node(hosts, monkeypatch):
+def test_a_selector_is_checked_and_stored_beside_a_name_that_no_node_has(hosts):
     result = hosts.apply({"site": hosts.file({"role": "wbe"}, Content="one")})
     assert any("did you mean role=web?" in each for each in result["warnings"])
     assert hosts.on_disk() == [None] * 3
     assert hosts.nodes[1].call("registry", "get", key="/declared/site")["value"]["nodes"] == ["(selector)"]
     with pytest.raises(InvalidFile, match="at least one label"):
         hosts.apply({"site": hosts.file({}, Content="one")})
-    monkeypatch.setattr(features, "_includes", lambda _, feature: feature != "labels")
-    with pytest.raises(InvalidFile, match="selecting nodes by labels needs all nodes upgraded"):
-        hosts.apply({"site": hosts.file(WEB, Content="one")})

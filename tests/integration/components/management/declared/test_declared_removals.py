@@ -1,24 +1,22 @@
 """A node does what the plan takes from the removal table, for a file, a restorable plugin and a cluster-scoped one."""
 
 import asyncio
-import base64
-import zlib
 
 import pytest
 import yaml
 from covey.cli.cluster.node_changes import render_node_changes
 from covey.components.client.operations.removals import mark_undefined, resources_to_undefine
 from covey.components.interfaces.cluster_file import COPY_UNKNOWN, PASSES_OVER_COPY, RESTORED_FROM_COPY, RolledBack
-from covey.components.management.declared.apply import cluster_check, removal_plan
+from covey.components.management.declared.apply import removal_plan
 from covey.components.management.declared.apply.removal_decisions import SAVED_FIRST, RemovalDecisions
+from covey.components.management.declared.model.removals import Removal
 from covey.components.management.declared.node.class_decisions import undo
 from covey.components.management.declared.node.execution import journal
 from covey.controllers.api.abilities import Restorable
 from covey.controllers.builtin.file import File
-from covey.errors import CoveyError, Failed, Refused
+from covey.errors import Failed, Refused
 from covey.testing import clock, cluster
-from msgspec import convert, msgpack
-from support.capabilities import hide_feature
+from msgspec import convert
 from support.declared.stores import CLASSES, column, site
 
 __all__ = ["clock", "cluster", "site"]  # fixtures
@@ -330,30 +328,15 @@ def test_a_listing_that_misses_a_found_resource_after_a_restart_does_not_make_it
 def test_a_rollback_as_0_6_0_stores_it_deletes_only_what_covey_has_created(site, monkeypatch):
     site.apply(site.entries("found") | site.entries("new"))
     monkeypatch.setattr(RemovalDecisions, "list_allowed", lambda self, *_: self.file.undefine)
-    hide_feature(monkeypatch, removal_plan, "ResourcesCapability.REMOVAL_TABLE")
+
+    def as_released(**fields):
+        is_restorable = fields["is_reversible"]
+        return Removal(**fields | {"restores": is_restorable, "needs_record": False, "last_undeclared": None})
+
+    monkeypatch.setattr(removal_plan, "Removal", as_released)
     site.roll_back(site.first)
     assert site.contents("found") == ["theirs", "theirs", "ours"]
     assert site.contents("new") == [None] * 3
-
-
-def test_the_journal_of_an_actor_keeps_its_format_until_all_nodes_are_upgraded(site, monkeypatch):
-    def store(content):
-        site.apply(site.entries("found", content, ["Bucket"]))
-        value = site.node.call("registry", "get", key="/declared-journals/buckets")["value"]
-        stored = msgpack.decode(zlib.decompress(base64.b64decode(value)))
-        (record,) = stored["records"]["Bucket"].values()
-        return stored["format"], "overwritten" in record
-
-    with monkeypatch.context() as patch:
-        hide_feature(patch, journal, "ResourcesCapability.REMOVAL_TABLE")
-        assert store("first") == (3, False)
-    with monkeypatch.context() as patch:
-        hide_feature(patch, journal, "ResourcesCapability.UNUSED_COPIES")
-        assert store("second") == (4, True)
-    with monkeypatch.context() as patch:
-        hide_feature(patch, journal, "ResourcesCapability.SINGLE_ATTEMPTS")
-        assert store("third") == (5, True)
-    assert store("fourth") == (6, True)
 
 
 @pytest.mark.parametrize(
@@ -439,9 +422,3 @@ def test_a_protected_resource_is_removed_only_after_an_apply_has_lifted_that(sit
     site.apply(site.entries("new") | site.entries("found"))
     site.apply({})
     assert site.contents("new") == [None] * 3
-
-
-def test_protection_is_refused_until_all_nodes_have_it(site, monkeypatch):
-    hide_feature(monkeypatch, cluster_check, "ResourcesCapability.PROTECTION")
-    with pytest.raises(CoveyError, match="`protect`"):
-        site.apply(site.entries("new", protect=True))

@@ -12,15 +12,12 @@ import pytest
 import yaml
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.interfaces.hold import REMOVALS_KEY
-from covey.components.management.declared.apply import removal_plan
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.model.removals import Removals
 from covey.components.management.declared.rollouts.state import Change, Node, Progress, Rollout
 from covey.components.management.declared.rollouts.succession import MAX_COMPANIONS
-from covey.errors import Refused
 from covey.testing import clock, cluster
 from msgspec import convert
-from support.capabilities import hide_feature
 from support.nodes.fake_packages import put_package
 
 __all__ = ["clock", "cluster"]  # fixtures
@@ -251,16 +248,6 @@ def test_the_correction_of_a_large_apply_cancels_the_removal_when_little_else_re
         node.clock.advance("4s")
     assert {("Monitor", "old"), ("Monitor", "new")} <= backend.objects.keys()
     assert result["cancelled_removals"]
-
-
-def test_no_removal_that_must_go_first_is_stored_while_a_node_runs_0_6_0(
-    node: HostedNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    apply(node, entry("Record", "a"))
-    hide_feature(monkeypatch, removal_plan, "ResourcesCapability.REMOVAL_TABLE")
-    with pytest.raises(Refused, match="cannot remove Record a before a creation"):
-        apply(node, entry("Record", "cname"))
-    assert apply(node, {}) == ("complete", ["undefine a"])
 
 
 def test_a_rollback_does_not_claim_to_cancel_a_removal_that_has_happened(backend: Any, node: HostedNode) -> None:

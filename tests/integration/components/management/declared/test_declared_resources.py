@@ -15,16 +15,14 @@ import pytest
 import yaml
 from covey.bus import virtual_clock
 from covey.bus.messages import Role
-from covey.components.client import features
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.daemon.reload import ReloadHandlers
-from covey.components.management.declared.apply import cluster_check, rollout_plan, section, validators
+from covey.components.management.declared.apply import cluster_check, section, validators
 from covey.components.registry.settings import MAX_OPERATIONS
 from covey.config.loading import yaml_tree
 from covey.controllers.runtime.executor import Executor
 from covey.errors import Busy, InvalidFile, Refused
 from covey.testing import clock, cluster
-from support.capabilities import hide_feature
 from support.nodes.fake_packages import put_package
 from support.waiting import wait_until
 
@@ -427,23 +425,6 @@ def test_declaring_a_resource_of_an_exec_class_says_where_to_list_it(cluster: St
     }
     planned = node.call("dcm", "cluster_apply", text=yaml.safe_dump(content), file="c.yaml", plan=True)
     assert any("cannot create or change a resource; list it under `exec.res" in each for each in planned["warnings"])
-
-
-def test_the_section_is_refused_until_every_node_supports_it(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        cluster_check, "require_feature", lambda bus, _, subject: features.require_feature(bus, "x", subject)
-    )
-    assert "n1 runs an older release" in refusal(node, account())[0][1]
-
-
-def test_until_every_node_supports_rollouts_an_apply_warns_and_refuses_their_keys(
-    node: HostedNode, world: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for module in (cluster_check, rollout_plan):
-        hide_feature(monkeypatch, module, "ResourcesCapability.ROLLOUTS")
-    assert "n1 runs an older release" in refusal(node, account(entry={"rollout": {}}))[0][1]
-    assert apply(node, account())["warnings"][0].startswith("all nodes apply these declarations at once")
-    assert (world.calls, node.call("resources", "rollout_status")["state"]) == (["n1 define ann"], "none")
 
 
 def test_a_failing_first_node_holds_the_others_back_until_a_retry_succeeds(world: Any, cluster: Start) -> None:

@@ -26,7 +26,7 @@ class Host:
         return {name: {"class": "File", "values": {"Path": str(self.root / name), "Content": "ours"}, **keys}}
 
     def run(self, method, undefine=False, wait="4s", **arguments):
-        """With `undefine`, confirm all that the plan releases, as the command of 0.6.0 does."""
+        """With `undefine`, confirm all that the plan releases, even what it says to leave."""
         if undefine:
             rows = self.node.call("dcm", method, plan=True, **arguments)["node_changes"]
             released = [row for row in rows if row["action"] == "release"]

@@ -156,7 +156,7 @@ def test_a_fence_secret_is_refused_and_one_that_is_stored_is_hidden(cluster, tmp
     with pytest.MonkeyPatch.context() as earlier_release:
         earlier_release.setattr("covey.is_literal_secret", lambda name, value: False)
         apply(node, with_secret)
-    assert "every local user can read" in str(apply(node, with_secret)["warnings"])
+    assert "every operator can read" in str(apply(node, with_secret)["warnings"])
     corrected = apply(node, {"fencing": {"bmc": devices.entry("bmc", ["n1"])}}, plan=True)
     assert corrected["changed"]
     assert "0a1b2c3d" not in str(corrected)

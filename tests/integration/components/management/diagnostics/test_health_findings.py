@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -14,7 +13,6 @@ from covey.components.groups.settings import Settings
 from covey.components.management.alerts.definitions import BUILT_IN_CONDITIONS
 from covey.components.management.diagnostics.doctor import checks, groups, probes
 from covey.components.management.diagnostics.doctor import handlers as doctor
-from covey.config.capabilities import Feature
 from covey.testing import Clock, HostedCluster, HostedNode, clock, cluster
 
 __all__ = ["clock", "cluster"]  # fixtures
@@ -58,28 +56,13 @@ def test_built_in_alerts_fire_within_one_period_without_any_probe(
 
 
 @pytest.mark.slow
-def test_an_older_node_is_reported_where_it_affects_groups(
-    cluster: Start, clock: Clock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def limit_hints() -> list[str]:
-        return [finding["hint"] for finding in node.call("dcm", "doctor") if finding["code"] == "doctor.limit"]
-
+def test_empty_groups_do_not_count_towards_the_limit(cluster: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     (node,) = cluster(1)
     monkeypatch.setattr(groups, "LIMITS", Settings(max_groups=5))
     for name in "abcd":
         node.call("groups", "join", group=name)
         node.call("groups", "leave", group=name)
-    assert not limit_hints()
-    monkeypatch.setattr(groups, "GroupsCapability", SimpleNamespace(FORGETTING=Feature("0.7.0", "groups.missing")))
-    (hint,) = limit_hints()
-    assert "empty groups count" in hint
-
-    monkeypatch.setattr(groups, "FORGETTING_KEY", "/app/forgetting")
-    clock.advance(PERIOD_SECONDS)
-    assert not firing(node)
-    node.call("registry", "put", key="/app/forgetting", value=True)
-    clock.advance(PERIOD_SECONDS)
-    assert firing(node) == {"registry-server-outdated"}
+    assert "doctor.limit" not in [finding["code"] for finding in node.call("dcm", "doctor")]
 
 
 @pytest.mark.slow
@@ -116,7 +99,6 @@ def test_the_built_in_conditions_test_only_codes_of_the_brief_report() -> None:
         "queues_down",
         "quota",
         "rollout",
-        "server_outdated",
     }
 
 

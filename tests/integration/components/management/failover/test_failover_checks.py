@@ -96,14 +96,13 @@ def test_a_failback_waits_for_the_hold_down_but_a_move_does_not(start_flags) -> 
 
 
 @pytest.mark.parametrize(
-    ("failback", "version", "others", "choice"),
-    [(True, 6, "", "n2"), (True, 6, "it is down", "n1"), (True, 5, "", "n1"), (False, 6, "", "n1")],
+    ("failback", "others", "choice"), [(True, "", "n2"), (True, "it is down", "n1"), (False, "", "n1")]
 )
-def test_a_hold_down_never_leaves_a_service_without_a_node(failback, version, others, choice) -> None:
+def test_a_hold_down_never_leaves_a_service_without_a_node(failback, others, choice) -> None:
     definition = Definition((ResourceRef("A", "a"),), failback=failback)
     members = {
-        "n1": Member({"web": Status("stopped", definition.fingerprint, hold_down=10)}, version=6),
-        "n2": Member({"web": Status("stopped", definition.fingerprint, unmet=others)}, version=version),
+        "n1": Member({"web": Status("stopped", definition.fingerprint, hold_down=10)}),
+        "n2": Member({"web": Status("stopped", definition.fingerprint, unmet=others)}),
     }
     assert Situation("web", definition, State(target="n1"), members).choice == choice
 

@@ -12,7 +12,8 @@ from unittest.mock import AsyncMock
 import pytest
 from covey.components.management.cluster_file.trial_reads import READS_TIMEOUT_SECONDS
 from covey.components.management.failover.component.fencing import fencer
-from covey.components.management.failover.component.shared_state import former_nodes, mirror
+from covey.components.management.failover.component.running import device_checks
+from covey.components.management.failover.component.shared_state import mirror
 from covey.components.resources.effects import EffectRunner
 from covey.components.resources.messages import Describe
 from covey.controllers.runtime.standalone_resources import StandaloneResource
@@ -66,12 +67,13 @@ def test_bad_devices_are_refused_and_a_good_one_is_dumped_as_written(cluster, tm
 
 
 @pytest.mark.slow
-def test_only_the_keys_of_former_nodes_are_deleted(cluster) -> None:
+def test_only_the_keys_of_former_nodes_are_deleted(cluster, monkeypatch) -> None:
     node = cluster(1)[1]
     prefix = "/app/problems/"  # A client cannot write the real keys.
     for name in ("n1", "former"):
         node.call("registry", "put", key=prefix + name, value={})
-    node.run(former_nodes.delete_keys_of_former_nodes(node.bus, prefix))
+    monkeypatch.setattr(device_checks, "DEVICE_PROBLEMS", prefix)
+    node.run(device_checks._delete_problems_of_former_nodes(node.bus))
     assert [entry.key for entry in node.run(node.bus.registry.ls(prefix))] == [prefix + "n1"]
 
 

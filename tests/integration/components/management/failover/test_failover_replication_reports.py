@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from covey.components.client import features
-from covey.errors import InvalidFile
 from covey.testing import clock, cluster
 from support.failover.ledger import ledger
 from support.nodes.hosted_commands import with_commands
@@ -131,19 +129,3 @@ def test_an_asynchronous_service_states_what_it_may_lose(ledger, cluster):
     assert loss in " ".join(warnings)
     assert loss in " ".join(wait_until_complete(node)["explanation"])
     assert loss in " ".join(node.covey("failover", "ls", "-o", "table").out.split())
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("text", "subject"),
-    [(SERVICE, "`replicated`"), ("covey: 1\ncontrollers: {postgresql: {}}", "the controller postgresql")],
-    ids=["replicated", "postgresql"],
-)
-def test_replication_is_refused_while_a_node_runs_an_older_release(ledger, cluster, monkeypatch, text, subject):
-    async def query(bus, node, feature, component):
-        return node != 2 or feature != "failover.3"
-
-    node = cluster(2, controllers={"ledger": {}})[1]
-    monkeypatch.setattr(features, "_query_node", query)
-    with pytest.raises(InvalidFile, match=f"{subject} needs all nodes upgraded, and n2 runs an older release"):
-        node.call("dcm", "cluster_apply", text=text, timeout=60)

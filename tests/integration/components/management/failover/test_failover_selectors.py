@@ -62,8 +62,8 @@ def test_a_selector_is_checked_planned_dumped_and_rolled_back_without_a_restart(
 
     applied = apply(first, failover=water(WEB))
     assert wait_for_state(first, "running") == "n2"
-    names_for_older_releases = first.call("registry", "get", key=SERVICES + "water")["value"]["nodes"]
-    assert names_for_older_releases == ["(selector)"]
+    stored_names = first.call("registry", "get", key=SERVICES + "water")["value"]["nodes"]
+    assert stored_names == ["(selector)"]
     with pytest.raises(Refused, match="does not match role=web"):
         first.call("failover", "move", name="water", to="n1")
 

@@ -3,27 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import msgspec
 import psutil
 import pytest
 from covey.components.interfaces.failover import Definition, ResourceRef
+from covey.components.management.failover.guard import launcher
 from covey.components.management.failover.guard.launcher import Launcher
 from covey.components.management.failover.guard.service_workers import ServiceWorkers
 from covey.components.management.failover.guard.worker_link import WorkerLink
-from covey.components.management.failover.lines import HUNG_HEARTBEATS, encode_line, read_lines
+from covey.components.management.failover.lines import HUNG_HEARTBEATS
 from covey.components.management.failover.model.messages import Plan
 from covey.components.management.failover.model.steps import Step
-from covey.components.management.failover.model.worker_messages import Heartbeat, LogLine, Perform, Result
-from support.failover.flags import CLASS, FlagResources, kill_guard
-from support.waiting import block_until
+from support.failover.flags import CLASS, FlagResources
 
 pytestmark = pytest.mark.slow
 
@@ -80,31 +76,10 @@ async def test_a_start_loads_the_controller_again_and_a_broken_one_does_not_fail
     assert await services.perform("web", "verify", "stopping") == "stopped"
 
 
-async def test_the_command_line_of_a_released_guard_starts_a_worker(services: Services) -> None:
-    ours, theirs = socket.socketpair()
-    with theirs:
-        command = [sys.executable, "-P", "-m", "covey.components.failover.keeper", str(theirs.fileno())]
-        launched = await asyncio.create_subprocess_exec(*command, pass_fds=[theirs.fileno()])
-    assert await launched.wait() == os.EX_OK
-    reader, writer = await asyncio.open_unix_connection(sock=ours)
-    writer.write(encode_line(Perform(7, "start", FLAG, services.source)))
-    async for line in read_lines(reader):
-        message = msgspec.json.decode(line, type=Result | Heartbeat | LogLine)
-        if isinstance(message, Result):
-            assert (message.number, message.outcome) == (7, "running")
-            writer.write_eof()
-    writer.close()
+async def test_the_former_name_of_the_keeper_starts_a_worker(services: Services, monkeypatch) -> None:
+    monkeypatch.setattr(launcher, "KEEPER_MODULE", "covey.components.failover.keeper")
+    assert await services.perform("web", "start", "starting") == "running"
     assert services.flags.active == ["n1.a"]
-
-
-def test_the_command_line_of_a_released_component_starts_a_guard(tmp_path: Path) -> None:
-    folder = tmp_path / "failover"
-    folder.mkdir()
-    try:
-        subprocess.run([sys.executable, "-P", "-m", "covey.components.failover.guard", folder], check=True)
-        block_until((folder / "sock").exists, "the guard's socket")
-    finally:
-        kill_guard(tmp_path)
 
 
 async def test_a_fork_server_is_killed_when_it_hangs_but_not_while_it_is_busy(services: Services, monkeypatch) -> None:

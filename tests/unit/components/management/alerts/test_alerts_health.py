@@ -27,11 +27,11 @@ from covey.components.management.alerts.health.listings import (
 from covey.components.management.alerts.health.machine import Assigned, HealthMachine, Listed
 from covey.components.management.alerts.health.sources import HealthSources
 from covey.components.management.alerts.messages import ConditionsChanged
+from covey.components.management.alerts.models.conditions import load_conditions
 from covey.components.management.failover import FINDINGS
 from covey.components.resources.messages import ReadStored, StoredItems, Write, Written
 from covey.components.resources.model.health_classes import CLUSTER_CLASSES
 from covey.components.resources.settings import Settings
-from covey.config.conditions import load_conditions
 from covey.controllers.schema.classes import CLUSTER_SCOPE, resource_id
 from covey.controllers.schema.selection import field_types
 from support.status import registry_summary, server_status, service_status

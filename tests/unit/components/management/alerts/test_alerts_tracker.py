@@ -280,7 +280,7 @@ class ReleasedRecord(msgspec.Struct):
     last: tuple[ReleasedTransition, ...]
 
 
-def test_the_first_release_can_decode_the_record_of_a_gone_alert(rig: Any) -> None:
+def test_a_gone_alert_is_stored_as_rearmed(rig: Any) -> None:
     start(rig, full=FULL)
     finish_read(rig, 95)
     rediscover(rig)

@@ -30,8 +30,8 @@ from covey.components.management.alerts.definitions import (
     Webhook,
 )
 from covey.components.management.alerts.health.classes import load_descriptions
-from covey.config.body_templates import FIELDS, FORM, JSON, TEXT, render_body
-from covey.config.webhooks import MAX_TEXT_CHARACTERS, PAGERDUTY_URL, exposed_parts
+from covey.components.management.alerts.models.body_templates import FIELDS, FORM, JSON, TEXT, render_body
+from covey.components.management.alerts.models.webhooks import MAX_TEXT_CHARACTERS, PAGERDUTY_URL, exposed_parts
 from covey.errors import Failed
 from support.certificates import write_certificate
 from support.http_receiver import Receiver, http_receiver

@@ -5,6 +5,7 @@ from __future__ import annotations
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from covey.bus.messages import Role
 from covey.components.management.backups import service
 from covey.components.management.backups.interface import NodeReport
 from covey.errors import Timeout
@@ -17,4 +18,5 @@ async def test_a_node_counts_its_own_backups_while_calls_time_out(monkeypatch: p
     monkeypatch.setattr(service, "call_backups", Mock(return_value=Mock(report=AsyncMock(side_effect=Timeout("late")))))
     backups = service.BackupService(context)
     monkeypatch.setattr(backups, "report", AsyncMock(return_value=NodeReport(1, "a", age_seconds=5.0)))
-    assert [finding.code for finding in await backups.findings()] == ["doctor.backup_single_copy"]
+    findings = await backups.findings(Mock(role=Role.OPERATOR))
+    assert [finding.code for finding in findings] == ["doctor.backup_single_copy"]

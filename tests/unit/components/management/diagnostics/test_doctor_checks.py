@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -47,9 +48,10 @@ def probes(*problems: str) -> tuple[ProbeResult, ...]:
         ({"newcomer": NodeReport("1.0", 2, 0, probes("", "refused"))}, [("unreachable", "warning")]),
         ({"newcomer": NodeReport("1.0", 2, 0, probes("lost", "refused"))}, [("unreachable", "error")]),
         ({"member": NodeReport("1.0", 2, 0, probes("lost"))}, [("unreachable", "error")]),
-        ({"newcomer": NodeReport("0.9", 2)}, [("version", "warning")]),
+        ({"newcomer": NodeReport("0.9.0", 2)}, [("version", "warning")]),
+        ({"newcomer": NodeReport("0.10.0", 2)}, [("version", "warning")]),
+        ({"newcomer": NodeReport("0.8.0", 2)}, [("version", "error")]),
         ({"newcomer": NodeReport("2.0", 3)}, [("protocol", "error")]),
-        ({"newcomer": NodeReport()}, []),
         ({"skew": 1.9}, []),
         ({"skew": -2.0}, [("clock", "warning")]),
         ({"skew": 301.0}, [("clock", "error")]),
@@ -86,7 +88,7 @@ def test_a_new_nodes_report_fits_the_join_port_and_omits_offline_nodes() -> None
 
 
 def test_a_clock_is_skewed_only_if_it_is_outside_the_round_trip() -> None:
-    assert clock_skew(10.5, 10.0, 11.0) == clock_skew(0.0, 10.0, 11.0) == 0.0
+    assert clock_skew(10.5, 10.0, 11.0) == 0.0
     assert (clock_skew(9.0, 10.0, 11.0), clock_skew(15.0, 10.0, 11.0)) == (-1.0, 4.0)
 
 
@@ -100,6 +102,7 @@ def health(number: int = 1, **changes: Any) -> Health:
         REPORT,
         "online",
         free=FREE_SPACE_LIMITS_BYTES[1],
+        used=2**40,
         defined=("a:1",),
         listens=("a:1", "b:1"),
     )
@@ -324,6 +327,11 @@ def test_checking_a_stopped_node_reports_problems_without_changing_files(tmp_pat
     store.commit_cluster(cluster)
     disk_findings = [finding.code for finding in check_disk_space(None, "", *disk_space(layout.state_dir))]
     assert [finding.code for finding in check_stopped_node(layout.state_dir)] == ["doctor.no_daemon", *disk_findings]
+    with pytest.MonkeyPatch.context() as another_user:
+        another_user.setattr("os.access", lambda path, mode: False)
+        another_user.setattr("pathlib.Path.read_bytes", Mock(side_effect=PermissionError))
+        findings = check_stopped_node(layout.state_dir)
+    assert [finding.code for finding in findings] == ["doctor.no_daemon", *disk_findings]
     layout.cluster(cluster.id).node_file.write_text("{}")
     before = sorted(layout.state_dir.rglob("*"))
     assert [finding.code for finding in check_stopped_node(layout.state_dir)] == [

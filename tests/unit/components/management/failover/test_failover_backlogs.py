@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 from covey.components.interfaces.catch_up import DECLARATIONS_GUARD_KEY, Backlog
-from covey.components.interfaces.failover import VERSION, Definition, ResourceRef, State
+from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.interfaces.label_states import LabelState
 from covey.components.management.declared.model.declaration import GUARD_KEY
 from covey.components.management.failover.component.explanations.backlogs import exempting, move_obstacle
@@ -19,9 +19,9 @@ BEHIND = Backlog(9, {"web": ["site"]})
 OUTDATED = Backlog(8, {"web": []})
 
 
-def situation(*backlogs, state=ON_N3, version=VERSION):
+def situation(*backlogs, state=ON_N3):
     labels = {f"n{number}": LabelState(backlog=each) for number, each in enumerate(backlogs, 1)}
-    members = dict.fromkeys(labels, Member({"web": Status("stopped", WEB.fingerprint)}, version=version))
+    members = dict.fromkeys(labels, Member({"web": Status("stopped", WEB.fingerprint)}))
     holder = state.owner if state.active else ""
     return Situation("web", WEB, state, members, holder, labels=labels, declarations_revision=9)
 
@@ -46,12 +46,6 @@ def test_a_failback_needs_a_current_report_without_a_backlog(backlogs, successor
 def test_a_node_that_is_behind_takes_over_only_if_no_other_can():
     assert situation(BEHIND, CURRENT, state=ON_N3.ended()).choice == "n2"
     assert situation(BEHIND, state=ON_N3.ended()).choice == "n1"
-
-
-def test_older_nodes_need_no_report_and_keep_their_ranking():
-    assert situation(Backlog(), CURRENT, CURRENT, version=6).successor("n3") == "n1"
-    mixed = situation(BEHIND, CURRENT, CURRENT, version=6)
-    assert (mixed.ranking[0], mixed.successor("n3")) == ("n1", "")
 
 
 def test_the_target_of_an_earlier_move_is_not_exempt():

@@ -1,4 +1,4 @@
-"""The component's connection to a guard that hangs."""
+"""The component's connection to a guard that hangs or is outdated."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from covey.components.interfaces.failover import GUARD_DIRECTORY
+from covey.components.interfaces.failover import GUARD_DIRECTORY, VERSION
 from covey.components.management.failover import lines
 from covey.components.management.failover.component.running import guard_link
+from covey.components.management.failover.model.messages import Report, Status
 
 SILENT = """
 import socket, sys
@@ -43,3 +44,27 @@ async def test_a_guard_that_hung_before_the_component_started_is_killed(
         link.cancel()
         guard.stdin.close()
         await asyncio.wait([link])
+
+
+@pytest.mark.parametrize(
+    ("version", "watchdog", "phases", "signals"),
+    [
+        (VERSION, None, ["running", "stopped"], []),
+        (VERSION, "watchdog", ["running", "stopped"], []),
+        (VERSION - 1, None, ["probing", "starting", "stopping"], []),
+        (VERSION - 1, None, ["starting", "running"], [signal.SIGKILL]),
+        (VERSION - 1, "watchdog", ["running", "running", "stopping", "blocked"], [signal.SIGTERM]),
+        (VERSION - 1, "watchdog", ["stopped"], [signal.SIGKILL]),
+    ],
+)
+async def test_an_outdated_guard_is_killed_only_without_an_action_or_an_armed_watchdog(
+    monkeypatch: pytest.MonkeyPatch, version, watchdog, phases, signals
+) -> None:
+    sent = []
+    monkeypatch.setattr(guard_link.os, "kill", lambda _, number: sent.append(number))
+    reader = asyncio.StreamReader()
+    for phase in phases:
+        reader.feed_data(lines.encode_line(Report({"web": (0, Status(phase))}, version)))
+    reader.feed_eof()
+    await guard_link.GuardLink(".", watchdog, lambda: None)._listen(reader, pid=4242)
+    assert sent == signals

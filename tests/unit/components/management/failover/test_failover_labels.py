@@ -3,7 +3,7 @@
 import pytest
 from covey.components.interfaces.catch_up import CAUGHT_UP_PREFIX
 from covey.components.interfaces.failover import MEMBERS, SERVICES, Definition, ResourceRef
-from covey.components.interfaces.label_states import LabelState, read_label_states
+from covey.components.interfaces.label_states import read_label_states
 from covey.components.management.declared.rollouts.services import read_services
 from covey.components.management.failover.model.messages import Member
 from covey.components.management.failover.model.placement import Situation
@@ -29,15 +29,8 @@ def test_failover_and_rollouts_count_only_a_node_that_matches_and_has_caught_up(
         "/nodes/1": {"number": 1, "name": "n1", "definition_id": "new", "labels": labels},
         CAUGHT_UP_PREFIX + "1": caught_up,
         SERVICES + "web": to_builtins(SERVICE),
-        MEMBERS + "n1": {"version": 6},
+        MEMBERS + "n1": {},
     }
-    situation = Situation("web", SERVICE, members={"n1": Member(version=6)}, labels=read_label_states(entries))
+    situation = Situation("web", SERVICE, members={"n1": Member()}, labels=read_label_states(entries))
     assert bool(situation.choice) == is_candidate
     assert read_services(entries)[0].state == ("vacant" if is_candidate else "stopped")
-
-
-def test_the_others_do_not_wait_for_a_matching_node_that_was_downgraded():
-    members = {"n1": Member(version=5), "n2": Member(version=6)}
-    assert (
-        Situation("web", SERVICE, members=members, labels=dict.fromkeys(members, LabelState(WEB, WEB))).choice == "n2"
-    )

@@ -2,7 +2,7 @@
 
 import pytest
 from covey.components.client.locks.lease_machine import RENEWALS_PER_TTL
-from covey.components.interfaces.failover import VERSION, Definition, ResourceRef, State
+from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.component.explanations.longest_pause import (
     SHARE_LEFT_AT_RENEWAL,
     explain_longest_pause,
@@ -14,9 +14,9 @@ from covey.components.management.failover.model.placement import Situation
 WEB = Definition((ResourceRef("Pump", "main"),), lease=60)
 
 
-def explain(leases=(60,), afters=(), version=VERSION, has_watchdog=False):
+def explain(leases=(60,), afters=(), has_watchdog=False):
     """Explain the first of the services that n1 has taken under these leases. It has a device for each `after`."""
-    members = {"n1": Member({"s0": Status("running", WEB.fingerprint)}, version=version, has_watchdog=has_watchdog)}
+    members = {"n1": Member({"s0": Status("running", WEB.fingerprint)}, has_watchdog=has_watchdog)}
     devices = {f"d{index}": Device(("n1",), "agent", after=after) for index, after in enumerate(afters)}
     fenceable = frozenset(members if devices else ())
     states = [State("n1", 1, WEB.fingerprint, active=True, terms=(lease, 4)) for lease in leases]
@@ -37,7 +37,6 @@ def explain(leases=(60,), afters=(), version=VERSION, has_watchdog=False):
         ({"afters": [10, None]}, "21 s"),
         ({"afters": [10]}, "from the view, limited by `after`"),
         ({"has_watchdog": True}, "about 4 s, limited by the watchdog"),
-        ({"version": 6}, "from the view, limited by the older release"),
     ],
 )
 def test_the_tightest_limit_is_named(settings, expected):

@@ -29,11 +29,11 @@ from covey.components.management.failover.worker import server
     ],
 )
 def test_only_the_limits_on_this_process_count(tmp_path, monkeypatch, memberships, counts, total) -> None:
-    (tmp_path / "cgroup").write_text(memberships)
     for name, count in counts.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"max {count}\n")
-    monkeypatch.setattr(refused_forks, "MEMBERSHIPS", tmp_path / "cgroup")
+    paths = dict(line.split(":", 2)[1:] for line in memberships.splitlines())
+    monkeypatch.setattr(refused_forks, "read_cgroups", lambda: paths)
     monkeypatch.setattr(refused_forks, "V1_ROOT", tmp_path / "v1")
     monkeypatch.setattr(refused_forks, "cgroup_root", lambda: tmp_path / "v2")
     assert refused_forks.count_refused_forks() == total

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from covey.components.interfaces.failover import VERSION, Definition, ResourceRef, State
+from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.component.explanations import explain
 from covey.components.management.failover.component.running.hazards import collect_hazards, inspect_host
 from covey.components.management.failover.component.shared_state.history import describe_change
@@ -32,7 +32,7 @@ def status_with(phase, values):
 
 def reports(owner, standby):
     """Return the text of `why` and the messages of `doctor`."""
-    members = {node: Member({"web": status}, version=VERSION) for node, status in (("n1", owner), ("n2", standby))}
+    members = {node: Member({"web": status}) for node, status in (("n1", owner), ("n2", standby))}
     situation = Situation("web", WEB, State("n1", 1, WEB.fingerprint, active=True), members, "n1")
     return " ".join(explain.sentences(situation, ["n1", "n2"], ())), [
         each.message for each in explain.findings(situation, ())
@@ -111,7 +111,7 @@ def test_an_absent_registry_server_is_named_instead_of_advice_to_add_one():
 
 
 def test_no_node_is_said_to_take_over_a_blocked_service():
-    members = {node: Member({"web": status_with("stopped", VALUES)}, version=VERSION) for node in ("n1", "n2")}
+    members = {node: Member({"web": status_with("stopped", VALUES)}) for node in ("n1", "n2")}
     situation = Situation("web", WEB, State("n1", 1, WEB.fingerprint, blocked={"n1": "busy"}), members, "")
     why = " ".join(explain.sentences(situation, ["n1", "n2"], ()))
     assert "n2 can run it once it is no longer blocked." in why and "take" not in why
@@ -123,7 +123,7 @@ def test_no_node_is_said_to_take_over_a_blocked_service():
 )
 def test_a_new_service_is_no_error_until_its_online_nodes_have_reported(nodes, state, severity):
     definition = replace(WEB, nodes=nodes)
-    members = {"n1": Member({"web": Status("stopped", definition.fingerprint, missing="no class")}, version=VERSION)}
+    members = {"n1": Member({"web": Status("stopped", definition.fingerprint, missing="no class")})}
     (finding,) = explain.findings(Situation("web", definition, state, members, awaited=("n1", "n2")), ())
     assert finding.severity == severity and "no class" in finding.message
     assert ("no node can run it" if severity == "error" else "it has not been probed on n2 yet") in finding.message
@@ -144,7 +144,7 @@ def test_other_exec_classes_and_files_do_not_outdate_a_resource():
 def test_a_failed_fencing_is_neither_a_start_nor_a_failure_of_the_service(holder, step):
     stopped, problem = Status("stopped", WEB.fingerprint), "fencing n1 failed: no route"
     statuses = {"n2": replace(stopped, failed=problem, fence_problem=problem), "n3": stopped}
-    members = {node: Member({"web": status}, version=VERSION) for node, status in statuses.items()}
+    members = {node: Member({"web": status}) for node, status in statuses.items()}
     state = State("n1", 1, WEB.fingerprint, active=True)
     situation = Situation("web", WEB, state, members, holder, fenceable=frozenset(["n1"]))
     assert explain.summary(situation) == ("waiting", "", f"{step}; on n2, {problem}")

@@ -1,0 +1,1 @@
+"""The models of conditions and responses, as users write them."""

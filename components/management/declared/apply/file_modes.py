@@ -1,0 +1,47 @@
+"""Finds the declared files that need a `Mode`, because a node could write a secret for all users. Pure: no I/O.
+
+Without a `Mode`, the `File` controller makes a new file private only if it sees a private key, or takes a secret from
+`{file: PATH}`. The entries here are as they are written, so they still name their sources.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING
+
+from ....interfaces.cluster_file import ContentSource
+from ....interfaces.declarations import PRIVATE_KEY_PATTERN, Place, list_places
+from ..model.declaration import has_reference
+from .parsing import Entries
+
+if TYPE_CHECKING:
+    from .....config.loading.error_locator import Problem
+
+
+def find_private_sources(entries: Entries, sources: Mapping[str, ContentSource]) -> Iterator[Problem]:
+    """Yield an error for each private source that would become a file that all users can read."""
+    for place in _list_contents_without_mode(entries):
+        source = sources.get(place.source or "", ContentSource())
+        if source.is_private and not source.has_private_key:
+            message = f"{place.name} needs a Mode, because other users cannot read its source {place.source!r}"
+            hint = "add Mode: '0600' to keep the file private, or '0644' to let all read it"
+            yield place.problem(message, hint)
+
+
+def find_private_keys(entries: Entries, sources: Mapping[str, ContentSource]) -> Iterator[Place]:
+    """Yield the contents with a private key that a node of 0.9.0 would write for all users."""
+    for place in _list_contents_without_mode(entries):
+        source = sources.get(place.source or "", ContentSource())
+        # `repr` lets one search cover the text and the variables, at any depth.
+        if source.has_private_key or PRIVATE_KEY_PATTERN.search(repr(entries[place.name]).encode()):
+            yield place
+
+
+def _list_contents_without_mode(entries: Entries) -> Iterator[Place]:
+    """Yield the contents and templates of the files that have neither a `Mode` nor a secret from `{file: PATH}`."""
+    for place in list_places(entries):
+        if place.cls != "File" or place.attribute not in ("Content", "Template") or place.value is None:
+            continue
+        values = entries[place.name].get("values", {}) | place.holder
+        if values.get("Mode") is None and not has_reference(values.get("Variables")):
+            yield place
