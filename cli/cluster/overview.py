@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from ...bus.rpc.typed.results import Result
 from ...components.client.operations.overview import Overview
+from ...components.interfaces.hold import WAITING
 from ...config.utilities.control_characters import one_line
 from ..core.output import Block, Table, fields_of, format_cell
 
@@ -24,8 +25,7 @@ def render_overview(data: Overview) -> list[Block]:
     )
     blocks: list[Block] = []
     if data.hold is not None:
-        waiting = "declared resources and failover services wait for `covey cluster resume`"
-        blocks += ["", f"held since a restore at {data.hold.since}: {waiting}"]
+        blocks += ["", f"held since a restore at {data.hold.since}: {WAITING}"]
     for part, title, rows, limit, command in parts:
         reason = one_line(data.unchecked.get(part, ""))
         note = f" ({reason})" if reason else ""

@@ -103,7 +103,8 @@ answers:
     incarnation: [int], node: {number: int, name: text}, replaces~: text, others: [int], etcd_prefix: text,
     (other_names): [text], (hold): bool}
   registry.force: {cluster: *named, best: int, state: text, servers: [int], missing: [int], doubtful~: [int],
-    unsure: int, (incarnation): [int], copies: [{number: int, state: text, path: text, aside: bool, sound: bool,
+    (hold): bool, unsure: int, (incarnation): [int],
+    copies: [{number: int, state: text, path: text, aside: bool, sound: bool,
       generation: int, incarnation~: [int], committed~: int, revision~: int, damaged: [registry:FileDamage]}]}
 
   network.ls: [{name: text, id: text, subnets: [text], priorities: {<service>: int}}]

@@ -39,6 +39,7 @@ from .bulk import TRANSFER_TIMEOUT_SECONDS
 
 if TYPE_CHECKING:
     from ...components.dcm.recovery.old_servers import OldServer
+    from ...components.interfaces.hold import Hold
     from ...components.interfaces.registry import BackupTransfer, Consistency, Operation, RollbackResult
 
 ELECTION_WAIT_SECONDS = 5.0
@@ -49,12 +50,6 @@ RETRIED_ERRORS: tuple[type[CoveyError], ...] = (*TRANSIENT_ERRORS, Busy)
 
 STALE_WARNING = "this is a stale backup of one replica, and may lack writes that were acknowledged before it was taken"
 
-HAZARDS = (
-    "declared resources return to the values in the backup, and failover services start as of the backup, even those "
-    "that were stopped since; a node that ran one is fenced unless it returns, even if it was removed since; "
-    "a queue that has subscribed since gets no durable events until it subscribes again"
-)
-
 SURVIVING_SERVER_HINT = (
     "nothing was changed. To keep those writes, bring a majority of the servers online; if that is impossible, stop "
     "covey on a surviving server and run `covey registry force` there. To go back to the backup, stop covey on the "
@@ -62,7 +57,10 @@ SURVIVING_SERVER_HINT = (
 )
 
 hold_option = click.option(
-    "--hold", is_flag=True, help="Change no declared resource and start no service until `covey cluster resume`."
+    "--hold/--no-hold",
+    default=True,
+    help="Change no declared resource, start no service or job, and grant no lock until `covey cluster resume`. "
+    "Default: hold.",
 )
 node_file_option = click.option(
     "--node",
@@ -220,7 +218,7 @@ def _format_incarnation(incarnation: list[int] | None) -> str:
 @standalone_command(
     "restore",
     examples=[
-        "covey registry restore /var/backups/covey --node /etc/covey/node.yaml --hold",
+        "covey registry restore /var/backups/covey --node /etc/covey/node.yaml",
         "covey registry restore night.backup --node n1.yaml --check",
     ],
 )
@@ -243,15 +241,14 @@ def restore(file: str, node_file: str, number: int | None, check: bool, force: b
     a `cluster` section, a missing key is generated. This node replaces the node with the same number; other nodes
     remain defined. Afterwards, run `covey node start`.
 
-    Use --hold unless you know that the backup has the current settings. Without it, declared resources return to the
-    values in the backup at once, and services start that were stopped since.
+    The cluster is then held, because the backup may be outdated: see `covey cluster resume`.
 
     The `registry` section of the configuration file selects the engine, so this also moves a cluster to or from etcd.
 
-    If FILE is a directory of scheduled backups, the newest intact one is used. Use - to read standard input.
+    If FILE is a directory, its newest intact backup is used, scheduled or not. Use - to read standard input.
     """
     from ...components.dcm.recovery import restore_backup
-    from ...components.registry.administration import check_install
+    from ...components.registry.administration import check_install, safeguard_store
     from ...components.sections.versions import Restore
 
     if file != "-" and Path(file).is_dir():
@@ -264,45 +261,34 @@ def restore(file: str, node_file: str, number: int | None, check: bool, force: b
     section = config.registry.model_dump(mode="json")
     host, plan = _plan_recovery(config, loaded, number, dry_run=check)
     data = {"file": file, "consistency": loaded.header.consistency, **_plan_summary(plan, config, node_file)}
+    data["hold"] = hold
     _check_old_servers(config, host, plan, force=force, dry_run=check)
     if check:
         check_install(section, plan.replica.cluster.id)
-        _warn_without_hold(loaded, hold)
-        return print_local_result(data | {"hold": hold}, lambda data: [*_render_plan(data), "nothing was changed"])
-    hold = _confirm_restore(data, hold, yes)
+        return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
+    confirm(f"{_describe_restore(data)} Restore it here?", yes)
     if not yes:  # An old server may have started while the prompt was waiting.
         _check_old_servers(config, host, plan, force=force, dry_run=False)
-    _warn_without_hold(loaded, hold)
-    command = f"registry restore{' --hold' * hold} (backup of {loaded.header.taken_at})"
+    command = f"registry restore{'' if hold else ' --no-hold'} (backup of {loaded.header.taken_at})"
     record = Restore(timestamp(), f"{_user_name()}@{host.name}", command)
-    writes = restore_backup.record_restore(loaded, record, hold=hold)
+    writes = [restore_backup.record_restore(loaded, record), *safeguard_store(loaded.store, _new_hold(hold))]
     plan = _apply_recovery(config, loaded, host, plan, writes, partial(restore_backup.restore, section=section))
-    return _print_recovery(data | {"hold": hold}, config, host, plan)
+    return _print_recovery(data, config, host, plan)
 
 
-def _confirm_restore(data: dict[str, Any], hold: bool, yes: bool) -> bool:
-    """Ask for confirmation, and return whether to hold the cluster."""
-    if hold or yes or not sys.stdin.isatty():
-        confirm(f"{_describe_restore(data)} Restore it here?", yes)
-        return hold
-    print_note(_describe_restore(data))
-    print_note("  h  restore and hold: nothing is changed or started until `covey cluster resume` (recommended)")
-    print_note(f"  y  restore and act at once: {HAZARDS}")
-    answers = click.Choice(["h", "y", "n", "hold", "yes", "no"], case_sensitive=False)
-    answer = click.prompt(
-        "Restore it here? [h/y/N]", "n", type=answers, show_choices=False, show_default=False, err=True
-    )
-    if answer.startswith("n"):
-        raise click.Abort
-    return bool(answer.startswith("h"))
+def _new_hold(hold: bool) -> Hold | None:
+    """Return what to store for --hold, or None for --no-hold."""
+    from ...components.interfaces.hold import Hold
+
+    return Hold(timestamp()) if hold else None
 
 
-def _warn_without_hold(backup: Any, hold: bool) -> None:
-    """Name the hazards of a restore without a hold."""
-    from ...components.dcm.recovery import restore_backup
+def _print_hold(hold: bool) -> None:
+    from ...components.interfaces.hold import WAITING
 
-    if not hold and restore_backup.has_anything_to_hold(backup):
-        print_warning(f"without --hold, {HAZARDS}")
+    if hold:
+        print_note(f"the cluster is held: {WAITING}")
+        print_note("when the nodes are online, check `covey cluster resume --plan`, and resume it")
 
 
 def _user_name() -> str:
@@ -325,7 +311,8 @@ def adopt(which: str | None, node_file: str, number: int | None, check: bool, ho
     """Adopt a cluster's data in etcd, with this host as its only registry server.
 
     Use this when every registry server has lost its state directory, but etcd is intact. All keys are kept. It is
-    refused while a registry server is connected to etcd. Use --hold if etcd was restored from a snapshot.
+    refused while a registry server is connected to etcd. The cluster is then held, because etcd may have been
+    restored from a snapshot: see `covey cluster resume`.
 
     CLUSTER is a name or an id. It defaults to `cluster.name` in the configuration file, or else to the only cluster
     under `registry.prefix`.
@@ -335,7 +322,7 @@ def adopt(which: str | None, node_file: str, number: int | None, check: bool, ho
     """
     from ...components.dcm.membership.stored_clusters import choose_cluster
     from ...components.dcm.recovery import restore_backup
-    from ...components.registry.administration import read_stored, stored_clusters
+    from ...components.registry.administration import read_stored, safeguard_store, stored_clusters
 
     config = _load_node_file(node_file)
     if config.registry.engine != "etcd":
@@ -349,7 +336,7 @@ def adopt(which: str | None, node_file: str, number: int | None, check: bool, ho
     if check:
         return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
     confirm(f"{_describe_restore(data)} Adopt it here?", yes)
-    writes = restore_backup.safeguards(stored, timestamp(), hold=hold)
+    writes = safeguard_store(stored.store, _new_hold(hold))
     commit = partial(restore_backup.adopt, section=section, stored=stored)
     plan = _apply_recovery(config, stored, host, plan, writes, commit)
     return _print_recovery(data, config, host, plan)
@@ -453,8 +440,7 @@ def _apply_recovery(
 def _print_recovery(data: dict[str, Any], config: Any, host: Any, plan: Any) -> int:
     exit_code = print_local_result(data | _plan_summary(plan, config, data["node_file"]), _render_plan)
     _print_next_steps(config, data["node_file"], host, plan)
-    if data["hold"]:
-        print_note("the cluster is held: when the nodes are online, check `covey cluster resume --plan`, and resume it")
+    _print_hold(data["hold"])
     return exit_code
 
 
@@ -504,8 +490,9 @@ def _render_plan(data: dict[str, Any]) -> list[Block]:
 )
 @click.argument("state_dirs", metavar="[STATE_DIR]…", nargs=-1, type=click.Path(path_type=Path))
 @click.option("--check", is_flag=True, help="Inspect the replicas and only print the plan.")
+@hold_option
 @yes_option
-def force(state_dirs: tuple[Path, ...], check: bool, yes: bool) -> int:
+def force(state_dirs: tuple[Path, ...], check: bool, hold: bool, yes: bool) -> int:
     """Force recovery of the registry after permanent loss of quorum.
 
     Writes held only by the lost servers are discarded, even if they were acknowledged. Never use this while a majority
@@ -513,7 +500,7 @@ def force(state_dirs: tuple[Path, ...], check: bool, yes: bool) -> int:
 
     Stop the daemons first. STATE_DIR defaults to --state; you can also pass directories copied from other servers. The
     node with the newest intact replica becomes the only server of a new registry generation. Replicas of the old
-    generation are permanently rejected.
+    generation are permanently rejected. The cluster is then held: see `covey cluster resume`.
     """
     from ...components.dcm.recovery import force_quorum
     from ...components.dcm.recovery.stopped_node import lock_stopped_node
@@ -527,18 +514,20 @@ def force(state_dirs: tuple[Path, ...], check: bool, yes: bool) -> int:
         survey = force_quorum.survey_replicas(
             [stack.enter_context(lock_stopped_node(directory)) for directory in directories], settings().cluster
         )
-        data = survey.to_dict()
+        data = survey.to_dict() | {"hold": hold}
         _warn_about_running_servers(survey)
         if check:
             return print_local_result(data, _render_survey)
         if not yes:
             print_result(Envelope(command_schema()), data, _render_survey(data), Settings())
             _confirm_by_name(survey.cluster.name)
-        after = force_quorum.force_quorum(survey)
+        after = force_quorum.force_quorum(survey, _new_hold(hold))
     data |= {"incarnation": list(after)}
-    return print_local_result(
+    exit_code = print_local_result(
         data, _render_forced if not yes else lambda data: [*_render_survey(data), *_render_forced(data)]
     )
+    _print_hold(hold)
+    return exit_code
 
 
 def _warn_about_running_servers(survey: Any) -> None:
@@ -615,7 +604,7 @@ def _render_forced(data: dict[str, Any]) -> list[Block]:
     ]
 
 
-@standalone_command("accept-rollback", examples=["covey registry accept-rollback --hold"])
+@standalone_command("accept-rollback", examples=["covey registry accept-rollback"])
 @hold_option
 @yes_option
 def accept_rollback(hold: bool, yes: bool) -> int:
@@ -623,22 +612,19 @@ def accept_rollback(hold: bool, yes: bool) -> int:
 
     The registry stops when etcd no longer has writes that were acknowledged. This command gives those writes up and
     starts a new registry generation, in which revisions and fencing tokens are higher than all earlier ones. Run it on
-    one registry server.
+    one registry server. The cluster is then held: see `covey cluster resume`.
     """
     confirm("This gives up every write that was made after the etcd snapshot.", yes)
 
     async def request(session: Session) -> RollbackResult:
-        from ...components.interfaces.hold import Hold
-
-        if hold:
-            return await session.registry().accept_rollback(hold=Hold(timestamp()))
-        session.warnings.append(f"without --hold, {HAZARDS.replace('backup', 'snapshot')}")
-        return await session.registry().accept_rollback()
+        return await session.registry().accept_rollback(hold=_new_hold(hold))
 
     def render(result: RollbackResult) -> list[Block]:
         return [f"the registry continues in generation {result.generation}, from revision {result.revision}"]
 
-    return run_query(request, render, timeout=30)
+    exit_code = run_query(request, render, timeout=30)
+    _print_hold(hold)
+    return exit_code
 
 
 COMMANDS = [backup, restore, adopt, force, accept_rollback]

@@ -8,7 +8,7 @@ from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
 from .cluster_file import Effect, NodeChange
 
 HOLD_KEY = "/hold"
-"""While this key has a `Hold`, no node changes a declared resource, or starts a failover service."""
+"""While this key has a `Hold`, the cluster is *held*. `WAITING` says what that means."""
 
 REMOVALS_KEY = "/declared-removals"
 """The pending removals of declared resources. A restore deletes it, since their keys may name newer resources now."""
@@ -25,12 +25,13 @@ ROSTERS_KEY = "/failover-rosters"
 RESET_KEYS = (REMOVALS_KEY, VERDICTS_KEY, ROSTERS_KEY)
 """What is deleted whenever the registry goes back in time."""
 
+WAITING = "declared resources, failover services, jobs and new locks wait for `covey cluster resume`"
 
 HELD = "the cluster is held after a restore, until `covey cluster resume`"
 
 
 class Hold(Result, frozen=True):
-    """When the registry was restored, by the clock of the host that did it."""
+    """When the registry was restored or recovered, by the clock of the host that did it."""
 
     since: Time
 

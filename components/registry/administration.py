@@ -28,6 +28,7 @@ from .admin.backup import (
 from .admin.backup_download import download_backup
 from .admin.forced_recovery import InspectedReplica, choose_replica, load_replica
 from .admin.generation import Conflict, NewReplica, next_generation
+from .admin.safeguards import safeguard_store
 from .etcd import layout, progress
 from .etcd.layout import StoredCluster
 from .etcd.mirror import Mirror
@@ -62,6 +63,7 @@ __all__ = [
     "read_from",
     "read_header",
     "read_stored",
+    "safeguard_store",
     "stored_clusters",
     "write",
     "write_new",

@@ -21,6 +21,8 @@ from ...bus.messages import Role
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.services.service import Request, Requests, Seconds, verb
 from ...bus.rpc.timing.deadlines import clamp_wait
+from ...bus.rpc.typed.results import Maybe
+from ...bus.wall_clock import current_timestamp
 from ...errors import BadArguments, CoveyError, Denied, QuotaExceeded, ReservedKey
 from ..interfaces.hold import Hold
 from ..interfaces.registry import (
@@ -396,8 +398,13 @@ class RegistryService:
         await self._lifecycle.avoid_leadership(reason, avoid)
 
     @verb(Role.ADMIN)
-    async def accept_rollback(self, *, hold: Hold | None = None) -> RollbackResult:
-        """Continue after etcd was restored from an older snapshot. The writes since that snapshot are lost."""
+    async def accept_rollback(self, *, hold: Maybe[Hold | None] = UNSET) -> RollbackResult:
+        """Continue after etcd was restored from an older snapshot. The writes since that snapshot are lost.
+
+        The cluster is then held, unless `hold` is None.
+        """
+        if hold is UNSET:
+            hold = Hold(current_timestamp())
         return await self._engine.accept_rollback(hold)
 
     def _change_servers(

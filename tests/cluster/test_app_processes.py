@@ -375,7 +375,7 @@ def test_a_running_app_misses_no_event_after_a_restore(node: Node, program: Prog
     program.wait_for_log("is ready")
     node.stop()
     shutil.rmtree(node.state)
-    assert node.covey("registry", "restore", backup, "--node", str(node.file), "--hold", "--yes").code == 0
+    assert node.covey("registry", "restore", backup, "--node", str(node.file), "--yes").code == 0
     node.start()
     node.wait_online()
     with covey.connect_sync(node.state) as bus:

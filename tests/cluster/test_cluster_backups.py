@@ -57,7 +57,7 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(nodes: Call
 
     for node in cluster:
         wipe(node)
-    restored = first.covey("registry", "restore", directory, "--node", str(first.file), "--hold", "--yes")
+    restored = first.covey("registry", "restore", directory, "--node", str(first.file), "--yes")
     assert restored.code == 0, restored.err
     for node in cluster:
         node.start()
@@ -125,7 +125,7 @@ def test_services_and_alerts_are_recovered_although_an_empty_cluster_has_formed(
     assert len(choices) == 2 and choices[0] in [each["file"] for each in good]
     assert "move this directory's contents away" in first.covey("registry", "restore", choices[0], *options).err
     shutil.rmtree(first.state)
-    restored = first.covey("registry", "restore", choices[0], *options, "--hold")
+    restored = first.covey("registry", "restore", choices[0], *options)
     assert restored.code == 0 and "warning" not in restored.err, restored.err  # The others are in another cluster.
     first.start()
 

@@ -180,7 +180,7 @@ def test_a_held_cluster_changes_and_starts_nothing_until_it_resumes(cluster: Clu
     first.stop()
     shutil.rmtree(first.state)
     delete_etcd_data(first)
-    restored = first.covey("registry", "restore", backup, "--node", str(first.file), "--hold", "--yes")
+    restored = first.covey("registry", "restore", backup, "--node", str(first.file), "--yes")
     assert restored.code == 0 and "older release" not in restored.err, restored.err
     for node in cluster:
         for name in declared:
@@ -196,7 +196,7 @@ def test_a_held_cluster_changes_and_starts_nothing_until_it_resumes(cluster: Clu
     drift = first.covey("cluster", "drift", "-o", "json").data["differences"]
     assert [row["kind"] for row in drift if "cluster resume" in row["hint"]] == ["resource"] * 4 + ["hold"]
     assert "left active on n2" in first.call("failover", "why", name="kept")["explanation"][0]
-    assert first.call("dcm", "cluster_history")[-1]["command"].startswith("registry restore --hold")
+    assert first.call("dcm", "cluster_history")[-1]["command"].startswith("registry restore (backup of")
 
     outdated = first.call("dcm", "cluster_resume", plan=True, timeout=60)["digest"]
     assert first.call("failover", "stop", name="retired")["enabled"] is False

@@ -141,19 +141,18 @@ def test_after_a_recovery_a_service_waits_for_the_holder_that_the_registry_has_f
     shutil.rmtree(first.state)
     if recovery == "restore":
         delete_etcd_data(first)
-        done = first.covey("registry", "restore", backup, "--node", str(first.file), "--hold", "--yes")
+        done = first.covey("registry", "restore", backup, "--node", str(first.file), "--yes")
     else:
         shutil.copytree(tmp_path / "state", first.state)
         done = first.covey("registry", "force", str(first.state), "--yes")
     assert done.code == 0, done.err
     first.start()
     first.wait_ready()
-    if recovery == "restore":
-        held = first.covey("failover", "start", "web")
-        assert held.code == 1 and "is stored, but not carried out yet" in held.err
-        first.wait("n1 to report", lambda row: row["state"] == "waiting", ask=("failover", "why"), name="web")
-        (step,) = first.covey("cluster", "resume", "--yes", "-o", "json").data["services"]
-        assert "n2 may run it until 14 s, its lease, after" in step["note"]
+    held = first.covey("failover", "start", "web")
+    assert held.code == 1 and "is stored, but not carried out yet" in held.err
+    first.wait("n1 to report", lambda row: row["state"] == "waiting", ask=("failover", "why"), name="web")
+    (step,) = first.covey("cluster", "resume", "--yes", "-o", "json").data["services"]
+    assert "n2 may run it until 14 s, its lease, after" in step["note"]
     failover(first, "start", "web")
     assert flags.journal() == handed("n2", "n1")
     block_until(lambda: not list_keys(first, RESTORED_KEY), "the marker to be deleted")

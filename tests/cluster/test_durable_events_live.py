@@ -66,7 +66,7 @@ def test_a_restore_brings_back_the_subscriptions_and_events_of_its_backup(
         bus.queue("audit").unsubscribe("order.*")
     node.stop()
     shutil.rmtree(node.state)
-    restored = node.covey("registry", "restore", backup, "--node", str(node.file), "--hold", "--yes")
+    restored = node.covey("registry", "restore", backup, "--node", str(node.file), "--yes")
     assert restored.code == 0, restored.err
     node.start()
     node.wait_online()

@@ -163,7 +163,7 @@ PIPES = {
     ),
     ("registry restore", "file"): Pipe(
         "cat night.backup",
-        "covey registry restore - --node restored.yaml --hold --yes",
+        "covey registry restore - --node restored.yaml --yes",
         "covey registry force restored --check | has intact",
     ),
     ("registry txn", "file"): Pipe(
@@ -422,7 +422,7 @@ def test_the_commands_that_ask_only_on_a_terminal_proceed_in_a_script() -> None:
 
             cd covey-lab
             rm -r n1 n2
-            covey registry restore ../night.backup --node n1.yaml --hold --yes
+            covey registry restore ../night.backup --node n1.yaml --yes
             covey node start n1.yaml &
             retry 'covey cluster status -o json | has node_state...?.online'
             closed cluster resume | has 'has resumed'

@@ -22,7 +22,8 @@ def test_results_are_read_and_a_half_finished_chord_completes(node: Node) -> Non
     restored = node.covey("registry", "restore", str(backup), "--node", str(node.file), "--yes")
     assert restored.code == 0, restored.err
     node.start()
-    node.wait_online()
+    node.wait_ready()
+    assert node.covey("cluster", "resume", "--yes").code == 0
     with running_worker(node, "celery,later"):
         outcomes = subprocess.check_output([sys.executable, "-Pm", "upgrade.celery_tasks"], env=environment_of(node))
     assert json.loads(outcomes) == {"sum": 5, "error": "ValueError('grüße, 世界')", "group": [1, 2], "chord": 30}

@@ -89,7 +89,8 @@ def test_a_node_finishes_the_jobs_of_a_release(version: str, source: str, node: 
     """These releases wrote the formats 1 and 2. A job is stored in the same way in both sources."""
     release = FIXTURES / version / "queues"
     if source == "backup":
-        result = node.covey("registry", "restore", str(release / "registry.backup"), "--node", str(node.file), "--yes")
+        backup = str(release / "registry.backup")
+        result = node.covey("registry", "restore", backup, "--node", str(node.file), "--no-hold", "--yes")
         assert result.code == 0, result.err
     else:
         unpack(node, release / "state.tar.gz", release / "n1.yaml", inline=True)

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from ....errors import Ambiguous, CoveyError, NotDefined, Refused
-from ...interfaces.failover import RESTORED_KEY, SERVICES
+from ...interfaces.hold import Hold
 from ...interfaces.registry_keys import unpack_value
 from ...registry.administration import (
     InspectedReplica,
@@ -24,8 +24,8 @@ from ...registry.administration import (
     inspect_replica,
     install,
     next_generation,
+    safeguard_store,
 )
-from ...registry.messages import Operation
 from ..definitions import ClusterDefinition, NodeDefinition, ServerList
 from ..node_transactions import node_key, parse_entry
 from ..storage.layout import Layout
@@ -168,11 +168,10 @@ def _check_defined(replica: FoundReplica) -> None:
         )
 
 
-def force_quorum(survey: Survey) -> tuple[int, int, int]:
+def force_quorum(survey: Survey, hold: Hold | None) -> tuple[int, int, int]:
     """Rewrite the best replica atomically and return its new log position."""
     directory, node, copy = survey.best.directory, survey.best.node, survey.best.copy
-    # The replica may have missed a takeover, whose winner still runs its service.
-    writes = [Operation("put", RESTORED_KEY, {})] if any(copy.store.ls(SERVICES)) else []
+    writes = safeguard_store(copy.store, hold)
     new_copy = next_generation(
         copy.store, copy.last_digest, node.number, now=time.time(), current_term=copy.current_term, then=writes
     )

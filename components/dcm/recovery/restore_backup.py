@@ -21,9 +21,6 @@ from ....bus.transport.keys import load_keys
 from ....config.host.host_addresses import addresses_of
 from ....errors import AlreadyDefined, BackupDamaged, CoveyError
 from ....plugins.hookspecs import IdentitySource
-from ...interfaces.declarations import DECLARATIONS_PREFIX
-from ...interfaces.failover import RESTORED_KEY, SERVICES
-from ...interfaces.hold import HOLD_KEY, RESET_KEYS, Hold
 from ...interfaces.registry_keys import NODES_PREFIX, SERVERS_KEY, unpack_value
 from ...registry import administration
 from ...registry.administration import Backup, BackupHeader, Conflict, NewReplica, Section, next_generation
@@ -132,28 +129,11 @@ def plan_restore(
     return RestorePlan(backup.header, replica, copy, old.definition if old else None, old_servers)
 
 
-def safeguards(backup: Backup, since: str, *, hold: bool) -> list[Operation]:
-    """Return the writes that delete what is now unknown, and with `hold` make the cluster wait for `cluster resume`."""
-    writes = [Operation("delete", key) for key in RESET_KEYS]
-    if hold or any(backup.store.ls(SERVICES)):
-        writes.append(Operation("put", RESTORED_KEY, {}))
-    if hold:
-        writes.append(Operation("put", HOLD_KEY, msgspec.to_builtins(Hold(since))))
-    return writes
-
-
-def record_restore(backup: Backup, restore: Restore, *, hold: bool) -> list[Operation]:
-    """Return the writes that add a restore to the history, and decide the hold, which the backup may have too."""
+def record_restore(backup: Backup, restore: Restore) -> Operation:
+    """Return the write that adds a restore to the history."""
     stored = backup.store.get(HEAD_KEY)
     head = msgspec.convert(unpack_value(stored.value), Head) if stored else Head()
-    record = msgspec.convert(msgspec.structs.replace(head, restore=restore).put(), Operation)
-    release = [] if hold else [Operation("delete", HOLD_KEY)]
-    return [record, *release, *safeguards(backup, restore.at, hold=hold)]
-
-
-def has_anything_to_hold(backup: Backup) -> bool:
-    """Return whether the backup has declared resources or failover services."""
-    return any(True for prefix in (DECLARATIONS_PREFIX, SERVICES) for _ in backup.store.ls(prefix))
+    return msgspec.convert(msgspec.structs.replace(head, restore=restore).put(), Operation)
 
 
 def _read_cluster(backup: Backup) -> tuple[ClusterDefinition, dict[int, NodeEntry], list[int]]:

@@ -11,10 +11,11 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from ....errors import AlreadyDefined, Busy
-from ...interfaces.failover import RESTORED_KEY, SERVICES
-from ...interfaces.hold import HOLD_KEY, RESET_KEYS, Hold
+from ...interfaces.failover import SERVICES
+from ...interfaces.hold import Hold
 from ...interfaces.registry import RollbackResult
 from ..admin import generation
+from ..admin.safeguards import plan_safeguards
 from ..state.store import Store
 from . import layout
 from .connection import Connection
@@ -133,11 +134,10 @@ async def accept_rollback(etcd: Connection, seen: Progress, node: int, now: floa
         max(seen.generation, old_header.generation), index, epoch, node, now
     )
     header = Header(layout.FORMAT, new_generation, index - revision, epoch - revision)
-    operations = [*generation_operations(etcd, header, index), *(etcd.delete(layout.KEYS + key) for key in RESET_KEYS)]
-    if hold is not None or await _has_services(etcd, revision):
-        operations.append(etcd.put(layout.KEYS + RESTORED_KEY, layout.encode({})))
-    if hold is not None:
-        operations.append(etcd.put(layout.KEYS + HOLD_KEY, layout.encode(hold)))
+    operations = generation_operations(etcd, header, index)
+    for write in plan_safeguards(hold, has_services=await _has_services(etcd, revision)):
+        name = layout.KEYS + write.key
+        operations.append(etcd.put(name, layout.encode(write.value)) if write.op == "put" else etcd.delete(name))
     await etcd.txn([etcd.modified_at(layout.CLUSTER, header_revision)], operations)
     return RollbackResult(new_generation, index)
 

@@ -246,16 +246,11 @@ class Procedures(Area):
             or not any(world.site.folder.glob("**/*.backup"))
         ):
             return
-        before = world.settings
         with self.world.disturbed.during(NODES):
-            outcome = await self.restore(source, node, hold != 0, NODES)
+            await self.restore(source, node, hold != 0, NODES)
         if hold:
             await asyncio.sleep(hold)
             await holds.resume(is_comparable=True)
-        has_warned = hold != 0 or "warning: without --hold" in outcome.stderr
-        restored = world.settings.get("resources")
-        if restored and restored != before.get("resources") and not has_warned:
-            world.report("unconfirmed-change/restore", "a restore changed declared resources without a warning")
 
     async def restore(self, source: str, node: str, hold: bool, hosts: Sequence[str]) -> Outcome:
         """Erase the state of these hosts, restore a backup on one of them, and let the others enrol."""
@@ -263,7 +258,7 @@ class Procedures(Area):
         await asyncio.gather(*map(world.area(Faults).turn_off, hosts))
         for each in hosts:
             self.erase_state(each, keep="sent-alerts")
-        options = "--yes --hold" if hold else "--yes"
+        options = "--yes" if hold else "--yes --no-hold"
         outcome = await world.covey(f"registry restore {source} --node {node}.yaml {options}", node)
         assert outcome.code == 0, outcome
         if outcome.data.get("hold"):
@@ -280,7 +275,7 @@ class Procedures(Area):
         if await self.prepare():
             with self.world.disturbed.during(NODES):
                 await asyncio.gather(*map(faults.turn_off, NODES))
-                await self.follow(f"registry force {node} --yes", on=node)
+                await self.follow(f"registry force {node} --yes --no-hold", on=node)
                 await self._resume_after_recovery(node, NODES)
 
     async def _resume_after_recovery(self, first: str, hosts: Sequence[str]) -> None:

@@ -6,7 +6,6 @@ import json
 import socket
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import click
@@ -93,29 +92,30 @@ def test_restore_requires_confirmation_and_creates_the_node(covey, backup_file, 
     assert (repeated.exit_code, "already contains a cluster" in repeated.stderr) == (5, True)
 
 
-@pytest.mark.parametrize(
-    ("options", "typed", "is_held"),
-    [(["--hold", "--yes"], None, True), (["--yes"], None, False), ([], "h", True), ([], "y", False)],
-)
-def test_the_hold_is_part_of_the_restored_data(
-    covey, node_file, tmp_path, monkeypatch, options, typed, is_held
-) -> None:
+HOLD_OPTIONS = [([], True), (["--hold"], True), (["--no-hold"], False)]
+
+
+@pytest.mark.parametrize(("options", "is_held"), HOLD_OPTIONS)
+def test_the_hold_is_part_of_the_restored_data(covey, node_file, tmp_path, monkeypatch, options, is_held) -> None:
     """The backup was itself taken during a hold, and is replaced while the prompt waits."""
-    file = write_backup(tmp_path, more={"/declared/disk": {}, "/hold": {"since": "2025-01-01T00:00:00.000Z"}})
-
-    def answer(*_: Any, **__: Any) -> str:
-        file.write_bytes(b"")
-        return typed
-
-    monkeypatch.setattr(click, "prompt", answer)
-    monkeypatch.setattr(recovery, "sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
+    earlier_hold = {"since": "2025-01-01T00:00:00.000Z"}
+    file = write_backup(tmp_path, more={"/hold": earlier_hold})
+    monkeypatch.setattr(recovery, "confirm", lambda *_: file.write_bytes(b""))
     result = covey("registry", "restore", str(file), "--node", str(node_file), *options)
     assert result.exit_code == 0, result.stderr
     assert "other nodes that stay defined: old2" in result.stdout
-    assert ("warning: without --hold, declared resources" in result.stderr) != is_held
+    assert ("jobs and new locks wait for `covey cluster resume`" in result.stderr) == is_held
     store = load_replica(tmp_path / "n" / CLUSTER, CLUSTER).store
-    assert (store.get("/hold") is not None) == is_held
-    assert ("--hold" in unpack_value(store.get("/history/head").value)["restore"]["command"]) == is_held
+    assert [unpack_value(item.value) != earlier_hold for _, item in store.ls("/hold")] == ([True] if is_held else [])
+    assert ("--no-hold" in unpack_value(store.get("/history/head").value)["restore"]["command"]) != is_held
+
+
+@pytest.mark.parametrize(("options", "is_held"), HOLD_OPTIONS)
+def test_the_hold_is_part_of_the_forced_data(covey, restored, options, is_held) -> None:
+    result = covey("registry", "force", str(restored), "--yes", "-o", "json", *options)
+    assert json.loads(result.stdout)["data"]["hold"] == is_held
+    assert ("jobs and new locks wait for `covey cluster resume`" in result.stderr) == is_held
+    assert (load_replica(restored / CLUSTER, CLUSTER).store.get("/hold") is not None) == is_held
 
 
 def test_restore_without_a_secret_names_the_servers_that_listen(covey, node_file, tmp_path) -> None:
@@ -218,7 +218,8 @@ def test_restore_rejects_unusable_input(covey, backup_file, node_file, tmp_path)
 @pytest.fixture
 def restored(covey, backup_file, node_file, tmp_path) -> Path:
     """Return the state directory of a node that is the only registry server."""
-    assert covey("registry", "restore", str(backup_file), "--node", str(node_file), "--yes").exit_code == 0
+    result = covey("registry", "restore", str(backup_file), "--node", str(node_file), "--no-hold", "--yes")
+    assert result.exit_code == 0
     return tmp_path / "n"
 
 

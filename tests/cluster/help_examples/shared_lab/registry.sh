@@ -36,6 +36,6 @@ covey registry undefine-server 3
 covey registry define-server n3 --wait
 
 # These two need the etcd engine, so here they are refused. test_cluster_etcd.py has the cases in which they succeed.
-exits 2 covey registry accept-rollback --hold
+exits 2 covey registry accept-rollback
 cp covey-lab/n1.{yaml,key} .
 exits 5 covey registry adopt prod --node n1.yaml --check

@@ -369,9 +369,10 @@ async def test_a_rollback_of_etcd_stops_the_registry_until_it_is_accepted(
         await wait_for_fault(nodes, "rolled_back")
         with pytest.raises(errors.NoQuorum, match="older snapshot"):
             await call("get", key="/app/a")
-        await call("accept_rollback", hold={"since": "2026-01-01T00:00:00.000Z"})
+        hold = {"since": "2026-01-01T00:00:00.000Z"} if running else None
+        await call("accept_rollback", hold=hold)
         await wait_writable(nodes)
-        assert (await call("get", key="/hold"))["value"] == {"since": "2026-01-01T00:00:00.000Z"}
+        assert [item["value"] for item in (await call("ls", prefix="/hold"))["items"]] == ([hold] if hold else [])
         assert not (await call("ls", prefix="/declared-removals"))["items"]
         assert (await call("get", key="/app/a"))["value"] == "old"
         assert (await call("put", key="/app/b", value=1))["revision"] > lost["revision"]
@@ -408,6 +409,7 @@ async def test_a_rollback_of_an_etcd_with_passwords_is_reported_without_a_restar
             await wait_for_fault(nodes, "rolled_back")
             await call("accept_rollback")
             await wait_writable(nodes)
+            assert (await call("ls", prefix="/hold"))["items"]
             assert (await call("get", key="/app/a"))["value"] == "old"
 
 

@@ -94,7 +94,7 @@ def surveyed(*directories: Path, selector: str | None = None) -> Iterator[force_
 
 def force(*directories: Path) -> tuple[int, int, int]:
     with surveyed(*directories) as survey:
-        return force_quorum.force_quorum(survey)
+        return force_quorum.force_quorum(survey, hold=None)
 
 
 def value(directory: Path, key: str) -> Any:
@@ -119,7 +119,7 @@ def test_the_replica_continues_in_a_new_generation(tmp_path: Path) -> None:
         data = survey.to_dict()
         assert (data["best"], data["servers"], data["missing"]) == (1, [1, 2, 3], [2, 3])
         assert data["copies"][0]["incarnation"] == [0, 4, 4]
-        after = force_quorum.force_quorum(survey)
+        after = force_quorum.force_quorum(survey, hold=None)
     copy = load_replica(first / CLUSTER, CLUSTER)
     gen, epoch, index = after
     assert copy.is_intact and copy.incarnation == after
@@ -162,7 +162,7 @@ def test_the_newest_intact_replica_is_chosen(tmp_path: Path) -> None:
         assert survey.missing_servers() == [3]
         assert [item["sound"] for item in survey.to_dict()["copies"]] == [True, True, False]
         assert str(third) in survey.to_dict()["copies"][2]["damaged"][0]["path"]
-        force_quorum.force_quorum(survey)
+        force_quorum.force_quorum(survey, hold=None)
     assert value(second, "/app/a") == "newest"
     assert (file_contents(first), file_contents(third)) == untouched
 
@@ -241,7 +241,7 @@ def test_a_write_error_leaves_the_old_replica(tmp_path: Path, monkeypatch: pytes
     with surveyed(first) as survey:
         monkeypatch.setattr("covey.components.registry.storage.layout.write_durably", refuse)
         with pytest.raises(CoveyError, match="No space left"):
-            force_quorum.force_quorum(survey)
+            force_quorum.force_quorum(survey, hold=None)
     monkeypatch.undo()
     assert {name: data for name, data in file_contents(first).items() if "registry.new" not in name} == before
     force(first)
