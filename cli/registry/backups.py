@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from ...config.utilities.display_units import format_duration, format_quantity
-from ...errors import Ambiguous, BackupDamaged, NoService, NotOnline
+from ...errors import Ambiguous, BackupDamaged, NoService, NotOnline, Refused
 from ..core.command_types import standalone_command
 from ..core.output import Block, Table, print_note, print_warning
 from ..core.session import Session, print_local_result, run_query
 
 if TYPE_CHECKING:
-    from ...components.management.backups.interface import BackupDirectory, BackupFile, NodeReport, ScheduleReport
+    from ...components.management.backups.interface import BackupDirectory, NodeReport, ScheduleReport
 
 
 @standalone_command("backups", examples=["covey registry backups", "covey registry backups /var/backups/covey"])
@@ -23,7 +24,7 @@ def backups(directory: Path | None) -> int:
     """List the scheduled backups.
 
     Shows each schedule of the cluster file's `backups` section, and the newest verified backup on each node that writes
-    it. With DIRECTORY, lists the files there from their headers, cluster by cluster and newest first; that needs no
+    it. With DIRECTORY, lists the backups there, manual ones too, cluster by cluster and newest first; that needs no
     running node.
     """
     if directory is None:
@@ -32,7 +33,6 @@ def backups(directory: Path | None) -> int:
     from ...components.management.backups.interface import BackupDirectory
 
     files, unreadable = list_directory(directory)
-    _warn_of_newer_unscheduled(directory, files[0] if files else None)
     return print_local_result(BackupDirectory(files, unreadable), _render_directory)
 
 
@@ -74,23 +74,12 @@ def _render_directory(data: BackupDirectory) -> list[Block]:
         [Path(file.file).name, file.cluster_name, file.revision, file.keys, format_quantity(file.bytes, "By")]
         for file in data.files
     ]
-    table = Table(("file", "cluster", "revision", "keys", "size"), rows, "there are no scheduled backups")
+    table = Table(("file", "cluster", "revision", "keys", "size"), rows, "there are no backups")
     return [table, *(f"damaged or unreadable: {path}" for path in data.unreadable)]
 
 
-def _warn_of_newer_unscheduled(directory: Path, scheduled: BackupFile | None) -> None:
-    from ...components.management.backups.files import find_newer_unscheduled
-
-    for path, header in find_newer_unscheduled(directory, scheduled).items():
-        reason = "newer, but not a scheduled backup" if scheduled else "not a scheduled backup"
-        print_warning(
-            f"skipping {path} ({header.cluster_name} at revision {header.revision}), which is {reason}; "
-            "to restore it, pass it instead of the directory"
-        )
-
-
 def read_newest(directory: Path) -> tuple[str, Any]:
-    """Return the path and content of the newest intact scheduled backup. Raises Ambiguous or BackupDamaged."""
+    """Return the path and content of the newest intact backup. Raises Ambiguous, BackupDamaged or Refused."""
     from ...components.management.backups.files import list_directory
     from ...components.registry.administration import read
 
@@ -105,6 +94,9 @@ def read_newest(directory: Path) -> tuple[str, Any]:
         message = f"{directory} has backups of {len(newest)} clusters; the newest of each is:{choices}"
         raise Ambiguous(message, "pass one of these files; a cluster that formed after the loss has the later one")
     for path in unreadable:
+        if Path(path).exists() and not os.access(path, os.R_OK):
+            hint = "let this user read it, or pass a file instead of the directory"
+            raise Refused(f"{path} may be the newest backup, but you have no permission to read it", hint)
         print_warning(f"skipping {path}, which is damaged or unreadable")
     for file in files:
         try:
@@ -112,8 +104,6 @@ def read_newest(directory: Path) -> tuple[str, Any]:
         except BackupDamaged as error:
             print_warning(f"{error.message}; skipping it")
         else:
-            _warn_of_newer_unscheduled(directory, file)
             print_note(f"using {file.file}")
             return file.file, backup
-    _warn_of_newer_unscheduled(directory, None)
-    raise BackupDamaged(f"{directory} has no intact scheduled backup", "pass a file, or look on another node")
+    raise BackupDamaged(f"{directory} has no intact backup", "pass a file, or look on another node")

@@ -51,7 +51,7 @@ class Series(NamedTuple):
 
     def list_files(self) -> list[BackupFile]:
         """Return the files whose name and header both belong to this series, newest first."""
-        described = (_describe(self.directory, match) for match in self._match_names(_FILE_NAME))
+        described = (_describe(self.directory / match.string) for match in self._match_names(_FILE_NAME))
         own = [file for file in described if file and file.cluster_id == self.cluster_id]
         return sorted(own, key=lambda file: file.sequence, reverse=True)
 
@@ -74,7 +74,7 @@ class Series(NamedTuple):
         except (CoveyError, OSError):
             path.unlink(missing_ok=True)
             raise
-        return _as_file(path, self.schedule, self.node, sequence, header, len(line) + len(record))
+        return _as_file(path, header, len(line) + len(record))
 
     def _match_names(self, pattern: re.Pattern[str]) -> Iterator[re.Match[str]]:
         own = (self.schedule, self.node, self.cluster_id[:CLUSTER_ID_CHARACTERS])
@@ -85,41 +85,20 @@ class Series(NamedTuple):
 
 
 def list_directory(directory: Path) -> tuple[list[BackupFile], list[str]]:
-    """Return the scheduled backups of all nodes and clusters, newest first, and the paths of unreadable ones.
+    """Return the backups of all nodes and clusters, scheduled or not, newest first, and the paths of unreadable ones.
 
     A cluster's files are in the order of its history, which does not depend on the clocks of the writers. Clusters
     share no history, so they are ordered by the time of their newest file.
     """
     try:
-        matches = [match for path in sorted(directory.iterdir()) if (match := _FILE_NAME.fullmatch(path.name))]
+        paths = [path for path in sorted(directory.iterdir()) if not _TEMPORARY_NAME.fullmatch(path.name)]
     except OSError as error:
         raise BackupDamaged(f"{directory} cannot be read: {error.strerror}", "check the path and your user") from None
-    described = {str(directory / match.string): _describe(directory, match) for match in matches}
+    described = {path: _describe(path) for path in paths}
     files = sorted(filter(None, described.values()), key=lambda file: (file.incarnation, file.taken_at), reverse=True)
     newest = {file.cluster_id: file.taken_at for file in reversed(files)}
     files.sort(key=lambda file: (newest[file.cluster_id], file.cluster_id), reverse=True)
-    return files, [path for path, file in described.items() if file is None]
-
-
-def find_newer_unscheduled(directory: Path, scheduled: BackupFile | None) -> dict[Path, administration.BackupHeader]:
-    """Return the backups that `list_directory` omits because of their names, if they are newer than `scheduled`."""
-    newer = {}
-    for path in sorted(directory.iterdir()):
-        if _FILE_NAME.fullmatch(path.name) or _TEMPORARY_NAME.fullmatch(path.name):
-            continue
-        with suppress(BackupDamaged, OSError):
-            if path.is_file():
-                with path.open("rb") as file:
-                    header = administration.read_header(file, str(path))
-                if scheduled is None or _is_newer(header, scheduled):
-                    newer[path] = header
-    return newer
-
-
-def _is_newer(header: administration.BackupHeader, other: BackupFile) -> bool:
-    if header.cluster_id == other.cluster_id:
-        return header.incarnation > other.incarnation
-    return header.taken_at > other.taken_at  # Clusters share no history.
+    return files, [str(path) for path, file in described.items() if file is None and path.suffix == ".backup"]
 
 
 def check_directory(directory: Path, state_dir: Path) -> None:
@@ -169,28 +148,28 @@ def _read_back(path: Path, line: bytes, record: bytes) -> None:
             raise BackupDamaged(f"{path} differed from what was written when it was read back")
 
 
-def _describe(directory: Path, match: re.Match[str]) -> BackupFile | None:
-    """Return None unless the name is that of a regular file with an intact header and the right size."""
-    path = directory / match.string
+def _describe(path: Path) -> BackupFile | None:
+    """Return None unless this is a regular file with an intact header and the right size.
+
+    covey writes no links, so only a name that is not a scheduled backup's may be one.
+    """
     with suppress(BackupDamaged, OSError):
-        if stat.S_ISREG((status := path.lstat()).st_mode):
+        status = path.lstat() if _FILE_NAME.fullmatch(path.name) else path.stat()
+        if stat.S_ISREG(status.st_mode):
             with path.open("rb") as file:
                 header = administration.read_header(file, str(path))
                 if file.tell() + header.size == status.st_size:
-                    return _as_file(
-                        path, match["schedule"], match["node"], int(match["sequence"]), header, status.st_size
-                    )
+                    return _as_file(path, header, status.st_size)
     return None
 
 
-def _as_file(
-    path: Path, schedule: str, node: str, sequence: int, header: administration.BackupHeader, size: int
-) -> BackupFile:
+def _as_file(path: Path, header: administration.BackupHeader, size: int) -> BackupFile:
+    match = _FILE_NAME.fullmatch(path.name)
     return BackupFile(
         file=str(path),
-        schedule=schedule,
-        node=node,
-        sequence=sequence,
+        schedule=match["schedule"] if match else "",
+        node=match["node"] if match else "",
+        sequence=int(match["sequence"]) if match else 0,
         cluster_id=header.cluster_id,
         cluster_name=header.cluster_name,
         taken_at=header.taken_at,

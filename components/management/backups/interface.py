@@ -17,7 +17,10 @@ class Schedule(msgspec.Struct, frozen=True):
 
 
 class BackupFile(Result, frozen=True):
-    """A file as its name and header describe it. `sequence` counts one node's backups, whatever its clock does."""
+    """A file as its name and header describe it. `sequence` counts one node's backups, whatever its clock does.
+
+    A manual backup has an empty `schedule` and `node`, and the `sequence` 0.
+    """
 
     file: str
     schedule: str

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import re
 from pathlib import Path
 
 import pytest
@@ -80,7 +79,7 @@ def test_a_failed_or_interrupted_write_leaves_nothing(tmp_path: Path, monkeypatc
 
 
 def test_a_restore_takes_the_newest_intact_backup_of_the_only_cluster(tmp_path: Path) -> None:
-    with pytest.raises(BackupDamaged, match="no intact scheduled backup"):
+    with pytest.raises(BackupDamaged, match="no intact backup"):
         read_newest(tmp_path)
     write(tmp_path, generation=1, year=2040)
     intact, corrupt = write(tmp_path, generation=2), write(tmp_path, generation=3)
@@ -91,16 +90,22 @@ def test_a_restore_takes_the_newest_intact_backup_of_the_only_cluster(tmp_path: 
         read_newest(tmp_path)
 
 
-def test_a_restore_names_the_newer_backups_that_it_skips(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_restore_takes_a_newer_manual_backup_or_refuses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(tmp_path, generation=1, year=2040).rename(tmp_path / "old.backup")
-    write(tmp_path, generation=3, year=2020).rename(tmp_path / "now.backup")
-    write(tmp_path, "another-cluster", year=2030).rename(tmp_path / "other")
     (tmp_path / "notes.txt").write_text("no backup")
     os.mkfifo(tmp_path / "pipe")
     scheduled = write(tmp_path, generation=2)
     assert read_newest(tmp_path)[0] == str(scheduled)
-    skipped = re.findall(r"skipping (\S+) .* newer", capsys.readouterr().err)
-    assert skipped == [str(tmp_path / "now.backup"), str(tmp_path / "other")]
+    manual = write(tmp_path, generation=3, year=2020).rename(tmp_path / "before-upgrade")
+    assert read_newest(tmp_path)[0] == str(manual)
+    with monkeypatch.context() as patch:  # Permissions do not stop root.
+        patch.setattr(os, "access", lambda *_: False)
+        (tmp_path / "roots.backup").touch(mode=0)
+        with pytest.raises(Refused, match=r"roots\.backup may be the newest"):
+            read_newest(tmp_path)
+    write(tmp_path, "another-cluster", year=2030).rename(tmp_path / "other")
+    with pytest.raises(Ambiguous, match="backups of 2 clusters"):
+        read_newest(tmp_path)
 
 
 def test_a_directory_lists_the_cluster_with_the_latest_backup_first(tmp_path: Path) -> None:
