@@ -98,6 +98,13 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "severity": "critical",
         "summary": "A backup schedule has no current backup.",
     },
+    "cluster-held": {
+        "class": "Finding",
+        "event": 'Code == "doctor.held"',
+        "for": 600.0,  # This leaves the operator time to review the plan.
+        "severity": "critical",
+        "summary": "Nobody has resumed the cluster after a restore or a recovery.",
+    },
     "queues-down": {
         "class": "Finding",
         "event": 'Code == "doctor.queues_down"',

@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 from covey.bus import wall_clock
+from covey.bus.rpc.client import connect
 from covey.bus.wall_clock import current_timestamp
 from covey.components.dcm.storage.store import write_document
+from covey.components.interfaces.hold import HOLD_KEY
 from covey.components.management.alerts.conditions.payloads import build_payload, webhook_body
 from covey.components.management.alerts.definitions import Condition, Record, Transition, Webhook
 from covey.errors import QuotaExceeded
@@ -138,6 +140,20 @@ def test_a_full_registry_is_reported(node: HostedNode, receiver: Receiver) -> No
     node.call("registry", "delete", key="/app/large")
     node.clock.advance("35s")
     assert states(receiver, "registry-nearly-full") == states(receiver, "registry-full") == ["fired", "rearmed"]
+
+
+def test_a_hold_that_nobody_ends_is_reported(node: HostedNode, receiver: Receiver) -> None:
+    async def hold() -> None:
+        async with connect(node.state, component=True) as bus:
+            await bus.call("registry", "put", key=HOLD_KEY, value={"since": current_timestamp()})
+
+    route_built_ins(node, receiver.url, conditions={"cluster-held": {"for": "10s"}})
+    node.run(hold())
+    node.clock.advance("65s")
+    assert states(receiver, "cluster-held") == ["fired"]
+    node.call("dcm", "cluster_resume")
+    node.clock.advance("35s")
+    assert states(receiver, "cluster-held") == ["fired", "rearmed"]
 
 
 def test_failing_and_overdue_backups_are_reported(node: HostedNode, receiver: Receiver, tmp_path: Path) -> None:
