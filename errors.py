@@ -398,7 +398,8 @@ class KeyNotFound(NotFound):
 
 
 class ReadOnly(RegistryError):
-    """The registry is not accepting writes. See `closed_because` in `covey registry status` for the reason."""
+    """The registry is not accepting writes. See `closed_because` in `covey registry status` for the reason. While the
+    cluster is held after a restore, only requests for a lock get this error."""
 
     code = "registry.read_only"
     exit_code = 6
@@ -519,7 +520,8 @@ class LockLost(LeaseLost):
 
 
 class LockBusy(Refused):
-    """Another process holds the lock, and the caller chose not to wait longer. `covey registry locks` lists holders."""
+    """Another process holds the lock, or the cluster is held after a restore, and the caller chose not to wait longer.
+    `covey registry locks` lists the holders."""
 
     code = "registry.lock_busy"
     is_transient = True

@@ -81,6 +81,8 @@ def command(
         return run_in_session(run_locked, endless=True)
     except LockBusy as busy:
         conflict = busy if no_wait else Timeout(f"gave up after {wait:g} s: {busy.message}", "the command was not run")
+        if "hold" in busy.details:  # This is no conflict, because no other process runs the command either.
+            conflict_exit_code = None
         if conflict_exit_code != 0:
             print_error(conflict, as_json=as_json)
         return conflict.exit_code if conflict_exit_code is None else conflict_exit_code

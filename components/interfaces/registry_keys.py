@@ -23,6 +23,8 @@ MAX_TTL_SECONDS = 365 * 86_400.0
 
 USER_PREFIX = "/app/"
 LOCKS_PREFIX = f"{USER_PREFIX}locks/"
+RESTART_LOCK = "covey.restart"
+"""Held while a node restarts or leaves, so that two concurrent operations do not each rely on the other's node."""
 NODES_PREFIX = "/nodes/"
 CONTENT_PREFIX = "/content/"
 """Declared contents. Only components write them, but they count against the quota like the users' keys."""

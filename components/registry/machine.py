@@ -44,6 +44,7 @@ from .raft.snapshot_jobs import SnapshotJobs
 from .raft.states import AWAITING_COMMIT, ESTABLISHED, PHASE_BY_STATE, STALE_HINT, State, Trigger
 from .requests import leases, queries, quota, status, validation
 from .requests.announcer import Announcer
+from .requests.held_locks import check_lock_request
 from .requests.leadership_transfer import PendingTransfers
 from .requests.lease_timers import LeaseTimers
 from .requests.pending_writes import (
@@ -619,6 +620,7 @@ class RegistryMachine:
         self._require_writable(request.id, request.system)
         if not self._is_known_request(request.id):  # A retry through another node may have another uid.
             leases.check_attachments(request, self.store.leases)
+            check_lock_request(request, self.store)
         self._propose_with_lease(body, max(lease for _, lease in (*body.then_leases, *body.otherwise_leases)), waiter)
 
     def _propose_with_lease(

@@ -216,8 +216,8 @@ FINDINGS: dict[str, str] = {
     "doctor.version": "Two nodes run different covey versions. This is intended only during a rolling upgrade.",
     "doctor.drift": "A node differs from the others, from its own file or from the cluster's settings, or that could "
     "not be checked. See `covey cluster drift`.",
-    "doctor.held": "The cluster was restored with `--hold`, so it changes no declared resource and starts no failover "
-    "service. Check `covey cluster resume --plan`, and then run `covey cluster resume`.",
+    "doctor.held": "The registry was restored or recovered, so declared resources, failover services, jobs and new "
+    "locks wait. Check `covey cluster resume --plan`, and then run `covey cluster resume`.",
     "doctor.clock": "The clocks of two hosts differ. Delayed jobs, schedules, backups, silences and join tokens depend "
     "on them, and covey can outvote only a clock that is over a minute from most others. Synchronize all hosts with "
     "the same time server.",

@@ -64,6 +64,8 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(nodes: Call
     assert formed(first, "n1 n2", "n1 n2")["id"] == original
     cluster.wait_ready()
     assert second.call("registry", "get", key="/app/kept")["value"] == 42
+    cron_job = second.covey("lock", "cron", "--no-wait", "--conflict-exit-code", "0", "true")
+    assert cron_job.code == 5 and "held after a restore" in cron_job.err
     resumed = first.covey("cluster", "resume", "--yes")
     assert resumed.code == 0, resumed.err
     backed_up(first, first.call("registry", "status")["incarnation"][0], copies=2)

@@ -10,7 +10,8 @@ from dataclasses import asdict
 from math import inf
 from typing import Any
 
-from ....errors import Compacted, CoveyError, LockBusy, TooLarge
+from ....errors import Compacted, CoveyError, LockBusy, ReadOnly, TooLarge
+from ...interfaces.hold import HELD
 from ...interfaces.registry import ListResult, WatchResult
 from ...interfaces.registry_keys import pack_value
 from .lease_machine import Call, Enqueue, Grant, LeaseMachine, ListQueue, Outcome, Renew, WatchKeys
@@ -20,7 +21,7 @@ from .queue import MAX_LOCK_VALUE_BYTES, LockHolder, contenders, holders, lock_p
 class LockMachine(LeaseMachine):
     """A lease that counts as held only while its key is first in the lock's queue.
 
-    `contender` is stored in the key. After `wait_until`, finding another holder ends the attempt.
+    `contender` is stored in the key. After `wait_until`, finding another holder or a held cluster ends the attempt.
     """
 
     def __init__(
@@ -37,6 +38,7 @@ class LockMachine(LeaseMachine):
         self.token = 0  # The revision of this contender's key, once it has been seen in the queue.
         self.holder: LockHolder | None = None  # The holder as last seen, if it is another contender.
         self._written = False
+        self._is_cluster_held = False  # Whether the last response refused this contender's key for that reason.
         self._predecessor_key = ""
         self._watch_from = 0  # While this is 0, the queue must be listed.
         self._pending: Call | None = None
@@ -49,16 +51,20 @@ class LockMachine(LeaseMachine):
 
     def _subclass_deadline(self) -> float:
         request = self._retry_at if self.lease and self._pending is None else inf
-        return min(request, self.wait_until if self._is_behind() else inf)
+        return min(request, self.wait_until if self._must_wait() else inf)
 
-    def _is_behind(self) -> bool:
-        """Whether the last listing, which is still current, showed another holder."""
-        return self.holder is not None and self._watch_from != 0
+    def _must_wait(self) -> bool:
+        """Whether the cluster is held, or the last listing, which is still current, showed another holder."""
+        return self._is_cluster_held or (self.holder is not None and self._watch_from != 0)
 
     def _is_ready(self, now: float) -> bool:
         return self.token != 0 and not self._predecessor_key and super()._is_ready(now)
 
     def _acquire_error(self) -> CoveyError:
+        if self._is_cluster_held:
+            return LockBusy(
+                f"lock {self.name!r} was not acquired: {HELD}", "see `covey cluster resume --plan`", hold=True
+            )
         if (holder := self.holder) is None:
             return super()._acquire_error()
         return LockBusy(
@@ -68,7 +74,7 @@ class LockMachine(LeaseMachine):
         )
 
     def _send_requests(self, now: float) -> None:
-        if self._is_behind() and now >= self.wait_until:
+        if self._must_wait() and now >= self.wait_until:
             self.end(self._acquire_error())
             return
         super()._send_requests(now)
@@ -92,6 +98,7 @@ class LockMachine(LeaseMachine):
         if call is not self._pending:
             return
         self._pending = None
+        self._is_cluster_held = isinstance(result, ReadOnly) and "hold" in result.details
         if isinstance(result, Compacted):
             self._watch_from = 0
         elif isinstance(result, CoveyError):

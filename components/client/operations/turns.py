@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from ....bus.rpc.client import Client
+from ...interfaces.registry_keys import RESTART_LOCK
 from ..locks.client import Lock, Renewal, describe_contender
 from ..locks.lock_machine import LockMachine
 
-LOCK_NAME = "covey.restart"
-"""Held while a node restarts or leaves, so that two concurrent operations do not each rely on the other's node."""
+LOCK_NAME = RESTART_LOCK
 
 
 def create_turn_lock(bus: Client, ttl: float, node_name: str) -> Lock:

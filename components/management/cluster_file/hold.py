@@ -1,4 +1,4 @@
-"""Reports and ends the hold: the state after a restore in which no declared resource or service is changed."""
+"""Reports and ends the hold: the state after a restore or a recovery in which the cluster does not act."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from ...dcm.node_transactions import Transaction
 from ...interfaces.cluster_file import NodeChange
 from ...interfaces.dcm import call_dcm
 from ...interfaces.failover import SERVICES, query_failover
-from ...interfaces.hold import HOLD_KEY, Hold, Resumed, ServiceStep
+from ...interfaces.hold import HOLD_KEY, WAITING, Hold, Resumed, ServiceStep
 from ...interfaces.resources import call_resources
 from ...interfaces.rollouts import FAILED_STATES
 from ...sections.versions import HEAD_KEY
@@ -43,10 +43,7 @@ async def describe_hold(bus: Client) -> str:
     hold = await read_hold(bus)
     if hold is None:
         return ""
-    return (
-        f"the cluster has been held since a restore at {hold.since}: "
-        "it changes no declared resource, and starts no service"
-    )
+    return f"the cluster has been held since a restore at {hold.since}: {WAITING}"
 
 
 class HoldHandlers:
@@ -155,6 +152,7 @@ class HoldHandlers:
             return []
         return [
             f"not online, and so not in the plan: {absent}. Such a node applies the declarations when it joins. "
-            "It may still run a failover service that was paused or had a longer lease there after the backup. "
+            "It may still run a failover service that was paused or had a longer lease there after the backup, "
+            "or a program that got a lock after the backup, until the lock's ttl is over. "
             "If the node was undefined after the backup, run `covey node undefine` again"
         ]

@@ -10,6 +10,7 @@ import msgspec
 from ...interfaces.failover import RESTORED_KEY, SERVICES
 from ...interfaces.hold import HOLD_KEY, RESET_KEYS, Hold
 from ...interfaces.registry import Operation
+from ..requests.held_locks import dismiss_waiters
 from ..state.store import Store
 
 
@@ -27,4 +28,4 @@ def plan_safeguards(hold: Hold | None, *, has_services: bool) -> list[Operation]
 
 def safeguard_store(store: Store, hold: Hold | None) -> list[Operation]:
     """Return the safeguards for the data in `store`."""
-    return plan_safeguards(hold, has_services=any(store.ls(SERVICES)))
+    return [*plan_safeguards(hold, has_services=any(store.ls(SERVICES))), *dismiss_waiters(store)]

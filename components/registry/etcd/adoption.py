@@ -12,6 +12,7 @@ from ..settings import Settings
 from ..state.store import Store
 from . import layout
 from .connection import Connection
+from .large_writes import nest_operations
 from .layout import Header, StoredCluster, StoredServer
 from .mirror import Mirror
 from .options import Options
@@ -91,7 +92,7 @@ async def adopt(options: Options, old: Mirror, new: Store) -> None:
             ),
             *generation_operations(etcd, header, new.index),
         ]
-        response = await etcd.txn([etcd.unchanged_since(revision)], then, [etcd.get(layout.CLUSTER)])
+        response = await etcd.txn([etcd.unchanged_since(revision)], nest_operations(then), [etcd.get(layout.CLUSTER)])
         stored = etcd.rows_of(response.responses).get(layout.CLUSTER)
     # The header is equal if an earlier attempt of this transaction succeeded.
     if not response.succeeded and (stored is None or stored.value != layout.encode(header)):

@@ -14,6 +14,7 @@ from ...interfaces.registry import AppendResult, WriteResult
 from .. import messages
 from ..messages import RegistryRequest
 from ..requests import leases, validation
+from ..requests.held_locks import check_lock_request
 from ..state.entries import Transaction
 from . import large_writes, layout
 from .connection import EtcdLeaseNotFound
@@ -98,6 +99,7 @@ class Primary:
         if request.id not in mirror.outcomes:
             if isinstance(request, messages.LeasedTransact):
                 leases.check_attachments(request, mirror.leases)
+                check_lock_request(request, mirror)
             try:
                 then, otherwise = self._to_etcd_operations(request, body)
             except LeaseNotFound:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import itertools
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
@@ -11,11 +12,15 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import covey
 import pytest
 from covey import errors
 from covey.bus.rpc.client import connect
 from covey.bus.server.grants import Grant
+from covey.components.interfaces.hold import HOLD_KEY
+from covey.components.interfaces.resources import ACTOR_LOCKS
 from covey.components.registry import administration
+from covey.components.registry.runtime import forwarding
 from support.bus.other_users import AS_USER, UID, other_users
 from support.registry.etcd import Etcd, needs_etcd, running_etcd
 from support.registry.real_nodes import Servers, three_nodes
@@ -279,14 +284,51 @@ async def test_data_survives_a_change_of_primary_and_of_membership(registry: Reg
 
 
 @on_both_engines(1)
+async def test_a_program_gets_no_new_lock_during_a_hold(registry: Registry) -> None:
+    """A holder keeps its lock, covey's own locks are exempt, and a waiter goes on after the hold."""
+    node = registry.servers[2]
+    async with (
+        covey.connect(node.directory) as bus,
+        connect(node.directory, component=True) as component,
+        bus.lock("kept") as kept,
+    ):
+        await component.call("registry", "put", key=HOLD_KEY, value={"since": "2026-01-01T00:00:00.000Z"})
+        waiter = bus.lock("new")
+        acquiring = asyncio.create_task(waiter.acquire())
+        with patch.object(forwarding, "OPENING_GRACE_SECONDS", 0.0):
+            for wait in (False, 0.05):
+                with pytest.raises(errors.LockBusy, match="held after a restore"):
+                    await bus.lock("new", wait=wait).acquire()
+            lease = (await registry.lease_grant(ttl=600))["lease"]
+            with pytest.raises(errors.ReadOnly, match="held after a restore"):  # A client of 0.9.0 retries this.
+                await registry.txn(then=[put(f"/app/locks/new/{lease}", {}, lease=lease)])
+        await registry.put(key="/app/leased", value=1, lease=lease)
+        for name in ("covey.restart", "failover.web", f"{ACTOR_LOCKS}dns"):
+            await registry.put(key=covey.lock_prefix(name) + lease, value={}, lease=lease)
+        async with bus.lock("kept", lease=kept.lease.id, wait=False) as adopted:
+            assert adopted.token == kept.token and not acquiring.done()
+            await component.call("registry", "delete", key=HOLD_KEY)
+            await acquiring
+            assert waiter.held and kept.held
+            await kept.abandon()
+
+
+@on_both_engines(1)
 async def test_a_backup_holds_the_keys_and_leases(registry: Registry) -> None:
+    """A recovery from it then dismisses those who wait for a program's lock, since they could get it in the hold."""
     written = await registry.put(key="/app/a", value=[1], ttl=600)
+    waiter, holder = [(await registry.lease_grant(ttl=600))["lease"] for _ in range(2)]
+    for lease, name in itertools.product((holder, waiter), ("db", "failover.web")):
+        await registry.put(key=covey.lock_prefix(name) + lease, value={}, lease=lease)
+    waiter_key = covey.lock_prefix("db") + waiter
     begun = await registry.backup()
     record = await registry.on(begun["node"]).backup_part(token=begun["token"], part=0)
     administration.write(registry.directory / "backup", record, "now")
     result = administration.read(registry.directory / "backup")
     assert result.header.cluster_name == "blue" and result.store.mod_revision("/app/a") == written["revision"]
     assert result.store.leases.keys_of(written["lease"]) == ["/app/a"]
+    writes = administration.safeguard_store(result.store, hold=None)
+    assert [(write.op, write.key) for write in writes if write.key.startswith("/app/")] == [("delete", waiter_key)]
 
 
 @pytest.fixture(params=ENGINES)
