@@ -29,7 +29,7 @@ MAX_BATCH_ITEMS = 100
 MAX_BATCH_BYTES = 64 * 1024
 """Size at which a batch is full. Larger items are sent alone."""
 
-MAX_BODY_BYTES = 16 * 1024 * 1024
+MAX_BODY_BYTES = models.MAX_ENCODED_BYTES
 """Bytes, after decompression. Registry values hold at most 1 MiB; lists of many resources are the largest bodies."""
 
 SHORTENED_ERROR_CHARACTERS = 1000
@@ -325,7 +325,7 @@ def _sendable_values(values: object) -> dict[str, Any]:
     for key, value in values.items():
         try:
             sendable[_printable(key)] = scrub_data(_any_decoder.decode(encode(value)))
-        except (*DECODE_ERRORS, OverflowError):
+        except (*DECODE_ERRORS, OverflowError, TooLarge):
             sendable[_printable(key)] = _printable(value)
     return sendable
 

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, TypeVar, get_origin
 
 import msgspec
 
-from ..errors import Malformed, UsageError
-from . import pydantic_types, secret_values
+from ..errors import Malformed, TooLarge, UsageError
+from . import pydantic_types, secret_values, unset_fields
 from .annotations import unresolved_error
 from .pydantic_aliases import refusing_lost_fields
 from .pydantic_types import StandIn, is_model, is_pydantics, run_validator
@@ -27,6 +27,11 @@ T = TypeVar("T")
 
 NUMPY_KINDS = "biufSUO"
 """The kinds of numpy data that have an exact plain form: booleans, integers, floats, bytes, strings and objects."""
+
+MAX_ENCODED_BYTES = 16 * 1024 * 1024
+"""The size of the largest value that a message can hold."""
+
+ENCODED_FLOAT_BYTES = 9
 
 
 def _copy_time(cls: type[date | time], value: date | time) -> object:
@@ -93,7 +98,7 @@ def encode(value: Any, sends_secrets: bool = False) -> Any:
     if (convert_to_plain := _find_encoder(value)) is not None:
         return convert_to_plain(value)
     if is_model(type(value)):
-        fields = value.model_dump(by_alias=True, round_trip=True)
+        fields = unset_fields.mark(value, value.model_dump(by_alias=True, round_trip=True))
         return msgspec.Raw(msgspec.msgpack.encode(fields, enc_hook=partial(_encode_field, sends_secrets)))
     if is_pydantics(type(value)):
         return _encode_field(sends_secrets, value)
@@ -109,8 +114,17 @@ def _find_encoder(value: Any) -> Callable[[Any], object] | None:
         return os.fspath
     # A long double has no plain form, so `tolist` would return it again.
     if _is_numpy(type(value)) and value.dtype.kind in NUMPY_KINDS and value.dtype.char != "g":
-        return type(value).tolist  # type: ignore[no-any-return]
+        return _list_array
     return next((_PLAIN_COPIES[cls] for cls in type(value).__mro__ if cls in _PLAIN_COPIES), None)
+
+
+def _list_array(array: Any) -> object:
+    """Return the plain form of a numpy value; raises TooLarge before it spends seconds on one that cannot fit."""
+    min_bytes = array.size * (ENCODED_FLOAT_BYTES if array.dtype.kind == "f" else 1)
+    if min_bytes > MAX_ENCODED_BYTES:
+        message = f"an array of at least {min_bytes} bytes, at most {MAX_ENCODED_BYTES} are allowed"
+        raise TooLarge(message, "send it in parts")
+    return array.tolist()
 
 
 def _is_numpy(annotation: object) -> bool:
@@ -120,6 +134,8 @@ def _is_numpy(annotation: object) -> bool:
 
 def _encode_field(sends_secrets: bool, value: Any) -> Any:
     """Convert a value of pydantic's or a model's field that msgpack has no type for, such as a path or a URL."""
+    if type(value) is unset_fields.MarkedKey:
+        return value.encoded
     from pydantic import TypeAdapter
 
     if (convert_to_plain := _find_encoder(value)) is not None:
@@ -149,6 +165,9 @@ def decode(annotation: Any, value: Any) -> Any:
         return sys.modules["numpy"].array(value)
     if is_model(annotation):  # It is not strict, because tuples, enums and the like arrive as plain data.
         return run_validator(annotation.__name__, partial(_validate_model, annotation), value)
+    if isinstance(cls, type) and not issubclass(type(value), cls):
+        validate = pydantic_types.find_validator(annotation, decode)
+        return validate(value) if validate else value
     return value  # msgspec checks the type.
 
 

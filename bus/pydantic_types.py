@@ -1,8 +1,8 @@
 """Lets pydantic validate the parts of an annotation that are pydantic's, while msgspec decodes the rest.
 
-msgspec ignores pydantic's constraints, but it passes any class that it does not know to its `dec_hook`. So `adapt`
-replaces each such part by a `StandIn`, which is such a class. An annotation without such parts stays as it is, and so
-does a model, for which msgspec calls the hook anyway.
+msgspec ignores pydantic's constraints and refuses many unions, but it passes any class that it does not know to its
+`dec_hook`. So `adapt` replaces each such part by a `StandIn`, which is such a class. An annotation without such parts
+stays as it is, and so does a model, for which msgspec calls the hook anyway.
 """
 
 from __future__ import annotations
@@ -12,11 +12,13 @@ import inspect
 import logging
 import sys
 from collections.abc import Callable, Iterator
+from enum import EnumType
 from functools import cache, lru_cache, partial
 from types import NoneType, UnionType
 from typing import (
     Annotated,
     Any,
+    Literal,
     NamedTuple,
     NotRequired,
     Required,
@@ -109,8 +111,6 @@ def read_default(annotation: Any, default: Any) -> tuple[Any, Any]:
 
 def adapt(annotation: Any, hook: DecodeHook) -> Any:
     """Return the annotation for a msgspec decoder whose `hook` validates stand-ins; raises UsageError."""
-    if "pydantic" not in sys.modules and "annotated_types" not in sys.modules:
-        return annotation
     try:
         hash(annotation)
     except TypeError:
@@ -120,13 +120,16 @@ def adapt(annotation: Any, hook: DecodeHook) -> Any:
 
 @lru_cache(MAX_CACHED_ANNOTATIONS)
 def _adapt(annotation: Any, hook: DecodeHook) -> Any:
+    is_pydantic_loaded = "pydantic" in sys.modules or "annotated_types" in sys.modules
+    if not (is_pydantic_loaded or _is_refused_by_msgspec(annotation)):
+        return annotation
     if not any(map(_needs_pydantic, _list_parts(annotation))):
         return annotation
     if _needs_pydantic(annotation) or len(_union_members(annotation)) > 1:  # msgspec has no unions of stand-ins.
         return _make_validating_stand_in(annotation, hook)
     if (target := _alias_target(annotation)) is not None:
         return adapt(target, hook)
-    if fields := _read_fields(annotation):
+    if fields := read_fields(annotation):
         return _make_record_stand_in(annotation, fields, hook)
     return _map_arguments(annotation, partial(adapt, hook=hook))
 
@@ -139,8 +142,20 @@ def _needs_pydantic(part: Any) -> bool:
     if get_origin(part) is Annotated:
         return any(map(is_pydantics, part.__metadata__))
     if len(members := _union_members(part)) > 1:
-        return any(map(is_model, members))
+        return any(map(is_model, members)) or _is_refused_by_msgspec(part)
+    if get_origin(part) is Literal or isinstance(part, EnumType):  # msgspec allows only integers and strings in them.
+        return _is_refused_by_msgspec(part)
     return is_pydantics(get_origin(part) or part) and not is_model(part)
+
+
+def _is_refused_by_msgspec(annotation: Any) -> bool:
+    try:
+        msgspec.msgpack.Decoder(annotation)
+    except TypeError:
+        return True
+    except NameError:  # The caller reports this when it makes its own decoder.
+        pass
+    return False
 
 
 def _union_members(annotation: Any) -> list[Any]:
@@ -155,19 +170,39 @@ def _list_parts(annotation: Any) -> list[Any]:
     for part in parts:  # The list grows meanwhile.
         nested = list(get_args(part))
         if not is_pydantics(get_origin(part) or part):
-            nested += [_alias_target(part), *(field.annotation for field in _read_fields(part))]
+            nested += [_alias_target(part), *(field.annotation for field in read_fields(part))]
         parts += [each for each in nested if each not in parts]
     return parts
 
 
 def has_secrets(annotation: Any) -> bool:
-    """Whether an annotation has one of pydantic's secret types anywhere, also in a model or a stand-in."""
+    """Whether an annotation has one of pydantic's secret types anywhere."""
+    return any(hasattr(part, "get_secret_value") for part in _list_all_parts(annotation))
+
+
+def has_models(annotation: Any) -> bool:
+    """Whether an annotation has a pydantic model anywhere."""
+    if "pydantic" not in sys.modules:
+        return False
+    try:
+        return _has_models(annotation)
+    except TypeError:  # It is not hashable.
+        return _has_models.__wrapped__(annotation)
+
+
+@lru_cache(MAX_CACHED_ANNOTATIONS)
+def _has_models(annotation: Any) -> bool:
+    return any(map(is_model, _list_all_parts(annotation)))
+
+
+def _list_all_parts(annotation: Any) -> list[Any]:
+    """Like `_list_parts`, but also look into models and stand-ins."""
     parts = [annotation]
     for part in parts:  # The list grows meanwhile.
         nested = _list_parts(part.original if isinstance(part, StandIn) else part)
         nested += [field.annotation for field in getattr(part, "__pydantic_fields__", {}).values()]
         parts += [each for each in nested if each not in parts]
-    return any(hasattr(part, "get_secret_value") for part in parts)
+    return parts
 
 
 def _alias_target(annotation: Any) -> Any:
@@ -196,7 +231,7 @@ def _map_arguments(annotation: Any, function: Callable[[Any], Any]) -> Any:
     return (Union if origin is UnionType else origin)[arguments if len(arguments) > 1 else arguments[0]]
 
 
-def _read_fields(annotation: Any) -> list[_Field]:
+def read_fields(annotation: Any) -> list[_Field]:
     """Return the fields of a record. Any other annotation has none."""
     cls = get_origin(annotation) or annotation
     try:
@@ -258,6 +293,13 @@ def _make_record_stand_in(annotation: Any, fields: list[_Field], hook: DecodeHoo
     return StandIn(cls.__name__, (), {"original": annotation, "validate": build, "json_schema": None})
 
 
+@lru_cache(MAX_CACHED_ANNOTATIONS)
+def find_validator(annotation: Any, hook: DecodeHook) -> Callable[[Any], Any] | None:
+    """Return pydantic's validator for a class that msgspec does not know, such as `IPv4Address`, if it has one."""
+    is_unknown = _is_unknown_to_pydantic(get_origin(annotation) or annotation)
+    return None if is_unknown else _make_validating_stand_in(annotation, hook).validate
+
+
 def _make_validating_stand_in(annotation: Any, hook: DecodeHook) -> StandIn:
     from pydantic import PydanticUserError, TypeAdapter
 
@@ -290,7 +332,7 @@ def _adapt_for_pydantic(annotation: Any, hook: DecodeHook) -> Any:
             return Annotated[leave_to_msgspec(Annotated[annotation.__origin__, *limits]), *annotation.__metadata__]
     elif is_pydantics(cls := get_origin(annotation) or annotation):
         return annotation
-    elif _read_fields(annotation) or _is_unknown_to_pydantic(cls):
+    elif read_fields(annotation) or _is_unknown_to_pydantic(cls):
         return leave_to_msgspec(annotation)
     return _map_arguments(annotation, partial(_adapt_for_pydantic, hook=hook))
 

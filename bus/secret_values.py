@@ -2,7 +2,7 @@
 
 A secret is sent as a MessagePack string or binary value with a 32-bit length, although a shorter form would do. Every
 decoder reads that as the plain value, and no encoder writes it by itself. Decoding loses the mark, so a job, which its
-queue encodes anew, has the header `SECRET_HEADER` instead.
+queue decodes, has the header `SECRET_HEADER` instead.
 """
 
 from __future__ import annotations

@@ -9,10 +9,10 @@ from typing import Any
 
 import msgspec
 
-from ...bus import models
+from ...bus import models, unset_fields
 from ...bus.annotations import evaluate_annotation, explaining_unresolved
 from ...bus.codec import DECODE_ERRORS, encode_item
-from ...bus.pydantic_types import read_default
+from ...bus.pydantic_types import has_models, read_default
 from ...bus.rpc.services.service import annotated_function, unbound_parameters
 from ...errors import BadArguments
 
@@ -46,6 +46,7 @@ class BodyDecoder:
     def __init__(self, annotation: Any) -> None:
         with explaining_unresolved("a job's body"):
             self._decoder = msgspec.msgpack.Decoder(models.adapt(annotation), dec_hook=models.decode)
+        self._has_models = has_models(annotation)
 
     def decode(self, encoded_body: bytes, subject: str) -> Any:
         """Return the body; raises BadArguments, which names the `subject` that it was meant for."""
@@ -53,6 +54,8 @@ class BodyDecoder:
             decoded = self._decoder.decode(encoded_body)
         except DECODE_ERRORS as error:
             raise BadArguments(f"invalid body for {subject}: {error}") from None
+        if self._has_models:
+            unset_fields.restore(decoded, encoded_body)
         if self._decoder.type is not Any:
             _store_defaults(decoded, set())
         return decoded

@@ -53,6 +53,8 @@ TimeoutSeconds = Annotated[float, Meta(gt=0, le=MAX_SECONDS)]
 State = Literal["ready", "delayed", "running", "failed", "done"]
 STATES: tuple[State, ...] = ("ready", "delayed", "running", "failed", "done")
 
+NO_BODY = msgspec.Raw(msgspec.msgpack.encode(None))
+
 
 class NewJob(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The arguments of `put`. The caller chooses the id, at random if need be, so that it can repeat the call.
@@ -62,7 +64,7 @@ class NewJob(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     queue: QueueName
     id: Identifier
-    body: Any = None
+    body: msgspec.Raw = NO_BODY
     job_headers: dict[str, str] = {}
     delay: Seconds = 0.0
     attempts: Maybe[Attempts] = msgspec.UNSET
@@ -91,7 +93,7 @@ class NewEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     topic: Topic
     id: Identifier
-    body: Any = None
+    body: msgspec.Raw = NO_BODY
     job_headers: dict[str, str] = {}
 
 
@@ -115,6 +117,7 @@ class Assignment(Claim, frozen=True):
     """A job for a worker to start now. `attempt` counts from 1 up to `attempts`. Only an event has a `topic`.
 
     `has_lost_worker` is set if a worker fell silent while it had the job, which may have used no attempt.
+    `encoded_body` is set if the producer's encoding has marks, which `body` has lost.
     """
 
     body: Any
@@ -124,6 +127,7 @@ class Assignment(Claim, frozen=True):
     timeout: float | None
     topic: Maybe[str] = msgspec.UNSET
     has_lost_worker: Maybe[bool] = msgspec.UNSET
+    encoded_body: Maybe[bytes] = msgspec.UNSET
 
 
 class JobError(Result, frozen=True):
@@ -254,7 +258,7 @@ class QueueMethods(Protocol):
         *,
         queue: str,
         id: str,
-        body: Any = ...,
+        body: msgspec.Raw = ...,
         job_headers: dict[str, str] = ...,
         delay: float = ...,
         attempts: Maybe[int] = ...,
@@ -274,7 +278,9 @@ class QueueMethods(Protocol):
     async def unsubscribe(self, *, queue: str, topic: str | None = ...) -> list[str]:
         """End one subscription of the queue, or else all, and return those that it had. Its jobs stay."""
 
-    async def publish(self, *, topic: str, id: str, body: Any = ..., job_headers: dict[str, str] = ...) -> Published:
+    async def publish(
+        self, *, topic: str, id: str, body: msgspec.Raw = ..., job_headers: dict[str, str] = ...
+    ) -> Published:
         """Add an event as a job to each subscribed queue that lacks it. If one is full, none gets it: QueueFull.
 
         Afterwards, the caller should also send it as a plain event, with the header `DURABLE_HEADER`.

@@ -13,6 +13,7 @@ from ....errors import ConnectionLost, CoveyError, Malformed, Overloaded
 from ... import codec
 from ...messages import Envelope
 from ..timing.deadlines import Deadlines
+from .kept_replies import KeptReply, current_keeper
 
 _item_decoder = msgspec.msgpack.Decoder()
 _batch_decoder = msgspec.msgpack.Decoder(list[Any])
@@ -28,6 +29,7 @@ class PendingCalls:
         self._loop = asyncio.get_running_loop()
         self._on_undecodable = on_undecodable
         self._futures: dict[int, asyncio.Future[Any]] = {}
+        self._keepers: dict[int, KeptReply] = {}
         # A random start keeps a restarted client from accepting responses to its predecessor's calls.
         self._last_id = random.randrange(1 << 31)
         self._deadlines = Deadlines(self._loop, self._futures, self._on_expired)
@@ -46,6 +48,9 @@ class PendingCalls:
         """Return the future of a response. Call this after sending the request, and before the loop runs again."""
         future = self._futures[call_id] = self._loop.create_future()
         self._deadlines.add(call_id, timeout)
+        if keeper := current_keeper.get():
+            self._keepers[call_id] = keeper
+            future.add_done_callback(lambda _: self._keepers.pop(call_id))
         return future
 
     def drop(self, call_id: int) -> None:
@@ -70,6 +75,10 @@ class PendingCalls:
         except Malformed as error:
             self.fail(ids, error)
             return
+        if self._keepers:
+            for call_id, result, item in zip(ids, results, codec.split_items(data, len(ids)), strict=True):
+                if keeper := self._keepers.get(call_id):
+                    keeper.offer(result, item)
         pop = self._futures.pop
         for call_id, result in zip(ids, results, strict=True):
             future = pop(call_id, None)

@@ -13,7 +13,9 @@ import msgspec
 
 from ....errors import Cancelled, ConnectionLost, CoveyError, NoVerb, Timeout, Unreachable, UsageError, not_run
 from ... import models
+from ...pydantic_types import has_models
 from ...streams import CLOSE, PULL, RENEW, SILENCE_SECONDS, START_SUFFIX, Started
+from ..calls.kept_replies import KeptReply
 from ..header_context import housekeeping
 from ..services.execution import remaining_seconds, wait_within_deadline
 
@@ -176,10 +178,13 @@ class Stream(BaseStream[T]):
     async def _pull(self, call: Callable[..., Awaitable[Any]]) -> None:
         position = 0
         while True:
-            result = await call(PULL, position=position, timeout=PULL_TIMEOUT_SECONDS)
+            with KeptReply() as reply:
+                result = await call(PULL, position=position, timeout=PULL_TIMEOUT_SECONDS)
             batch = models.convert(result, _Batch, f"a batch of the stream '{self._source.topic}'")
             position += len(batch.items)
             self._accept(batch.items)
+            if has_models(self.item_type):
+                reply.restore({"items": self._next_batch}, result)
             if batch.end:
                 return
             if batch.items:

@@ -11,8 +11,8 @@ from functools import cache, partial
 from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, cast, get_args, get_origin
 
 from ....config.fields.quantity_text import DurationLike
-from ... import models
 from ...annotations import evaluate_annotation, read_parameters
+from ..calls.kept_replies import convert_result
 from ..calls.large_results import fetch_complete
 from ..streams.reader import BaseStream
 
@@ -148,10 +148,11 @@ class _Stub:
             response = call(method.verb, **arguments)
         else:
             response = call(method.verb, arguments)
-        result = await fetch_complete(response, call)
+        complete = fetch_complete(response, call)
         if method.result is type(None):
+            await complete
             return None  # Another release may return a result, which must not count as malformed.
-        return models.convert(result, method.result, f"the result of '{self._service}.{method.verb}'")
+        return await convert_result(complete, method.result, f"the result of '{self._service}.{method.verb}'")
 
 
 class _Pingable(Protocol):

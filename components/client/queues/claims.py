@@ -87,7 +87,7 @@ class Claims:
             if assignment.timeout is not None:
                 self._loop.call_later(assignment.timeout, self._time_out_parked, claim, job, assignment.timeout)
             return
-        attempt = self.states[claim] = Attempt(self._handler, job, assignment.body)
+        attempt = self.states[claim] = Attempt(self._handler, job, assignment)
         self.busy_slots[job.id] = []
         attempt.task.add_done_callback(partial(self._on_handler_ended, claim, attempt))
         if assignment.timeout is not None:

@@ -20,7 +20,7 @@ from ....bus.rpc.services.handler_threads import HandlerThreads, make_harmless
 from ....bus.rpc.services.service import current_cause
 from ....controllers.api import progress
 from ....errors import Timeout
-from ...interfaces.queue import job_trace_id
+from ...interfaces.queue import Assignment, job_trace_id
 from .job_function import JobFunction, RunningJob
 from .results import encode_result
 
@@ -65,11 +65,11 @@ class JobHandler:
         if self._isolation:
             self._isolation.close()
 
-    async def call(self, job: RunningJob, body: Any) -> msgspec.Raw | None:
+    async def call(self, job: RunningJob, encoded_body: bytes) -> msgspec.Raw | None:
         """Call the function for a job, and return its encoded result."""
         if self._isolation:
-            return await self._isolation.run(job, encode_item(body))
-        call = self._function.bind(job, encode_item(body))
+            return await self._isolation.run(job, encoded_body)
+        call = self._function.bind(job, encoded_body)
         try:
             running = self._threads.run(call) if self._threads else await_ending_children(call())
             return encode_result(await running)
@@ -82,7 +82,7 @@ class JobHandler:
 class Attempt:
     """One run of a handler. Its `task` has the encoded result, and ends only with the handler, even on a thread."""
 
-    def __init__(self, handler: JobHandler, job: RunningJob, body: Any) -> None:
+    def __init__(self, handler: JobHandler, job: RunningJob, assignment: Assignment) -> None:
         self.job = job
         self.is_overdue = False
         """Whether its timeout has passed during a stall of this process, which gives it a little more time."""
@@ -96,7 +96,7 @@ class Attempt:
         self.context = handler.context.copy()
         """The context variables of the handler, in which its failure is logged."""
         self.context.run(current_cause.set, job_trace_id(job.queue, job.id))
-        self.task = asyncio.create_task(run(job, body), name=f"job of {job.queue}", context=self.context)
+        self.task = asyncio.create_task(run(job, assignment), name=f"job of {job.queue}", context=self.context)
 
     def cancel(self) -> None:
         """Cancel an async handler. In a plain one, `covey.cancelled` becomes true and further calls raise Timeout.
@@ -110,23 +110,23 @@ class Attempt:
         self._control.requested.set()
         self.task.cancel()
 
-    async def _run_in_middleware(self, job: RunningJob, body: Any) -> msgspec.Raw | None:
+    async def _run_in_middleware(self, job: RunningJob, assignment: Assignment) -> msgspec.Raw | None:
         """Run the handler inside the middleware, with the headers and context variables that the middleware sets."""
-        message = Message("job", job.queue, dict(job.headers), body, job_id=job.id, attempt=job.attempt)
+        message = Message("job", job.queue, dict(job.headers), assignment.body, job_id=job.id, attempt=job.attempt)
         current_headers.set(dict(job.headers))
         wrapping = Wrapping(self._handler.middleware, "incoming", message)
         async with wrapping:
             job = msgspec.structs.replace(job, headers=dict(message.headers))
             self.context = wrapping.handler_context()
-            return await asyncio.create_task(self._run(job, body), context=self.context)
+            return await asyncio.create_task(self._run(job, assignment), context=self.context)
 
-    async def _run(self, job: RunningJob, body: Any) -> msgspec.Raw | None:
+    async def _run(self, job: RunningJob, assignment: Assignment) -> msgspec.Raw | None:
         current_headers.set(dict(job.headers))
         progress.current.set(self._control)
         task = asyncio.current_task()
         executions[task] = self._execution
         try:
-            return await self._handler.call(job, body)
+            return await self._handler.call(job, assignment.encoded_body or encode_item(assignment.body))
         except asyncio.CancelledError as cancellation:
             self.interruption = cancellation.__cause__
             raise

@@ -55,6 +55,7 @@ from .records import (
     Publication,
     Record,
     Submission,
+    find_marked_body,
     unpack_data,
 )
 from .table import JobTable, Queue, Worker
@@ -298,8 +299,12 @@ class QueueMachine:
             self.table.queues[queue].last_start = self.table.uptime
             data = unpack_data(record.data)
             job = Assignment(job_id, claim, data.body, data.headers, record.attempt, record.attempts, record.timeout)
-            jobs.append(replace(job, topic=record.topic or UNSET, has_lost_worker=bool(record.lost_claims) or UNSET))
+            job = replace(job, topic=record.topic or UNSET, has_lost_worker=bool(record.lost_claims) or UNSET)
             size += len(record.data)
+            if marked_body := find_marked_body(record.data, data.body):
+                job = replace(job, encoded_body=marked_body)
+                size += len(marked_body)
+            jobs.append(job)
             if size >= MAX_HANDOUT_BYTES:
                 break
         return jobs

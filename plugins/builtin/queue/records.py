@@ -10,6 +10,7 @@ import msgspec
 from covey.components.interfaces.queue import (
     DEFAULT_ATTEMPTS,
     MAX_VALUE_BYTES,
+    NO_BODY,
     JobDefaults,
     JobDetails,
     JobError,
@@ -42,6 +43,8 @@ READABLE_ID_CHARACTERS = 100
 MAX_DEPTH = 64
 """A value that only just decodes here could make a whole response undecodable for a worker."""
 
+_TOO_DEEP = f"a job's body or result is nested more than {MAX_DEPTH} levels deep"
+
 OVERHEAD_BYTES = 256
 """What a job counts against the byte limit besides its key, its data, its error and its lost claims."""
 
@@ -54,19 +57,25 @@ class Data(msgspec.Struct, frozen=True, omit_defaults=True):
     result: Any = None
 
     def pack(self) -> bytes:
-        """Return this as MessagePack; raises TooLarge."""
+        """Return this as MessagePack; raises TooLarge, or BadArguments for an encoded body that does not decode."""
         packed = msgspec.msgpack.encode(self)
         if len(packed) > MAX_VALUE_BYTES:
             message = f"a job's body or result has {len(packed)} bytes, at most {MAX_VALUE_BYTES} are allowed"
             raise covey.TooLarge(message, "store large data in a file, and pass its path")
-        _check_depth((self.body, self.result), 0)
+        try:
+            plain = unpack_data(packed)
+        except RecursionError:
+            raise covey.TooLarge(_TOO_DEEP) from None
+        except (ValueError, TypeError, msgspec.DecodeError) as error:
+            raise covey.BadArguments(f"a job's body is invalid: {error}") from None
+        _check_depth((plain.body, plain.result), 0)
         return packed
 
 
 def _check_depth(container: Any, depth: int) -> None:
     """Raise TooLarge if the nesting exceeds `MAX_DEPTH`. `depth` is the level of `container` itself."""
     if depth > MAX_DEPTH:
-        raise covey.TooLarge(f"a job's body or result is nested more than {MAX_DEPTH} levels deep")
+        raise covey.TooLarge(_TOO_DEEP)
     children = (*container, *container.values()) if isinstance(container, dict) else container
     for child in children:
         if isinstance(child, (dict, list, tuple)):
@@ -74,7 +83,14 @@ def _check_depth(container: Any, depth: int) -> None:
 
 
 unpack_data = msgspec.msgpack.Decoder(Data).decode
+_split_data = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 NO_DATA = Data().pack()
+
+
+def find_marked_body(packed: bytes, body: Any) -> bytes | None:
+    """Return the stored form of a body if it says more than the plain value, as which fields of a model are unset."""
+    stored = bytes(_split_data(packed).get("body", NO_BODY))
+    return None if stored == msgspec.msgpack.encode(body) else stored
 
 
 class Submission(msgspec.Struct, frozen=True):

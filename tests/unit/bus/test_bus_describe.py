@@ -77,7 +77,7 @@ def test_a_default_that_json_lacks_is_left_out() -> None:
     }
 
 
-@pytest.mark.parametrize("annotation", ["Any", "Undefined", "Line | Order", "not a type", "asyncio.Future"])
+@pytest.mark.parametrize("annotation", ["Any", "Undefined", "not a type", "asyncio.Future"])
 def test_a_result_without_a_usable_type_may_be_anything(annotation: str) -> None:
     def handler() -> None: ...
 

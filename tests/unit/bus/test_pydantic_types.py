@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import re
+from collections import deque
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from enum import Enum
+from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, NotRequired, TypedDict, TypeVar
 
@@ -79,6 +83,16 @@ class Dog(BaseModel):
     line: Line | None = None
 
 
+@dataclass
+class Upload:
+    data: str | bytes
+    parts: list[Upload] = field(default_factory=list)
+
+
+class Ratio(Enum):
+    HALF = 0.5
+
+
 class Point:
     """A class that neither library knows."""
 
@@ -115,6 +129,20 @@ CASES: list[tuple[Any, Any, Any, list[Any]]] = [
     (Page[Path], Page(1, ["a"]), Page(1, [Path("a")]), [Page(0, []), Page(1, [1])]),
     (Cat | Dog, {"kind": "dog"}, Dog(kind="dog"), [{"kind": "dog", "line": {"count": 0}}]),
     (Annotated[Cat | Dog, Field(discriminator="kind")], {"kind": "cat"}, Cat(kind="cat"), [{"kind": "cow"}]),
+    # msgspec refuses these, or does not know them.
+    (str | bytes, b"a", b"a", [1]),
+    (list[str | bytes], ["a", b"b"], ["a", b"b"], [[1]]),
+    (Upload, Upload(b"a", [Upload("b")]), Upload(b"a", [Upload("b")]), [Upload("a", [Upload(1)])]),
+    (list[int] | tuple[str, ...], ["a"], ("a",), [[None]]),
+    (Upload | Line, {"count": 1}, Line(1, price=7), [{}]),
+    (datetime | str | None, NOON, NOON, [[]]),
+    (Path | int, "a", Path("a"), [[]]),
+    (Literal[0.5, "all"], 0.5, 0.5, [1]),
+    (Ratio, Ratio.HALF, Ratio.HALF, [0.7]),
+    (IPv4Address | IPv6Address, "::1", IPv6Address("::1"), ["x"]),
+    (list[IPv4Address], ["10.0.0.1"], [IPv4Address("10.0.0.1")], [["x"]]),
+    (deque[int], [1], deque([1]), [["x"]]),
+    (re.Pattern[str], "a+", re.compile("a+"), ["("]),
 ]
 
 

@@ -83,6 +83,12 @@ async def test_numpy_values_arrive_as_plain_data_unless_that_would_change_them(b
         await bus.call("v", "total", values=[[1], [1, 2]], path="a")
 
 
+async def test_an_array_that_cannot_fit_is_refused_without_being_converted(bus: covey.Connection) -> None:
+    for scalar in (0.5, 1, True):
+        with pytest.raises(covey.TooLarge, match="an array of at least"):
+            await bus.call("v", "echo", value=Sample(value=numpy.broadcast_to(scalar, 10**12)))
+
+
 async def test_a_registered_type_travels_in_both_directions(bus: covey.Connection) -> None:
     covey.register_type(IPv4Address, str, IPv4Address)
     assert await bus.call_as(IPv4Address, "v", "next", address=IPv4Address("10.0.0.1")) == IPv4Address("10.0.0.2")
