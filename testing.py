@@ -367,7 +367,7 @@ class Node:
         """Call a method of a service on a new connection. An action may take until its deadline."""
 
         async def call_once() -> Any:
-            async with self.connect() as bus:
+            async with connect(self.state, cluster="any") as bus:  # The call may move the node.
                 return await bus.call(service, verb, **with_timeout(service, verb, arguments))
 
         return asyncio.run(call_once())
@@ -404,7 +404,7 @@ class Node:
 
         while True:
             try:
-                async with self.connect() as bus:
+                async with connect(self.state, cluster="any") as bus:
                     while time.monotonic() < deadline:
                         last_result = await bus.call(*method, timeout=5.0, **arguments)
                         if predicate(last_result):

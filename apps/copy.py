@@ -147,7 +147,7 @@ class Copy:
         await self._enter_lifespan()
         workers_bus = own_bus = bus
         if routes:
-            workers_bus, own_bus = await self._connect_for_queues(state, cluster)
+            workers_bus, own_bus = await self._connect_for_queues(state, bus.binding.option)
         # A method may publish as soon as it is served, so the subscriptions come first.
         for plan in self.handlers.queues.values():
             for topic in plan.topics:  # A worker renews the subscriptions of its own connection.
@@ -183,6 +183,7 @@ class Copy:
         options: dict[str, Any] = {"cluster": cluster, "middleware": self._middleware, "wait_for_ready": True}
         bus = await self._stack.enter_async_context(covey.connect(state, label=self.name, **options))
         self.exposed["bus"] = bus
+        options["cluster"] = bus.binding.option  # All connections of an app must be in one cluster.
         if not all(isinstance(each, str) for each in self._middleware):  # A name gives each connection its own object.
             options["loop"] = asyncio.get_running_loop()
         blocking = None

@@ -186,7 +186,7 @@ def suspension_error(bound_to: str, node: NodeInfo, has_left: bool) -> CoveyErro
         return ConnectionLost("the broker does not know the node's cluster yet", "retry when the daemon has started")
     return WrongCluster(
         f"this connection is bound to the cluster {bound_to}, but the node is in {node.describe_cluster()}",
-        "it works again when the node returns",
+        'it works again when the node returns; to follow the node instead, connect with cluster="any"',
     )
 
 
@@ -233,7 +233,8 @@ class Hello(msgspec.Struct, frozen=True):
     With `cancellable`, the client is sent `CANCEL` when a caller gives up. `accepts` lists the optional control
     messages that the sender understands. `draining` lists shared services that are no longer in `services`, but whose
     waiting requests the client still takes if no other worker can. `uncompressed` declines compressed bodies.
-    `cluster` binds the client to the cluster with that id. `label` is a name for display, which need not be unique.
+    `cluster` binds the client to the cluster with that id. Without it, `first_cluster` binds it to the first one that
+    the node is in from now on. `label` is a name for display, which need not be unique.
     """
 
     name: str = ""
@@ -251,6 +252,7 @@ class Hello(msgspec.Struct, frozen=True):
     uncompressed: bool | msgspec.UnsetType = msgspec.UNSET
     cluster: str | msgspec.UnsetType = msgspec.UNSET
     label: str | msgspec.UnsetType = msgspec.UNSET
+    first_cluster: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class HelloWithSecrets(Hello, frozen=True):
@@ -385,7 +387,7 @@ from the first `WELCOME`, inclusive. `hello?` is not counted and resets the tota
 above what was sent are ignored.
 """
 
-FEATURES = ("cancel", "workers", "uncompressed", "cluster", "streams")
+FEATURES = ("cancel", "workers", "uncompressed", "cluster", "streams", "first_cluster")
 """What this broker announces in a `Welcome`. Clients of 0.9.0, and those that follow its manual, look for these."""
 
 # The topics of the events that every broker publishes about itself.

@@ -125,6 +125,7 @@ class LocalClient(Endpoint):
     `published` and `served` record whether it ever did so. A `read_only` client has the `role` look.
     `reading_role` is its user's role, which it keeps for reading. `paused` has the subscriptions that wait for grants.
     `backlogs` is its last answer to `BACKLOG`. `cluster_id` is the cluster that it is bound to, if any.
+    With `takes_first_cluster`, it is bound as soon as the node is in one.
     `last_message_at` is on the monotonic clock, and `server/responsiveness.py` defines `is_unresponsive`.
     `last_send_at` is when it was last given a user's one-way request for which it owes no receipt.
     """
@@ -154,6 +155,7 @@ class LocalClient(Endpoint):
         "shared",
         "source",
         "sources",
+        "takes_first_cluster",
         "uid",
     )
 
@@ -164,6 +166,7 @@ class LocalClient(Endpoint):
         self.name = name
         self.channel = b""
         self.cluster_id = self.label = ""
+        self.takes_first_cluster = False
         self.role = self.reading_role = role
         self.paused: dict[tuple[int, str], Subscribe] = {}
         self.read_only = self.cancellable = self.is_draining = False
@@ -180,6 +183,11 @@ class LocalClient(Endpoint):
         self.services: tuple[str, ...] = ()
         self.shared: tuple[str, ...] = ()
         self.pending: dict[int, Pending] = {}
+
+    def bind_if_waiting(self, node: NodeInfo) -> None:
+        """Bind the client to the node's cluster, if it has asked for the first one and has none yet."""
+        if self.takes_first_cluster and not self.cluster_id:
+            self.cluster_id = node.cluster_id
 
     def is_suspended_on(self, node: NodeInfo) -> bool:
         """Return whether the client is bound to a cluster in which the node is not."""

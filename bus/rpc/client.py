@@ -227,7 +227,7 @@ class Client:
                             raise
                         # The broker is about to notice that this component's previous process is gone.
                         await asyncio.sleep(0.05)
-                if self.binding.wanted is not None:
+                if self.binding.required is not None:
                     self.binding.bind()
                     await self._register()
                     self.binding.check_not_left()
@@ -721,6 +721,7 @@ class Client:
             draining=self._registrar.draining() or msgspec.UNSET,
             accepts=(SUBSCRIBING, TALLY, BACKLOG),
             cluster=self.binding.cluster_id or msgspec.UNSET,
+            first_cluster=self.binding.takes_first or msgspec.UNSET,
             label=self.label or msgspec.UNSET,
             read_only=self.wants_read_only or msgspec.UNSET,
         )
@@ -915,8 +916,11 @@ class Client:
 
     def _follow_cluster(self, welcome: Welcome) -> None:
         """End a bound client's subscriptions when the node leaves its cluster, and register again when it returns."""
+        was_bound = bool(self.binding.cluster_id)
         was_suspended = self.binding.is_suspended
         self.binding.follow(welcome.node, has_changed=bool(welcome.unsolicited))
+        if self.binding.cluster_id and not was_bound and "first_cluster" not in (welcome.features or ()):
+            self._send_hello()  # A broker of 0.9.0 binds a client only to the cluster that its hello names.
         if self.binding.has_left:
             self._subscriptions.reject_all(self.binding.error())
         elif was_suspended and welcome.unsolicited and not self.binding.is_suspended:

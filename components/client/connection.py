@@ -91,7 +91,7 @@ class Connection(Client):
     async def open(self) -> None:
         """Connect and wait for the broker's welcome; raises NoDaemon, NameTaken, Denied, WrongCluster."""
         if self._wait_for_node is not None:
-            await wait_for_node(self.state_directory, self.binding.wanted, self._wait_for_node)
+            await wait_for_node(self.state_directory, self.binding.required, self._wait_for_node)
         await super().open()
 
     async def close(self) -> None:
@@ -255,7 +255,7 @@ def make_connection(
         connection = Connection(endpoint_of(state), name, read_only=read_only, wait_for_node=connect_timeout)
     else:
         connection = Connection(find_endpoint(state), name, read_only=read_only)
-    connection.binding = ClusterBinding(cluster, warns_of_moves=True)
+    connection.binding = ClusterBinding(cluster)
     connection.middleware = load_middleware(middleware)
     connection.label = label
     return connection
@@ -277,8 +277,8 @@ async def connect(
     `name` is the client's name on the bus. By default the broker assigns one. With `read_only`, the connection reads
     what its user may read, and changes nothing.
 
-    `cluster` is a name or an id. The connection then works only while the node is in that cluster, and otherwise raises
-    WrongCluster. Without it, the connection follows the node into another cluster, and logs a warning.
+    The connection is bound to the first cluster that it finds the node in, or to the one whose name or id is `cluster`.
+    While the node is not in that cluster, it raises WrongCluster. With `cluster="any"`, it follows the node instead.
 
     `middleware` lists `covey.Middleware` objects, or names that plugins supply. The first is outermost.
 

@@ -153,7 +153,7 @@ def test_a_plugin_component_follows_a_move_with_its_data_but_a_bound_program_doe
     main = 'context.kept.setdefault("seen", []).append(context.local.cluster_name)\n'
     put_component(tmp_path, "diary", source("diary", main + SERVE.replace("VALUE", 'context.kept["seen"]')))
     _, second, third = two_clusters(nodes(3))
-    with connect_sync(third.state, cluster="A") as bus, bus.serve("echo", {"hello": lambda: "hello"}):
+    with connect_sync(third.state) as bus, bus.serve("echo", {"hello": lambda: "hello"}):
         news = bus.subscribe("news")
         assert third.stop() == 0
         third.environment["PYTHONPATH"] = str(tmp_path)

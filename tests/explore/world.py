@@ -204,7 +204,7 @@ class World:
 
     async def connect(self, node: str) -> Connection:
         """Open a connection that lasts until the end of the episode. It outlives restarts of the node."""
-        return await self.stack.enter_async_context(covey.connect(self.site.nodes[node].state))
+        return await self.stack.enter_async_context(covey.connect(self.site.nodes[node].state, cluster="any"))
 
     async def query(self, service: str, method: str, **arguments: Any) -> Any:
         """Return a method's result, or None if the cluster cannot give it now."""

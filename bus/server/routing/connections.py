@@ -103,7 +103,7 @@ class Connections:
         if hello.uncompressed:
             self.uncompressed_clients.add(key)
         if client is not None:
-            client.cluster_id = hello.cluster or ""
+            self._bind(client, hello)
             # The welcome comes last: it tells a draining worker that it has been sent all of its requests.
             return self._set_services(client, hello) + self._make_welcome(client)
         name = hello.name
@@ -118,11 +118,18 @@ class Connections:
         client.accepts = hello.accepts or ()
         client.read_only = bool(hello.read_only)
         client.reading_role = reading_role
-        client.cluster_id = hello.cluster or ""
+        self._bind(client, hello)
         self._exchange.pending.register_client(client)
         outputs += self._make_welcome(client) + self._set_services(client, hello)
         event = {"party": name, "state": "joined", "reason": "", "pid": pid}
         return outputs + self._publishing.publish_own(CLIENT_TOPIC, event)
+
+    def _bind(self, client: LocalClient, hello: Hello) -> None:
+        client.takes_first_cluster = bool(hello.first_cluster)
+        # A client that has not read its latest welcomes cannot name its first cluster yet, but stays bound to it.
+        if hello.cluster or not hello.first_cluster:
+            client.cluster_id = hello.cluster or ""
+        client.bind_if_waiting(self._directory.node)
 
     def _set_services(self, client: LocalClient, hello: Hello) -> list[Output]:
         if client.is_suspended_on(self._directory.node):
@@ -224,6 +231,7 @@ class Connections:
         """Rename the clients for this node's new number or cluster, and suspend those that are bound to another one."""
         outputs: list[Output] = []
         for client in self.clients.values():
+            client.bind_if_waiting(self._directory.node)
             if client.is_suspended_on(self._directory.node):
                 self._fanout.remove_subscriber(client)
                 client.paused.clear()

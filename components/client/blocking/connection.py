@@ -219,17 +219,17 @@ class _Session:
             with _process.reconnect_lock:
                 if self.opened[0].is_inherited:
                     old = self.opened[1]
-                    cluster = old.binding.cluster_id or None
                     new = make_connection(
                         old.state_directory,
                         "",
                         old.wants_read_only,
-                        cluster,
+                        None,
                         old.middleware,
                         old.waits_for_ready,
                         old.label,
                         connect_timeout=DEFAULT_TIMEOUT_SECONDS,
                     )
+                    new.binding.inherit(old.binding)
                     opened = _open(new)
                     self.queue = _process.queue_of(new)  # Other threads use it as soon as they see `opened`.
                     self.opened = opened
@@ -278,7 +278,7 @@ class SyncConnection(SyncForm, BlockingCaller):
             connect_sync,
             bus.state_directory,
             read_only=bus.wants_read_only,
-            cluster=bus.binding.cluster_id or None,
+            cluster=bus.binding.option,
             middleware=bus.middleware,
             wait_for_ready=bus.waits_for_ready,
             label=bus.label,

@@ -80,8 +80,9 @@ def wait_in_task(operation: Callable[[], T]) -> T:
             try:
                 return operation()
             except covey.CoveyError as error:
+                is_outage = error.is_transient or isinstance(error, covey.WrongCluster)  # The node may return.
                 # Only workers make room in a full queue, so they must not all wait for it.
-                if not error.is_transient or isinstance(error, covey.QueueFull):
+                if not is_outage or isinstance(error, covey.QueueFull):
                     raise
                 if outage is None:
                     log.warning("the task %s waits for the cluster: %s", task.request.id, error)

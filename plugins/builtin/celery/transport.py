@@ -355,7 +355,7 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
     connection_errors = recoverable_connection_errors = (
         *virtual.Transport.connection_errors,
         covey.ConnectionLost, covey.NoDaemon, covey.NoQuorum, covey.NoService, covey.NotOnline, covey.Overloaded,
-        covey.QueueFull, covey.ReadOnly, covey.ServiceDied, covey.Timeout, covey.Unreachable,
+        covey.QueueFull, covey.ReadOnly, covey.ServiceDied, covey.Timeout, covey.Unreachable, covey.WrongCluster,
     )  # fmt: skip
     can_drop_prefetched = True
     """Whether this process's worker, if any, forgets its prefetched tasks after a connection error."""

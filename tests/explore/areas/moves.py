@@ -48,7 +48,7 @@ class Moves(Area):
 
     async def _visit(self, node: str, seconds: float) -> None:
         world = self.world
-        async with covey.connect(world.site.nodes[node].state, cluster=CLUSTER_NAME) as bound:
+        async with covey.connect(world.site.nodes[node].state) as bound:
             writing = world.spawn(_keep_writing(bound))
             try:
                 if (await world.covey(f"node move --to {OTHER_CLUSTER}", node)).code != 0:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
+import covey
 import pytest
 from covey.errors import Busy, LocalDamaged
 from covey.testing import Node, running_cluster
@@ -97,7 +98,7 @@ def test_a_move_fails_if_the_clusters_file_is_corrupt(in_two: Node) -> None:
 
 def test_the_target_of_a_move_cannot_be_forgotten(in_two: Node) -> None:
     async def move_and_forget() -> None:
-        async with in_two.connect() as bus:
+        async with covey.connect(in_two.state, cluster="any") as bus:
             move = asyncio.ensure_future(bus.call("dcm", "node_move", to="lab", force=True, timeout=60.0))
             forget = asyncio.ensure_future(bus.call("dcm", "node_forget", which="lab"))
             with pytest.raises(Busy):

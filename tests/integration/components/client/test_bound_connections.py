@@ -5,15 +5,23 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 
 import covey
 import pytest
+from covey.bus.messages import NodeInfo
 from covey.bus.rpc.binding import ClusterBinding
+from covey.bus.server.broker import BrokerSettings
+from covey.bus.server.broker_service import run_broker
+from covey.bus.server.routing import connections
 from covey.testing import HostedCluster, clock, cluster
 from support.nodes.hosted_commands import CommandNode, with_commands
 from support.nodes.two_clusters import define_to, found_cluster
 
 __all__ = ["clock", "cluster"]  # fixtures
+
+DAY = NodeInfo(1, "n1", cluster_id="d" * 32, cluster_name="day")
+NIGHT = NodeInfo(1, "n1", cluster_id="e" * 32, cluster_name="night")
 
 
 @pytest.fixture
@@ -44,8 +52,9 @@ def test_a_bound_connection_works_only_in_its_cluster(visitor: CommandNode, capl
         with pytest.raises(covey.WrongCluster):
             await covey.connect(visitor.state, cluster="night").__aenter__()
         async with (
-            covey.connect(visitor.state, cluster="test") as bound,
-            covey.connect(visitor.state) as unbound,
+            covey.connect(visitor.state) as bound,
+            covey.connect(visitor.state, cluster="test") as named,
+            covey.connect(visitor.state, cluster="any") as unbound,
             bound.serve("echo", {"hello": lambda: "hello"}),
             bound.subscribe("news") as news,
         ):
@@ -60,10 +69,18 @@ def test_a_bound_connection_works_only_in_its_cluster(visitor: CommandNode, capl
             await asyncio.gather(keep_writing(bound), move(visitor, "night"))
 
             assert await unbound.registry.ls("/app/") == []
-            assert caplog.text.count("this connection now uses that one") == 1
+            assert caplog.text.count("but the node is in night") == 2
             await unbound.registry.put("/app/other", "night")
             await unbound.publish("news", "of night")
-            for attempt in (waiting, anext(news), bound.lock("other").acquire(), bound.publish("status", 1)):
+            for attempt in (
+                waiting,
+                anext(news),
+                bound.lock("other").acquire(),
+                bound.publish("status", 1),
+                bound.publish("status", 1, durable=True),
+                bound.queue("mail").put(1),
+                named.registry.put("/app/bound", "test"),
+            ):
                 with pytest.raises(covey.WrongCluster):
                     await attempt
             with pytest.raises(covey.WrongCluster):
@@ -88,9 +105,9 @@ def test_a_bound_connection_works_only_in_its_cluster(visitor: CommandNode, capl
 @pytest.mark.slow
 def test_the_broker_stops_a_bound_client_that_has_not_noticed_the_move(visitor: CommandNode, monkeypatch) -> None:
     async def scenario() -> None:
-        async with covey.connect(visitor.state, cluster="test") as bound, bound.subscribe("news") as news:
+        monkeypatch.setattr(ClusterBinding, "follow", lambda *_, **__: None)
+        async with covey.connect(visitor.state) as bound, bound.subscribe("news") as news:
             await bound.publish("status", "before")
-            monkeypatch.setattr(ClusterBinding, "follow", lambda *_, **__: None)
             await move(visitor, "night")
             async with visitor.bus.subscribe("status") as statuses:
                 await visitor.bus.publish("news", "of night")
@@ -103,3 +120,29 @@ def test_the_broker_stops_a_bound_client_that_has_not_noticed_the_move(visitor: 
                         pytest.fail(f"{await asyncio.wait_for(anext(events), 1)} has crossed the clusters")
 
     visitor.run(scenario())
+
+
+async def test_an_early_connection_is_bound_to_the_first_cluster_before_it_has_heard_of_it(folder: Path) -> None:
+    async with run_broker(BrokerSettings(f"{folder}/run")) as (broker, _), covey.connect(folder) as bus:
+        broker.configure(DAY, {})
+        broker.configure(NIGHT, {})
+        bus._send_hello()  # Neither this nor the call can name a cluster yet.
+        with pytest.raises(covey.WrongCluster):
+            await bus.call("bus", "ping")
+        broker.configure(DAY, {})
+        while bus.node != DAY:
+            bus.welcomed.clear()
+            await bus.welcomed.wait()
+        await bus.call("bus", "ping")
+
+
+async def test_a_broker_of_0_9_0_is_told_the_first_cluster(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "FEATURES", ("cluster",))
+    monkeypatch.setattr(connections.LocalClient, "bind_if_waiting", lambda *_: None)
+    async with run_broker(BrokerSettings(f"{folder}/run")) as (broker, _):
+        broker.configure(DAY, {})
+        async with covey.connect(folder) as bus:
+            await bus.call("bus", "ping")
+            broker.configure(NIGHT, {})
+            with pytest.raises(covey.WrongCluster):
+                await bus.call("bus", "ping", cluster=NIGHT.cluster_id)
