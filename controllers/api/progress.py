@@ -35,13 +35,14 @@ def progress(message: str, fraction: SupportsFloat | SupportsIndex | None = None
 
 
 def cancelled(wait: float = 0.0) -> bool:
-    """Return whether the current action, job or stream should stop. After True, clean up and return.
+    """Return whether the current action, job, stream or app's method should stop. After True, clean up and return.
 
     Waits up to `wait` seconds for that, so a plain function can use it in place of `time.sleep`.
 
     An action should stop if it was cancelled, it timed out, or its controller is stopping; its caller gets
     `resource.cancelled`. Async actions receive `asyncio.CancelledError` instead. A job should stop if its worker has
-    lost it or given it up, and the generator of a stream if the stream was closed.
+    lost it or given it up, and the generator of a stream if the stream was closed. A method may stop once its
+    caller has given up.
     """
     control = current.get()
     if control is None:

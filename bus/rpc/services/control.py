@@ -1,4 +1,4 @@
-"""What `covey.progress` and `covey.cancelled` act on: the running action, job or generator of a stream."""
+"""What `covey.progress` and `covey.cancelled` act on: the running action, job, stream or app's method."""
 
 from __future__ import annotations
 

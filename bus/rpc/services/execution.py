@@ -19,9 +19,10 @@ import msgspec
 
 from ....errors import Timeout
 from ..timing.wakeups import wait_for_event
+from .control import Control
 
 CANCELLED_DEADLINE = -math.inf
-"""The deadline of a cancelled blocking handler. Its thread cannot be interrupted, but its further calls fail."""
+"""The deadline of a handler that runs on after its cancellation, so that its further calls fail."""
 
 CALLER_CHECK_SECONDS = 0.1
 """Seconds between a waiting blocking handler's checks of its deadline, which a cancellation changes."""
@@ -30,18 +31,19 @@ CALLER_CHECK_SECONDS = 0.1
 class Execution(msgspec.Struct):
     """One run of a handler. `deadline` is on the loop's clock. `thread_job` is set for a blocking handler.
 
-    `is_method` is false for the handler of a job.
+    `is_method` is false for the handler of a job. `control` is set once a method that runs to its end has started.
     """
 
     deadline: float
     thread_job: Future[Any] | None = None
     waits_for_slot: bool = False
     is_method: bool = False
+    control: Control | None = None
 
     @property
-    def is_blocking_method(self) -> bool:
-        """Whether it is a method on a thread, which runs on after its caller has given up."""
-        return self.is_method and self.thread_job is not None
+    def outlives_caller(self) -> bool:
+        """Whether the handler runs on after its caller has given up."""
+        return self.thread_job is not None or self.control is not None
 
     def withdraw(self) -> bool:
         """Return whether the handler has not started. It then never does, if the caller cancels its task now."""
@@ -88,9 +90,9 @@ async def take_slot(slots: asyncio.Semaphore) -> None:
 
 
 async def wait_within_deadline(event: asyncio.Event) -> None:
-    """Wait for an event. In a blocking handler, which cannot be cancelled, raise Timeout once its caller gives up."""
+    """Wait for an event. In a handler that outlives its caller, raise Timeout once that caller gives up."""
     execution = executions.get(asyncio.current_task())
-    if execution is None or execution.thread_job is None:
+    if execution is None or not execution.outlives_caller:
         await event.wait()
         return
     while not event.is_set():

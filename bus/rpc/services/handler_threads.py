@@ -97,7 +97,10 @@ class HandlerThreads:
     def _log_late_failure(self, context: contextvars.Context, future: Future[Any]) -> None:
         """Log the exception of a function for which nobody waits. A CoveyError is how it learns of its cancellation."""
         error = None if future.cancelled() else future.exception()
-        if error is not None:
+        execution = context.get(thread_execution)
+        if isinstance(error, CoveyError) and execution and execution.control:  # It was meant to run to its end.
+            context.copy().run(log.warning, "a method of '%s' failed after its cancellation: %s", self._name, error)
+        elif error is not None:
             level = logging.DEBUG if isinstance(error, CoveyError) else logging.ERROR
             message = "a handler of '%s' failed after its cancellation"
             context.copy().run(log.log, level, message, self._name, exc_info=error)

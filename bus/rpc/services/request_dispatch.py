@@ -38,6 +38,7 @@ from ..header_context import NO_HEADERS, current_headers
 from ..middleware import Message, Wrapping
 from ..timing.deadlines import Deadlines
 from .execution import CANCELLED_DEADLINE, Execution, executions
+from .finishing import AbandonedMethods
 from .forked_children import await_ending_children, call_ending_children
 from .handler_errors import (
     EXPIRED,
@@ -105,6 +106,7 @@ class RequestDispatcher:
         self._waiting = WaitingRequests()
         self._lost_sends = LostSends()
         self._deadlines = Deadlines(self._loop, self._running, self._on_expired)
+        self._abandoned = AbandonedMethods(self._loop, self._interrupt)
 
     def dispatch(self, envelope: Envelope, body: bytes | memoryview) -> None:
         """Handle a request message. Invalid calls get an error but are not logged, since anyone can send them."""
@@ -206,6 +208,7 @@ class RequestDispatcher:
     async def close(self) -> None:
         """Cancel the running handlers and wait for them, without responding."""
         self._deadlines.close()
+        self._abandoned.close()
         for waiting in self._waiting.take_matching(lambda _: True):
             self._log_if_lost(waiting.envelope, waiting.position, "the connection was closed")
         _withdraw_unstarted(self._running)
@@ -384,6 +387,7 @@ class RequestDispatcher:
         running = self._running.pop(number, None)
         if running:
             executions.pop(running.future, None)  # The calls with which a cancelled handler cleans up have no deadline.
+            self._abandoned.discard(number)
             if running.is_long_poll:
                 self._long_polls.remove(number)
             else:
@@ -457,7 +461,15 @@ class RequestDispatcher:
         self._abort(number, Timeout(message, "the request may still take effect"))
 
     def _abort(self, number: int, error: CoveyError) -> None:
-        """Cancel a running handler whose caller has given up, and respond with an error."""
+        """Deal with a running handler whose caller has given up."""
+        execution = executions.get(self._running[number].future)
+        if execution and execution.control and not execution.thread_job:
+            self._abandoned.add(number, execution)  # It responds at its end, which frees its slot in the broker.
+        else:
+            self._interrupt(number, error)
+
+    def _interrupt(self, number: int, error: CoveyError) -> None:
+        """Cancel a running handler, and respond with an error."""
         running = self._running[number]
         future, envelope, position = running.future, running.envelope, running.position
         execution = executions.get(future)

@@ -28,6 +28,7 @@ from ...streams import START_SUFFIX
 from ..header_context import NO_HEADERS, FrozenHeaders, context_without_headers
 from ..middleware import Middleware
 from .execution import take_slot
+from .finishing import run_to_end
 from .method_schemas import describe_arguments, describe_items, describe_result
 
 MAX_CACHED_METHODS = 1024
@@ -346,11 +347,13 @@ class Offloaded(NamedTuple):
     """Handlers that may block. Each plain one is called through `await run(function, *arguments)`.
 
     If `run` has only `one_thread`, a service with only plain handlers takes one request at a time by default.
+    Without `cancels_async`, an async method runs on after its caller has given up, as a plain one does.
     """
 
     verbs: object
     run: Callable[..., Awaitable[Any]]
     one_thread: bool = True
+    cancels_async: bool = True
 
 
 class _WrappedVerb(Verb):
@@ -460,11 +463,14 @@ class Service:
         has_one_thread = is_serial and not any(method.is_async for method in own.values())
         self.concurrency = concurrency or (1 if has_one_thread else None)
         """How many handlers can run at once, if that is limited."""
+        cancels_async = not isinstance(verbs, Offloaded) or verbs.cancels_async
         for key, method in own.items():
             if method.is_stream and run_stream:
                 self.verbs[key] = _WrappedVerb(method, partial(run_stream, offload))
             elif offload and not method.is_async:
                 self.verbs[key] = _WrappedVerb(method, offload)
+            elif not (cancels_async or method.is_long_poll):
+                self.verbs[key] = _WrappedVerb(method, partial(run_to_end, f"{name}.{key}"))
         if concurrency:
             limited = partial(_run_limited, asyncio.Semaphore(concurrency))
             self.verbs |= {key: _WrappedVerb(self.verbs[key], limited) for key in own}

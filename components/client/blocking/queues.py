@@ -2,32 +2,22 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 
 from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS
 from ....bus.rpc.services.execution import thread_execution
 from ....config.fields.quantity_text import DurationLike
-from ....errors import CoveyError
 from ..queues.api import OMITTED_ATTEMPTS, Job, Queue
+from ..queues.producer import logging_loss
 from .methods import CurrentConnection, SyncPart, make_blocking
 from .working import working
 
-log = logging.getLogger(__name__)
 
-
-@contextmanager
-def logging_loss_in_method(subject: str) -> Iterator[None]:
-    """Log a method's failure to store a job or an event. Its caller may be gone, and then nobody gets the error."""
-    try:
-        yield
-    except CoveyError as error:
-        execution = thread_execution.get()
-        if execution and execution.is_method:
-            outcome = "may not have been stored" if error.may_have_run else "was not stored"
-            log.error("%s %s (id %s): %s", subject, outcome, error.details.get("id", "unknown"), error)
-        raise
+def logging_loss_in_method(subject: str) -> AbstractContextManager[None]:
+    """Apply `logging_loss` if this thread runs a method."""
+    execution = thread_execution.get()
+    return logging_loss(subject) if execution and execution.is_method else nullcontext()
 
 
 class SyncJob(SyncPart):

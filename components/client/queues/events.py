@@ -29,6 +29,7 @@ class EventProducer(Producer):
     """Publishes durable events through one connection."""
 
     _METHOD = "publish"
+    _SUBJECT = "an event of '{}'"
 
     async def publish(
         self, topic: str, body: Any, cause: str, id: str | None, give_up_after: DurationLike | None

@@ -7,9 +7,10 @@ job gets its own error and its own retries, and an invalid one does not fail the
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
-from collections.abc import Awaitable, Callable
-from contextlib import nullcontext, suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, cast
 
 import msgspec
@@ -36,11 +37,24 @@ from ...interfaces.queue import (
 )
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
 
+log = logging.getLogger(__name__)
+
 PUT_SECONDS = 20.0
 """How long `put` tries by default. A job that is done is kept much longer, so a repeated call cannot add it again."""
 
 Store = Callable[[dict[str, str], msgspec.Raw, float], Awaitable[None]]
 """Stores a job or an event, given its headers, its encoded body, and the seconds for which to try."""
+
+
+@contextmanager
+def logging_loss(subject: str) -> Iterator[None]:
+    """Log a method's failure to store a job or an event. Its caller may be gone, and then nobody gets the error."""
+    try:
+        yield
+    except CoveyError as error:
+        outcome = "may not have been stored" if error.may_have_run else "was not stored"
+        log.error("%s %s (id %s): %s", subject, outcome, error.details.get("id", "unknown"), error)
+        raise
 
 
 class Batch:
@@ -89,6 +103,7 @@ class Producer:
     """Adds jobs through one connection. `EventProducer` overrides the two calls, to add events instead."""
 
     _METHOD = "put"
+    _SUBJECT = "a job for '{}'"
 
     def __init__(self, bus: Client) -> None:
         self._bus = bus
@@ -97,12 +112,18 @@ class Producer:
     async def send(self, message: Message, id: str, give_up_after: DurationLike | None, store: Store) -> None:
         """Run `store` for a job or an event inside the middleware. An error gets the `id` as a detail.
 
-        A blocking method runs on after its caller has given up, and may have committed what the message announces.
-        So its message is sent in a new task, which has no deadline.
+        A method that outlives its caller may have committed what the message announces. So its message is sent in a
+        new task, which has no deadline.
         """
         sending = self._send_in_middleware(message, id, _seconds_to_try(give_up_after), store)
         execution = executions.get(asyncio.current_task())
-        await (asyncio.create_task(sending) if execution and execution.is_blocking_method else sending)
+        if not (execution and execution.is_method and execution.outlives_caller):
+            await sending
+        elif execution.thread_job:  # Its blocking connection logs a failure, even if the event loop has ended.
+            await asyncio.create_task(sending)
+        else:
+            with logging_loss(self._SUBJECT.format(message.topic)):
+                await asyncio.create_task(sending)
 
     async def _send_in_middleware(self, message: Message, id: str, seconds: float, store: Store) -> None:
         middleware = () if skips_middleware.get() else select_middleware(self._bus.middleware, "outgoing")

@@ -1,0 +1,82 @@
+"""Methods that run to their end, because a cancellation could fall between a commit and its event.
+
+Such a method is *abandoned* once its caller has given up. `covey.cancelled` is then true, and its further calls raise
+Timeout, as those of a blocking handler do. It keeps its slot, and a drain waits for it.
+
+Methods that never end would in time take all slots. So while many are abandoned, the old ones are cancelled after all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from ....errors import Cancelled, CoveyError
+from ...messages import MAX_CONCURRENT_REQUESTS
+from ..timing.deadlines import Deadlines
+from . import control
+from .execution import CANCELLED_DEADLINE, Execution, executions
+
+log = logging.getLogger(__name__)
+
+MAX_ABANDONED = MAX_CONCURRENT_REQUESTS // 2
+"""How many abandoned methods may run for as long as they like."""
+
+OVERTIME_SECONDS = 30.0
+"""How long any abandoned method may run. It is longer than a `put` tries by default."""
+
+
+async def run_to_end(topic: str, function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+    """Await a method, and log it if it ends early without its caller learning why."""
+    task = asyncio.current_task()
+    if task not in executions:
+        await asyncio.sleep(0)  # The request of a task that starts eagerly is not tracked yet.
+    execution = executions.get(task) or Execution(math.inf)
+    execution.control = control.Control(report=lambda message, fraction: None)
+    control.current.set(execution.control)
+    try:
+        return await function(*arguments)
+    except asyncio.CancelledError:
+        execution.control.requested.set()
+        if execution.thread_job is None:
+            log.error("%s was cancelled before its end, so its work may be incomplete", topic)
+        raise
+    except CoveyError as error:
+        is_logged_by_dispatcher = bool(error.failed_call)
+        if execution.control.requested.is_set() and not is_logged_by_dispatcher:
+            log.warning("%s failed after its caller had given up: %s", topic, error)
+        raise
+
+
+class AbandonedMethods:
+    """The abandoned async methods of one client, by the numbers of their requests. `interrupt` cancels one."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, interrupt: Callable[[int, CoveyError], None]) -> None:
+        self._interrupt = interrupt
+        self._numbers: set[int] = set()
+        self._deadlines = Deadlines(loop, self._numbers, self._on_overtime)
+
+    def add(self, number: int, execution: Execution) -> None:
+        """Tell a method that its caller has given up."""
+        if execution.control and number not in self._numbers:
+            execution.deadline = CANCELLED_DEADLINE
+            execution.control.requested.set()
+            self._numbers.add(number)
+            self._deadlines.add(number, OVERTIME_SECONDS)
+
+    def discard(self, number: int) -> None:
+        """Forget a request that has ended."""
+        self._numbers.discard(number)
+
+    def close(self) -> None:
+        """Cancel the timers."""
+        self._deadlines.close()
+
+    def _on_overtime(self, number: int) -> None:
+        if len(self._numbers) > MAX_ABANDONED:
+            self._interrupt(number, Cancelled("too many methods ran on after their callers had given up"))
+        else:
+            self._deadlines.add(number, OVERTIME_SECONDS)
