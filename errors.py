@@ -580,6 +580,13 @@ class JobNotFound(NotFound):
     code = "queue.job_not_found"
 
 
+class NoSubscriber(NotFound):
+    """No queue has ever subscribed to a durable event's topic, so it was only sent as a plain event. Check the topic's
+    spelling, and start the subscriber before the publisher, or run `covey queue subscribe`."""
+
+    code = "queue.no_subscriber"
+
+
 class JobFailed(CoveyError):
     """A job has failed for the last time. The message and the detail `code` are those of its last attempt. Fix the
     cause and run `covey queue retry`, or remove the job with `covey queue rm`."""
