@@ -207,8 +207,9 @@ def test_a_lone_survivor_serves_again_by_following_its_alert(hosts: Hosts, seen:
     (values,) = wait_for(lambda: alerts(seen, "quorum-lost"), "the alert")
     print(values, survivor.attempt("covey failover ls; true")[1], sep="\n")
     assert values["Reason"].endswith(": shop")
-    stop, force, start = re.findall(r"`(.*?)`", values["Hint"].partition("remaining server")[2])[:3]
+    stop, force, start, resume = re.findall(r"`(.*?)`", values["Hint"].partition("remaining server")[2])[:4]
     began_at = time.monotonic()
     survivor.run(f"{stop}; {force} --yes; {start}")
+    wait_for(lambda: survivor.attempt(f"{resume} --yes")[0] == 0, "the end of the hold")
     assert wait_for(lambda: fetch(hosts), "the service") == f"shop {survivor.name}"
     print(f"it served again after {time.monotonic() - began_at:.1f} s")
