@@ -64,7 +64,7 @@ class ErrorLocator:
         self.model = model
         self.root = root
         self.findings = findings
-        self.reported = {(finding.line, finding.column) for finding in findings}
+        self.reported = {(finding.line, finding.column, finding.severity) for finding in findings}
         self.expected: list[Expected] = []
         self._parts: list[Part] = []
 
@@ -85,7 +85,7 @@ class ErrorLocator:
         self.add([{**error, "loc": (*part.path, *error["loc"])} for error in node])
 
     def add_problem(self, problem: Problem) -> None:
-        """Add a problem unless its position already has a finding."""
+        """Add a problem unless its position already has a finding that is as severe."""
         node = self._subtree(problem.path)
         if not _is_broken(node):
             position = self._position_of(problem.path, problem.at_key)
@@ -109,10 +109,13 @@ class ErrorLocator:
         severity: Severity = "error",
         fix: Fix | None = None,
     ) -> None:
-        if position[:2] in self.reported:
+        if self._has_error(position) or (*position[:2], severity) in self.reported:
             return
-        self.reported.add(position[:2])
+        self.reported.add((*position[:2], severity))
         self.findings.append(self.source.finding(code, position, message, hint, severity, fix))
+
+    def _has_error(self, position: Position) -> bool:
+        return (*position[:2], "error") in self.reported
 
     def _to_fix(self, path: error_messages.Path, at_key: bool, repair: Repair | None) -> Fix | None:
         """Convert a repair to an edit of the value at a path, or of its key, its mapping or its whole entry."""
@@ -215,8 +218,8 @@ class ErrorLocator:
                 kinds.append(text.expected_type)
                 text = error_messages.wrong_type(error_messages.format_path(located.path), " or ".join(kinds), node)
                 self.findings = [old for old in self.findings if (old.line, old.column) != position[:2]]
-                self.reported.discard(position[:2])
-        elif text.expected_type and position[:2] not in self.reported:
+                self.reported.discard((*position[:2], "error"))
+        elif text.expected_type and not self._has_error(position):
             expected_types[located.path] = [text.expected_type]
         if text.repair is None and not located.at_key:
             text = self._with_example(text, located.path)

@@ -180,6 +180,13 @@ def test_a_warning_alone_does_not_refuse_the_file() -> None:
     assert [finding.severity for finding in findings("covey: 1", check=check)] == ["warning"]
 
 
+def test_a_warning_does_not_hide_an_error_at_the_same_place() -> None:
+    def check(data: Any, context: Mapping[str, Any]) -> list[Problem]:
+        return [Problem(("covey",), "old", "old", severity="warning"), Problem(("covey",), "wrong", "wrong")]
+
+    assert [finding.severity for finding in findings("covey: 1", check=check)] == ["warning", "error"]
+
+
 def test_invalid_value_is_reported_once() -> None:
     def check(data: Any, context: Mapping[str, Any]) -> list[Problem]:
         return [Problem(("classes", "A", "version"), "more", "more")]
