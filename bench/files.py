@@ -28,7 +28,7 @@ from support.nodes.debian_cluster import Hosts, debian_cluster, on_all, unavaila
 FLOOR_RATIO, GOAL_RATIO = 30.0, 100.0
 POLL_SECONDS = 0.01
 SETTLE_SECONDS = 10.0
-APPLY = "covey cluster apply cluster.yaml --wait"
+APPLY = "covey cluster apply cluster.yaml"
 
 PLAYBOOK = """\
 - hosts: all

@@ -27,7 +27,10 @@ if_version_option = click.option(
 )
 
 if_reversible_option = click.option(
-    "--if-reversible", is_flag=True, help="Refuse (exit code 5) if the plan has an irreversible step, even with --yes."
+    "--if-reversible/--allow-irreversible",
+    default=None,
+    help="Refuse (exit code 5) a plan that has an irreversible step, or take the step. Default: ask on a terminal, and "
+    "refuse in a script or with --yes.",
 )
 
 
@@ -38,7 +41,9 @@ def create_change(
     yes: bool,
     if_version: int | None = None,
     if_safe: bool = False,
-    if_reversible: bool = False,
+    if_reversible: bool | None = None,
+    *,
+    plan: bool = False,
 ) -> SettingsChange:
     """Return a `SettingsChange` for a command.
 
@@ -47,10 +52,15 @@ def create_change(
 
     On a terminal, the user gets time to cancel a change that would cause a lasting outage (a hazard). There, the user
     is also asked before a failover service is interrupted, unless the output is JSON or YAML.
+
+    Unless `if_reversible` is given, an irreversible step is shown by a `plan`, or left to the user at a prompt.
     """
     from ...components.client.operations.settings_change import SettingsChange
 
-    change = SettingsChange(send, kinds_to_confirm, format_question, yes, if_version, if_safe, if_reversible)
+    change = SettingsChange(send, kinds_to_confirm, format_question, yes, if_version, if_safe)
+    will_prompt = sys.stdin.isatty() and not yes
+    change.if_reversible = if_reversible is not False
+    change.shows_irreversible = if_reversible is None and (plan or will_prompt)
     change.announces_hazards = sys.stdin.isatty()
     change.confirms_interruptions = sys.stdin.isatty() and settings().output not in ("json", "yaml")
     return change

@@ -116,7 +116,7 @@ def rollback(
     if_version: int | None,
     wait: bool,
     if_safe: bool,
-    if_reversible: bool,
+    if_reversible: bool | None,
     yes: bool,
 ) -> int:
     """Restore the settings of an earlier version.
@@ -136,5 +136,5 @@ def rollback(
 
     format_question = partial(rollback_question, owner=owner)
     send = prepare_rollback(version, owner)
-    change = create_change(send, ["change"], format_question, yes, if_version, if_safe, if_reversible)
+    change = create_change(send, ["change"], format_question, yes, if_version, if_safe, if_reversible, plan=plan)
     return run_change(change, plan, undefine, wait)

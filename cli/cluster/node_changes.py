@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 undefine_option = click.option(
     "--undefine",
     is_flag=True,
-    help="Also remove the resources that are no longer declared, with their data. Waits even without --wait.",
+    help="Also remove the resources that are no longer declared, with their data.",
 )
 
 
@@ -62,7 +62,7 @@ def apply_and_undefine(
     """Apply settings, then undefine the resources that they no longer declare."""
     from ...components.client.operations.removals import TIMEOUT_SECONDS, RemovingChange, removal_question
 
-    removing = RemovingChange(change, waits_for_rollout=wait)
+    removing = RemovingChange(change)
     if plan:
         return run_query(removing.plan, render, timeout=TIMEOUT_SECONDS)
     planned = run_in_session(removing.plan, timeout=TIMEOUT_SECONDS)

@@ -15,6 +15,7 @@ from ..core.session import Session, run_query
 from ..core.waiting import confirm, yes_option
 from .confirmation import effects_table, if_reversible_option
 from .node_changes import render_node_changes
+from .rollout import rollout_wait_option
 from .settings_file import TIMEOUT_SECONDS
 
 if TYPE_CHECKING:
@@ -23,17 +24,24 @@ if TYPE_CHECKING:
 
 @standalone_command("resume", examples=["covey cluster resume --plan", "covey cluster resume"])
 @click.option("--plan", is_flag=True, help="Only show what would happen.")
+@rollout_wait_option
 @if_reversible_option
 @yes_option
-def command(plan: bool, if_reversible: bool, yes: bool) -> int:
-    """Let a cluster act again after `covey registry restore --hold`.
+def command(plan: bool, wait: bool, if_reversible: bool | None, yes: bool) -> int:
+    """Let a cluster act again after a restore or a recovery.
 
     The nodes then roll the declared resources out, and start, adopt or stop the failover services. Before that, you can
     correct the settings with `covey cluster apply`, and keep a service down with `covey failover stop`.
 
     On a terminal, this shows the plan and asks. If the plan changes meanwhile, the cluster stays held. A script is not
-    asked, so pass --if-reversible there.
+    asked. Exits with code 1 if the rollout then fails, or a service starts on no node.
     """
+    from ...components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, wait_after_hold
+
+    will_prompt = sys.stdin.isatty() and not yes and settings().output in (None, "table")
+    if if_reversible is None:  # A person sees the plan, and the commit takes no step that was not shown.
+        if_reversible = not (plan or will_prompt)
+    timeout = WAIT_TIMEOUT_SECONDS if wait and not plan else TIMEOUT_SECONDS
     shown: list[Resumed] = []
 
     async def request(session: Session, plan: bool = plan) -> Resumed:
@@ -48,16 +56,18 @@ def command(plan: bool, if_reversible: bool, yes: bool) -> int:
             session.warnings += result.warnings or ()
         if plan and result.hold is not None:
             await warn_of_restored_jobs(session)
+        if wait and not plan and result.hold is not None:
+            await wait_after_hold(session, result)
         shown.append(result)
         return replace(result, warnings=UNSET)
 
-    if plan or yes or not sys.stdin.isatty() or settings().output not in (None, "table"):
-        return run_query(request, _render, timeout=TIMEOUT_SECONDS)
+    if plan or not will_prompt:
+        return run_query(request, _render, timeout=timeout)
     exit_code = run_query(lambda session: request(session, plan=True), _render, timeout=TIMEOUT_SECONDS)
     if not shown or shown[0].hold is None:
         return exit_code
     confirm("Resume the cluster?", yes)
-    return run_query(request, lambda data: [_summary_line(data)], timeout=TIMEOUT_SECONDS)
+    return run_query(request, lambda data: [_summary_line(data)], timeout=timeout)
 
 
 def _render(data: Resumed) -> Iterator[Block]:
@@ -75,4 +85,4 @@ def _summary_line(data: Resumed) -> str:
         return "no changes: the cluster is not held"
     if data.plan:
         return f"plan: the cluster has been held since {data.hold.since}; nothing was written"
-    return "the cluster has resumed; follow it with `covey cluster rollout status` and `covey failover ls`"
+    return "the cluster has resumed; see `covey cluster rollout status` and `covey failover ls`"

@@ -11,7 +11,7 @@ from ...config.utilities.control_characters import one_line
 from ...config.utilities.suggestions import format_some
 from ..core.command_types import CommandGroup
 from ..core.options import settings
-from ..core.output import Block, Table, print_blocks, print_warning
+from ..core.output import Block, Table, print_blocks, print_note, print_warning
 from ..core.session import Session, run_query
 
 if TYPE_CHECKING:
@@ -22,10 +22,9 @@ if TYPE_CHECKING:
 MAX_NAMED_DECLARATIONS = 10
 
 rollout_wait_option = click.option(
-    "--wait",
-    is_flag=True,
-    help="Show each node's progress with the declared resources, and fail if the rollout or a planned correction "
-    "does, or if a new or changed failover service starts on no node (--timeout: 1h).",
+    "--wait/--no-wait",
+    default=True,
+    help="Report the outcome on the nodes (default; --timeout: 1h), or return once the change is stored.",
 )
 
 command = CommandGroup("rollout", help="Show or retry the rollout of declared resources.")
@@ -42,18 +41,20 @@ def status() -> int:
     return run_query(lambda session: session.resources().rollout_status(), render_rollout)
 
 
-@command.subcommand("retry", examples=["covey cluster rollout retry", "covey cluster rollout retry --wait"])
-@click.option("--wait", is_flag=True, help="Show each node's progress, and fail if the rollout does (--timeout: 1h).")
+@command.subcommand("retry", examples=["covey cluster rollout retry", "covey cluster rollout retry --no-wait"])
+@rollout_wait_option
 def retry(wait: bool) -> int:
     """Continue a rollout that has halted or is stuck, beginning with the node that failed.
 
     All nodes also retry the declarations that failed outside a rollout.
     """
-    from ...components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, wait_for_rollout
+    from ...components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, begin_wait, wait_for_rollout
 
     async def request(session: Session) -> RolloutStatus:
         result = await session.resources().rollout_retry()
-        return await wait_for_rollout(session) if wait else result
+        if wait and await begin_wait(session):
+            return await wait_for_rollout(session)
+        return result
 
     return run_query(request, render_rollout, timeout=WAIT_TIMEOUT_SECONDS if wait else 30.0)
 
@@ -73,20 +74,21 @@ def render_rollout(data: RolloutStatus) -> Iterator[Block]:
 
 def render_rollout_outcome(applied: Applied) -> Iterator[Block]:
     """Render what has become of the rollout that an apply has started."""
-    if not (rollout := applied.rollout) or rollout.state == "none":
+    from ...components.client.operations.rollouts import list_own_declarations
+
+    rollout = applied.rollout
+    names = list_own_declarations(applied)
+    if not (rollout and names) or rollout.state == "none":
         return
     if rollout.state == "running":
-        yield "the rollout continues; watch it with `covey cluster rollout status`, or use --wait next time"
-    elif _has_only_foreign_failures(applied, rollout):
+        yield "the rollout continues; watch it with `covey cluster rollout status`"
+    elif _has_only_foreign_failures(applied, names, rollout):
         yield "these changes are rolled out; those of another owner have failed"
     else:
         yield one_line(rollout.message)
 
 
-def _has_only_foreign_failures(applied: Applied, rollout: RolloutStatus) -> bool:
-    from ...components.client.operations.rollouts import list_own_declarations
-
-    names = list_own_declarations(applied)
+def _has_only_foreign_failures(applied: Applied, names: set[str], rollout: RolloutStatus) -> bool:
     if not rollout.failures or not names.isdisjoint(rollout.unfinished or ()):
         return False
     return all(each.owner != (applied.owner or None) for each in rollout.failures)
@@ -97,7 +99,7 @@ def run_with_rollout(
     render: Callable[[Applied], Iterator[Block]],
     wait: bool,
     timeout: float,
-    after_wait: Callable[[Session], Awaitable[None]] | None = None,
+    wait_for_removals: Callable[[Session], Awaitable[None]] | None = None,
 ) -> int:
     """Apply settings and print the result. As text, the changes come before the wait, which may be long or fail."""
     from ...components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, follow_rollout
@@ -110,17 +112,18 @@ def run_with_rollout(
             print_blocks(render(applied))
             while session.warnings:
                 print_warning(session.warnings.pop(0))
-        applied = await follow_rollout(session, applied, wait)
-        if after_wait and wait:
-            await after_wait(session)
-        return applied
+        return await follow_rollout(session, applied, wait, wait_for_removals)
 
     def render_end(applied: Applied) -> Iterator[Block]:
         """Render the final output. With `prints_early`, the changes were printed before the wait, and are omitted."""
         yield from render_rollout_outcome(applied) if prints_early else render(applied)
         yield from _render_leftovers(applied)
 
-    return run_query(request, render_end, timeout=WAIT_TIMEOUT_SECONDS if wait else timeout)
+    try:
+        return run_query(request, render_end, timeout=WAIT_TIMEOUT_SECONDS if wait else timeout)
+    except KeyboardInterrupt:
+        print_note("the nodes go on with any change that was stored; see `covey cluster history`")
+        raise
 
 
 def _render_leftovers(applied: Applied) -> Iterator[Block]:

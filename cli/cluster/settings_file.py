@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ...errors import UsageError
 from ..core.output import Block
 from ..core.session import Session, run_query
 from .confirmation import effects_table, run_confirmed
@@ -28,8 +27,7 @@ _UNSET = object()
 
 def run_change(change: SettingsChange, plan: bool, undefine: bool, wait: bool) -> int:
     """Apply or plan a file or a version, and print the changes."""
-    if plan and wait:
-        raise UsageError("--plan changes nothing, so there is nothing to wait for", "leave out --wait")
+    change.shows_irreversible |= plan
     if undefine:
         return apply_and_undefine(change, _render_result, plan, wait)
     if plan:

@@ -105,7 +105,7 @@
 
     - name: Apply the cluster settings
       ansible.builtin.command:
-        cmd: "{{ covey }} -o json cluster apply - --if-safe --if-reversible"
+        cmd: "{{ covey }} -o json cluster apply - --if-safe"
         stdin: "{{ lookup('ansible.builtin.file', covey_settings | default('cluster.yaml')) }}"
       run_once: true
       register: applied

@@ -107,7 +107,7 @@ def test_commands_work_on_a_node_that_is_not_the_actor(zone_nodes: Cluster, back
     assert (backend / "mail.record").read_text() == "c"
 
     file.write_text("{covey: 1, resources: {}}")
-    run("cluster", "apply", str(file), "--prune", "--undefine", "--yes")
+    run("cluster", "apply", str(file), "--prune", "--undefine", "--yes", "--allow-irreversible")
     assert [path.name for path in backend.glob("*.record")] == ["www.record"]
     assert {call["node"] for call in read_calls(backend)[earlier_calls:]} == {actor.name}
 

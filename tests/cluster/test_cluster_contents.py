@@ -10,7 +10,6 @@ import yaml
 from covey.controllers.schema.content import MAX_CONTENT_BYTES
 from covey.testing import running_cluster
 from support.nodes.pages_plugin import install_pages
-from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
@@ -35,11 +34,10 @@ def test_sources_reach_the_nodes_and_dumps_change_nothing(tmp_path: Path) -> Non
     with running_cluster(2, environment={"PYTHONPATH": str(tmp_path)}) as cluster:
         first, second = cluster[1], cluster[2]
         applied = first.covey("cluster", "apply", str(file))
-        assert (applied.code, applied.err) == (0, "")
+        assert (applied.code, "warning" in applied.err) == (0, False)
         assert f"({MAX_CONTENT_BYTES} bytes)" in applied.out
         for name, body in (bodies | {"text": b"other\n"}).items():
-            path = second.state / f"{name}.page"
-            block_until(lambda path=path, body=body: path.exists() and path.read_bytes() == body)
+            assert (second.state / f"{name}.page").read_bytes() == body
 
         plain = second.covey("cluster", "dump")
         assert "Body: |\n        first\n          second\n" in plain.out

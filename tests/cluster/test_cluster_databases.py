@@ -43,11 +43,11 @@ def apply(node: Node, *options: str, **limits: int) -> Answer:
     resources = {name: {"class": "Database", "values": {"Name": name, "Limit": each}} for name, each in limits.items()}
     file = node.file.with_name("cluster.yaml")
     file.write_text(json.dumps({"covey": 1, "resources": resources}))
-    return node.covey("cluster", "apply", str(file), "--yes", "--wait", "--timeout=60s", *options)
+    return node.covey("cluster", "apply", str(file), "--yes", "--timeout=60s", *options)
 
 
 def roll_back(node: Node, version: int, *options: str) -> Answer:
-    return node.covey("cluster", "rollback", str(version), "--yes", "--wait", "--timeout=60s", *options)
+    return node.covey("cluster", "rollback", str(version), "--yes", "--timeout=60s", *options)
 
 
 def current_version(node: Node) -> int:
@@ -92,13 +92,13 @@ def test_a_refused_deletion_is_not_undone_and_only_a_marked_plan_repeats_it(node
     assert refused.code == 1 and "is being accessed by other users" in refused.out + refused.err, refused
     check_halted(node, "shop")
 
-    assert apply(node, *PRUNE, "--if-reversible", blog=20).code == 5
+    assert apply(node, *PRUNE, blog=20).code == 5
     assert server.rows("shop") == writer.committed
-    repeated = apply(node, *PRUNE, blog=20)
+    repeated = apply(node, *PRUNE, "--allow-irreversible", blog=20)
     assert repeated.code == 0 and "irreversible" in repeated.out, repeated
     assert server.rows("shop") is None
 
-    assert roll_back(node, version, "--if-reversible").code == 0
+    assert roll_back(node, version).code == 0
     assert server.rows("shop") == writer.committed
     check_no_drift(node)
 
@@ -131,9 +131,9 @@ def test_what_a_failed_restore_has_left_is_not_adopted(node: Node, server: Serve
     check_halted(node, "ledger")
 
     server.sql("CREATE ROLE clerk")
-    assert apply(node, "--if-reversible", ledger=10).code == 5
+    assert apply(node, ledger=10).code == 5
     assert server.rows("ledger") == []
-    declared = apply(node, ledger=10)
+    declared = apply(node, "--allow-irreversible", ledger=10)
     assert server.rows("ledger") == rows
     assert declared.code == 0 and "irreversible" in declared.out, declared
     check_no_drift(node)

@@ -15,6 +15,8 @@ from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
+REMOVE = ("--prune", "--undefine", "--yes", "--allow-irreversible")
+
 CODE = """\
 from pathlib import Path
 
@@ -123,11 +125,11 @@ def test_failover_limits_corrections_and_only_undefine_removes_resources(cluster
     assert first.covey("failover", "resume", "light").code == 0
     block_until(lambda: colours(cluster, "desk") == ["green", "red"], "the correction after the pause")
 
-    assert apply(cluster, lamps(desk="green"), "--prune", "--undefine").code == 2, "it must ask first"
+    assert apply(cluster, lamps(desk="green"), "--prune", "--undefine", "--yes").code == 5, "it loses data"
     planned = apply(cluster, lamps(desk="green"), "--prune", "--undefine", "--plan").data["node_changes"]
     assert [(row["action"], row["nodes"]) for row in planned if row["name"] == "hall"] == [("undefine", ["n1", "n2"])]
     assert colours(cluster, "hall") == ["green", "green"]
-    failed = apply(cluster, lamps(), "--prune", "--undefine", "--yes")
+    failed = apply(cluster, lamps(), *REMOVE)
     assert failed.code == 1 and "belongs to the failover service light" in failed.error["message"]
     assert (colours(cluster, "hall"), colours(cluster, "desk")) == (["green", None], ["green", "red"])
     assert "Lamp 'desk' is not removed yet" in first.covey("cluster", "drift").out
@@ -139,10 +141,10 @@ def test_failover_limits_corrections_and_only_undefine_removes_resources(cluster
     assert apply(cluster, lamps(porch="red"), "--wait").code == 0
     rollback = ("cluster", "rollback", version, "--yes", "--wait")
     assert "these resources stay as they are: Lamp porch" in first.covey(*rollback).out
-    assert first.covey(*rollback, "--undefine").code == 0
+    assert first.covey(*rollback, "--undefine", "--allow-irreversible").code == 0
     assert colours(cluster, "porch") == [None, None]
     assert second.stop() == 0
-    removed = apply(cluster, lamps(), "--prune", "--undefine", "--yes", "--wait")
+    removed = apply(cluster, lamps(), *REMOVE)
     assert removed.code == 0 and "n2 is offline, and removes Lamp desk when it returns" in removed.out
     assert colours(cluster, "desk")[0] is None and colours(cluster, "desk")[1]
     assert "Lamp 'desk' is still on n2" in first.covey("cluster", "drift").out
@@ -202,7 +204,8 @@ def test_a_held_cluster_changes_and_starts_nothing_until_it_resumes(cluster: Clu
     assert first.call("failover", "stop", name="retired")["enabled"] is False
     assert "cluster resume" in first.call("failover", "start", name="wanted", wait=False)["reason"]
     corrected = lamps(desk="red", kept="red", retired="red", wanted="blue", hall="green")
-    assert "cluster resume" in apply(cluster, corrected, "--prune", "--undefine", "--yes").out
+    stored = apply(cluster, corrected, *REMOVE)
+    assert stored.code == 0 and "cluster resume" in stored.out
     assert "cluster resume" in first.call("resources", "rollout_status")["message"]
     assert "cluster resume" in second.covey("cluster", "wait-for", "converged", "--timeout", "1s").err
     with pytest.raises(ChangedMeanwhile):

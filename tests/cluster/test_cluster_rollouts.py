@@ -39,11 +39,14 @@ def test_a_bad_change_reaches_one_node_even_if_that_node_is_lost(
     def checked(text: str, script: str) -> str:
         return f"values: {{Name: list, Text: {text}}}, rollout: {{timeout: 30s, check: [sh, -c, '{script}']}}"
 
-    assert apply(third, tmp_path, "values: {Name: old, Text: milk}", "--wait").data["rollout"]["state"] == "complete"
-    assert apply(third, tmp_path, "values: {Name: list, Text: milk}", "--undefine", "--yes").code == 0
+    assert apply(third, tmp_path, "values: {Name: old, Text: milk}").data["rollout"]["state"] == "complete"
+    assert (
+        apply(third, tmp_path, "values: {Name: list, Text: milk}", "--undefine", "--yes", "--allow-irreversible").code
+        == 0
+    )
     assert (texts("old"), texts()) == ([None] * 3, ["milk"] * 3)
 
-    failed = apply(third, tmp_path, checked("beer", "exit 1").replace("30s", "1s"), "--wait")
+    failed = apply(third, tmp_path, checked("beer", "exit 1").replace("30s", "1s"))
     assert failed.code == 1 and "the rollout has halted on n1: resources/list" in failed.error["message"]
     assert texts() == ["milk"] * 3
     drift = second.covey("cluster", "drift", "-o", "json")
@@ -54,15 +57,15 @@ def test_a_bad_change_reaches_one_node_even_if_that_node_is_lost(
         return [row["name"] for row in second.call("resources", "condition_ls", built_in=True) if row["fired"]]
 
     block_until(lambda: "rollout-failed" in alerts(), "the alert")
-    retried = third.covey("cluster", "apply", str(tmp_path / "cluster.yaml"), "--wait", timeout=90)
+    retried = third.covey("cluster", "apply", str(tmp_path / "cluster.yaml"), timeout=90)
     assert retried.code == 1 and "no changes" in retried.out
-    rolled_back = second.covey("cluster", "rollback", "2", "--wait", "--yes")
+    rolled_back = second.covey("cluster", "rollback", "2", "--yes")
     assert rolled_back.code == 0 and rolled_back.out.count('values.Text: "beer" -> "milk"') == 1
     block_until(lambda: "rollout-failed" not in alerts(), "the end of the alert")
 
     script = f"touch {tmp_path}/began; while [ $COVEY_NODE_NAME = n1 -a -e {tmp_path}/began ]; do sleep 0.1; done"
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(apply, third, tmp_path, checked("wine", script), "--wait")
+        waiting = pool.submit(apply, third, tmp_path, checked("wine", script))
         block_until((tmp_path / "began").exists, "the check on n1")
         first.kill()
         (tmp_path / "began").unlink()
@@ -90,9 +93,9 @@ def test_each_owner_in_a_shared_rollout_gets_its_own_outcome(
 
     with ThreadPoolExecutor(2) as pool:
         script = f"until [ -e {tmp_path}/go ]; do sleep 0.1; done; exit 1"
-        web = pool.submit(apply_as, "web", "n1, n2", script, "--wait")
+        web = pool.submit(apply_as, "web", "n1, n2", script)
         block_until(lambda: "web-note" in declarations(), "the apply of web")
-        db = pool.submit(apply_as, "db", "n1, n2", "true", "--wait")
+        db = pool.submit(apply_as, "db", "n1, n2", "true")
         block_until(lambda: "db-note" in declarations(), "the apply of db")
         (tmp_path / "go").touch()
     assert db.result().code == 0, db.result().err
@@ -102,6 +105,6 @@ def test_each_owner_in_a_shared_rollout_gets_its_own_outcome(
     assert web.result().code == 1
     assert "rollback --owner web" in web.result().err
 
-    failed = apply_as("db", "n2", "exit 2", "--wait", "-o", "json")
+    failed = apply_as("db", "n2", "exit 2", "-o", "json")
     assert "n2: resources/db-note" in failed.error["message"]
     assert "rollback --owner db" in failed.error["hint"]

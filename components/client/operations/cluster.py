@@ -67,15 +67,15 @@ class Cluster:
         if_version: int | None = None,
         wait: bool = True,
         if_safe: bool = True,
-        if_reversible: bool = False,
+        if_reversible: bool = True,
         yes: bool = False,
         timeout: float | None = None,
     ) -> Applied:
         """Apply a cluster file with its sources, and wait for the rollout of its declared resources.
 
         Deleting entries, undefining resources, repeating halted steps and interrupting services need `yes`.
-        `if_version` takes the `current_version` of a plan. `if_reversible` refuses a plan that has an irreversible
-        step, even with `yes`.
+        `if_version` takes the `current_version` of a plan. An irreversible step also needs `if_reversible=False`.
+        During the hold after a restore, the settings are only stored.
 
         After InvalidFile, Refused or ChangedMeanwhile, nothing was changed. Failed means that the settings were stored,
         but that the rollout has not succeeded. After another error, such as Timeout, they may have been stored: `plan`
@@ -98,7 +98,7 @@ class Cluster:
         if_version: int | None = None,
         wait: bool = True,
         if_safe: bool = True,
-        if_reversible: bool = False,
+        if_reversible: bool = True,
         yes: bool = False,
         timeout: float | None = None,
     ) -> Applied:
@@ -128,7 +128,8 @@ class Cluster:
         return await self._carry_out(change, undefine, wait, timeout)
 
     async def _plan(self, change: SettingsChange, undefine: bool, timeout: float | None) -> Applied:
-        planner = RemovingChange(change, waits_for_rollout=False) if undefine else change
+        change.shows_irreversible = True
+        planner = RemovingChange(change) if undefine else change
         async with operating(self._bus, timeout, _default_timeout(undefine, wait=False)) as operation:
             planned = await planner.plan(operation)
         return replace(planned, warnings=operation.logged_warnings)
@@ -138,7 +139,7 @@ class Cluster:
 
         With `undefine`, also remove the resources that are no longer declared. With `wait`, wait for the rollout.
         """
-        removing = RemovingChange(change, waits_for_rollout=wait)
+        removing = RemovingChange(change)
         commit = removing.commit if undefine else change.commit
         async with operating(self._bus, timeout, _default_timeout(undefine, wait=wait)) as operation:
             if undefine:
@@ -146,9 +147,7 @@ class Cluster:
                 await _review_plan(operation, change, planned, removal_question(planned))
             applied = await _commit_with_review(operation, change, commit)
             operation.log_warnings()  # Log the commit's warnings now, since the rollout may make them outdated.
-            applied = await follow_rollout(operation, applied, wait)
-            if undefine and wait:
-                await removing.finish(operation)
+            applied = await follow_rollout(operation, applied, wait, removing.finish)
         return replace(applied, warnings=operation.logged_warnings)
 
 

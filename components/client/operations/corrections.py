@@ -13,15 +13,13 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from ....config.utilities.control_characters import one_line
-from ....errors import CoveyError, Failed, NoQuorum, Timeout
+from ....errors import CoveyError, Failed, NoQuorum
 from ...interfaces.cluster_file import Applied, NodeChange
 from ...interfaces.declarations import controller_of
 from ...interfaces.health import NodeStatus
-from ...interfaces.hold import HELD
 from ...interfaces.resources import CORRECTING_HINT, FIRST_ATTEMPT_HINT, DeclaredDifference
 from .operation import Operation
-from .overview import fetch_hold
-from .waiting import poll_until
+from .waiting import poll_until, with_transient_timeout
 
 CALL_TIMEOUT_SECONDS = 10.0
 
@@ -63,10 +61,7 @@ async def wait_for_corrections(operation: Operation, applied: Applied, context: 
     nodes = _Nodes(operation, rows, needs_discovery)
 
     async def fetch() -> list[_Pending]:
-        try:
-            return await nodes.list_pending()
-        except Timeout as error:  # Losing the primary can cause a timeout, and `poll_until` retries only NoQuorum.
-            raise NoQuorum(error.message) from None
+        return await with_transient_timeout(nodes.list_pending())
 
     def describe(pending: list[_Pending]) -> str:
         return pending[0].message if pending else ""
@@ -97,9 +92,6 @@ class _Nodes:
         cluster = await self._operation.dcm(timeout=CALL_TIMEOUT_SECONDS).cluster_status()
         if not cluster.quorate:
             raise NoQuorum("this node has no quorum")
-        if await fetch_hold(self._operation, cluster):
-            self._operation.warnings.append(f"this did not wait for the planned changes of resources: {HELD}")
-            return []
         online = [node for node in cluster.nodes if node.state == "online"]
         by_node = await asyncio.gather(*map(self._ask, online))
         pending = sorted(each for of_node in by_node for each in of_node)

@@ -24,10 +24,15 @@ def attempt_question(planned: Applied) -> str:
     rows = [row for row in planned.node_changes or () if row.is_another_attempt]
     sentences = []
     if restored := [f"{row.cls} {row.key} on {row.nodes[0]}" for row in rows if row.action == "define"]:
-        sentences.append(f"Restore the saved copy of {format_some(restored)}? This destroys whatever is there.")
+        sentences.append(f"Restore the saved copy of {format_some(restored)}?")
     if removed := [f"{row.cls} {row.key} on {row.nodes[0]}" for row in rows if row.action == "undefine"]:
-        sentences.append(f"Try again to remove {format_some(removed)}? This may destroy data for good.")
+        sentences.append(f"Try again to remove {format_some(removed)}?")
     return " ".join(sentences)
+
+
+def irreversible_question(steps: Sequence[str]) -> str:
+    """Return the question about a plan's irreversible steps, or ""."""
+    return f"This may destroy data of {format_some(steps)} for good. Go on?" if steps else ""
 
 
 def rollback_question(planned: Applied, owner: str | None) -> str:

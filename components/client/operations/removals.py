@@ -35,15 +35,11 @@ Removal = tuple[str, str, str]
 
 
 class RemovingChange:
-    """A change that also undefines resources. `commit` removes only those that `plan` has shown.
+    """A change that also undefines resources. `commit` removes only those that `plan` has shown."""
 
-    A caller that `waits_for_rollout` calls `finish` after that wait. Otherwise `commit` does.
-    """
-
-    def __init__(self, change: SettingsChange, *, waits_for_rollout: bool) -> None:
+    def __init__(self, change: SettingsChange) -> None:
         self._change = change
         self._change.repeats_removals = True
-        self._waits_for_rollout = waits_for_rollout
         self._planned: set[Removal] = set()
         self._pending: set[Removal] = set()
 
@@ -70,8 +66,6 @@ class RemovingChange:
         _raise_failures(dict.fromkeys(left, "it can no longer be removed as planned"), REMOVE_BY_HAND_HINT)
         self._pending |= self._planned
         self._pending |= _resources_of(row for row in rows if row.is_another_attempt and row.action == "undefine")
-        if not self._waits_for_rollout:
-            await self.finish(operation)
         return mark_undefined(result, self._planned)
 
     async def finish(self, operation: Operation) -> None:
@@ -100,12 +94,8 @@ def removal_question(planned: Applied) -> str:
     sentences = []
     if restored := _resources_of(row for row in rows if row.removal == "restore"):
         sentences.append(f"Restore {_name_resources(restored)} to what covey has found?")
-    if any(row.is_irreversible for row in rows if row.removal == "restore"):
-        sentences.append("This destroys the data that was added since.")
     if deleted:
         sentences.append(f"Undefine {_name_resources(_resources_of(deleted))}?")
-    if any(row.is_irreversible for row in deleted):
-        sentences.append("This may destroy data for good.")
     if adopted := list(dict.fromkeys(f"{row.cls} {row.key}" for row in deleted if row.is_adopted)):
         sentences.append(f"covey is not known to have created {format_some(adopted, MAX_NAMED_RESOURCES)}.")
     return " ".join(sentences)

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
+from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from ....config.utilities.control_characters import one_line
 from ....config.utilities.suggestions import format_some
-from ....errors import CoveyError, Failed, NoQuorum, Timeout
+from ....errors import CoveyError, Failed, NoQuorum
 from ...interfaces.cluster_file import Applied, RolledBack
 from ...interfaces.health import ClusterStatus, NodeStatus
-from ...interfaces.hold import HELD
+from ...interfaces.hold import HELD, HOLD_KEY, Resumed
 from ...interfaces.rollouts import RolloutNode, RolloutStatus
 from .corrections import wait_for_corrections
 from .operation import TIMEOUT_HINT, Operation
 from .outcome import list_changed_since, list_removed, require_carried_out
 from .overview import fetch_hold, has_halted_steps
-from .service_starts import wait_for_starts
-from .waiting import poll_until
+from .service_starts import list_changed_services, wait_for_starts, wait_for_stops
+from .waiting import poll_until, with_transient_timeout
+
+T = TypeVar("T")
 
 WAIT_TIMEOUT_SECONDS = 3600.0
 
@@ -30,17 +33,65 @@ CALL_TIMEOUT_SECONDS = 10.0
 
 PROBE_TIMEOUT_SECONDS = 2.0
 
+GOES_ON_HINT = "the change is stored, and the nodes go on with it; see `covey cluster status`"
+OTHER_DECLARATIONS = "this did not wait for other declarations, of which "
 
-async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> Applied:
+
+async def follow_rollout(
+    operation: Operation,
+    applied: Applied,
+    wait: bool,
+    wait_for_removals: Callable[[Operation], Awaitable[None]] | None = None,
+) -> Applied:
     """Add the state of the rollout to the result of an apply.
 
-    With `wait`, raise Failed unless the rollout and the planned corrections succeed, or if a new or changed failover
-    service cannot start.
+    With `wait`, raise Failed unless the rollout, the planned corrections and the removals succeed, or if a failover
+    service cannot start or stop. During a hold, there is nothing to wait for.
     """
-    if wait:
-        applied = await _wait_for_declarations(operation, applied)
-        await wait_for_starts(operation, applied)
-        return applied
+    if wait and _may_involve_nodes(applied):
+        wait = await begin_wait(operation)
+    if not wait:
+        return await _with_open_rollout(operation, applied)
+    context = "the settings were applied, but " if applied.changed else ""
+    applied = await _wait_for_declarations(operation, applied, context)
+    await wait_for_corrections(operation, applied, context)
+    await wait_for_stops(operation, applied, context)
+    await wait_for_starts(operation, list_changed_services(applied), context)
+    if wait_for_removals:
+        await wait_for_removals(operation)
+    return applied
+
+
+async def wait_after_hold(operation: Operation, resumed: Resumed) -> None:
+    """Wait for the changes and the starts that the end of a hold has planned. Raises Failed."""
+    context = "the cluster has resumed, but "
+    operation.timeout_hint = GOES_ON_HINT
+    if names := {row.name for row in resumed.node_changes if row.action in ("define", "set", "undefine")}:
+        await wait_for_rollout(operation, context, names)
+    await wait_for_starts(operation, {step.name for step in resumed.services if step.action == "start"}, context)
+
+
+async def begin_wait(operation: Operation) -> bool:
+    """Prepare to wait for a stored change. Return False, with a warning, if a hold keeps the nodes from making it."""
+    operation.timeout_hint = GOES_ON_HINT
+    if await _fetch_patiently(operation, lambda: _is_held(operation)):
+        operation.warnings.append(f"the change is stored, but this did not wait for the nodes: {HELD}")
+        return False
+    return True
+
+
+async def _fetch_patiently(operation: Operation, fetch: Callable[[], Awaitable[T]]) -> T:
+    """Return the first result of a call, which is repeated after a transient error."""
+    return await poll_until(operation, fetch, lambda _: "", lambda _: True, "the nodes")
+
+
+def _may_involve_nodes(applied: Applied) -> bool:
+    changes_services = any(change.section == "failover" for change in applied.changes)
+    concerns_resources = bool(applied.node_changes or list_own_declarations(applied))
+    return changes_services or concerns_resources or isinstance(applied, RolledBack)
+
+
+async def _with_open_rollout(operation: Operation, applied: Applied) -> Applied:
     if any(change.section == "resources" for change in applied.changes):
         try:
             rollout = await _fetch_status(operation)
@@ -50,20 +101,23 @@ async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> 
     return applied
 
 
-async def _wait_for_declarations(operation: Operation, applied: Applied) -> Applied:
-    context = "the settings were applied, but " if applied.changed else ""
+async def _wait_for_declarations(operation: Operation, applied: Applied, context: str) -> Applied:
     if isinstance(applied, RolledBack):
         applied = await _with_unfinished(operation, applied)
     names = list_own_declarations(applied)
+    if not names:  # Any rollout is that of another change.
+        with suppress(CoveyError):
+            applied = replace(applied, rollout=await _fetch_status(operation))
+        if applied.rollout and applied.rollout.is_open:
+            operation.warnings.append(OTHER_DECLARATIONS + applied.rollout.message)
+        return applied
     rollout = await wait_for_rollout(operation, context, names, applied.owner or None)
-    if names:
-        # A rollout also succeeds if somebody has rolled this apply back meanwhile, or if a removal was skipped.
-        may_have_later_change = applied.revision is None or rollout.revision > applied.revision
-        if may_have_later_change or list_removed(applied):
-            require_carried_out(applied, names, rollout, await operation.dcm().cluster_history())
+    # A rollout also succeeds if somebody has rolled this apply back meanwhile, or if a removal was skipped.
+    may_have_later_change = applied.revision is None or rollout.revision > applied.revision
+    if may_have_later_change or list_removed(applied):
+        require_carried_out(applied, names, rollout, await operation.dcm().cluster_history())
     if applied.revision is not None and rollout.revision > applied.revision:
         operation.warnings.append("the declarations were changed again meanwhile, and this is their rollout")
-    await wait_for_corrections(operation, applied, context)
     return replace(applied, rollout=rollout)
 
 
@@ -72,8 +126,7 @@ async def _with_unfinished(operation: Operation, rollback: RolledBack) -> Rolled
 
     The rollback neither changes nor retries them, but it has not succeeded while they are unfinished.
     """
-    # The first status is enough, but `poll_until` repeats the call after a transient error.
-    rollout = await poll_until(operation, lambda: _fetch_status(operation), lambda _: "", lambda _: True, "the rollout")
+    rollout = await _fetch_patiently(operation, lambda: _fetch_status(operation))
     names = set(rollout.unfinished or ()).difference(list_own_declarations(rollback))
     if names:
         names &= await list_changed_since(operation, rollback)
@@ -119,13 +172,13 @@ async def wait_for_rollout(
     if failure := await _wait_for_late_nodes(operation, rollout, rollout.declarations if names is None else names):
         raise Failed(context + failure, "see `covey cluster drift`", rollout=msgspec.to_builtins(rollout))
     if is_foreign:
-        operation.warnings.append(f"this did not wait for other declarations, of which {rollout.message}")
+        operation.warnings.append(OTHER_DECLARATIONS + rollout.message)
         if unchecked := sorted(set(rollout.unchecked or ()).intersection(names or ())):
             operation.warnings.append(f"no node could check {format_some(unchecked)}, whose service does not run")
     elif rollout.is_open:
         operation.warnings.append(f"{rollout.message}; {rollout.hint}" if rollout.unchecked else rollout.message)
     notes: dict[str, list[str]] = {}
-    for row in (row for row in rollout.nodes if row.state == "done" and row.message and names != set()):
+    for row in (row for row in rollout.nodes if row.state == "done" and row.message):
         notes.setdefault(row.message, []).append(row.name)
     operation.warnings += [f"{format_some(nodes)}: {message}" for message, nodes in notes.items()]
     return rollout
@@ -187,10 +240,12 @@ async def _wait_for_late_nodes(operation: Operation, rollout: RolloutStatus, nam
 
 
 async def _fetch_status(operation: Operation) -> RolloutStatus:
-    try:
-        return await operation.resources(timeout=CALL_TIMEOUT_SECONDS).rollout_status()
-    except Timeout as error:  # Losing the primary can cause a timeout, and `poll_until` retries only NoQuorum.
-        raise NoQuorum(error.message) from None
+    return await with_transient_timeout(operation.resources(timeout=CALL_TIMEOUT_SECONDS).rollout_status())
+
+
+async def _is_held(operation: Operation) -> bool:
+    listing = await with_transient_timeout(operation.registry(timeout=CALL_TIMEOUT_SECONDS).ls(prefix=HOLD_KEY))
+    return any(item.key == HOLD_KEY for item in listing.items)
 
 
 def _has_reached_online_nodes(rollout: RolloutStatus) -> bool:

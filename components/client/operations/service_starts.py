@@ -1,4 +1,4 @@
-"""Waits for the failover services that an apply has added or changed."""
+"""Waits for the failover services that an apply has added, changed or deleted."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from ....config.utilities.control_characters import one_line
-from ....errors import CoveyError, Failed, NoQuorum, Timeout
+from ....errors import CoveyError, Failed, NoService
 from ...interfaces.cluster_file import Applied
-from ...interfaces.failover import StartOutcome, query_failover
+from ...interfaces.failover import Service, StartOutcome, query_failover
 from .operation import Operation
-from .waiting import poll_until
+from .waiting import poll_until, with_transient_timeout
 
 CALL_TIMEOUT_SECONDS = 10.0
 
@@ -27,12 +27,17 @@ the rollout, since a node looks for new settings and missing resources every 5 s
 """
 
 
-async def wait_for_starts(operation: Operation, applied: Applied) -> None:
-    """Wait while a new or changed service is starting. Raise Failed if it has failed on every node that can run it.
+def list_changed_services(applied: Applied) -> set[str]:
+    """Return the names of the failover services that an apply has added or changed."""
+    return {each.name for each in applied.changes if each.section == "failover" and each.action != "delete"}
+
+
+async def wait_for_starts(operation: Operation, changed: Collection[str], context: str) -> None:
+    """Wait while a `changed` service is starting. Raise Failed if it has failed on every node that can run it.
 
     Any other state than *running* is a warning. So is the failure of an unchanged service, as after a repeated apply.
+    The error's message starts with `context`.
     """
-    changed = {each.name for each in applied.changes if each.section == "failover" and each.action != "delete"}
     outcomes: list[StartOutcome] = []
     if changed:
         outcomes = await _wait_while_starting(operation, changed)
@@ -42,7 +47,7 @@ async def wait_for_starts(operation: Operation, applied: Applied) -> None:
     for each in outcomes:
         hint = f"see `covey failover why {each.name}`"
         if each.outcome == "failed" and each.name in changed:
-            raise Failed(f"the settings were applied, but {one_line(each.detail)}", hint)
+            raise Failed(context + one_line(each.detail), hint)
         if each.outcome != "running" and each.name in changed:
             operation.warnings.append(f"{one_line(each.detail)}; {hint}")
         elif each.outcome == "failed":
@@ -50,15 +55,37 @@ async def wait_for_starts(operation: Operation, applied: Applied) -> None:
             operation.warnings.append(f"{one_line(each.detail)}; {caveat}; {hint}")
 
 
+async def wait_for_stops(operation: Operation, applied: Applied, context: str) -> None:
+    """Wait while a service that an apply has deleted is stopping. Raise Failed if it may still be active."""
+    deleted = {each.name for each in applied.changes if each.section == "failover" and each.action == "delete"}
+    if not deleted:
+        return
+
+    async def fetch() -> list[Service]:
+        try:
+            services = await with_transient_timeout(query_failover(operation, timeout=CALL_TIMEOUT_SECONDS).ls())
+        except NoService:  # The component has no process once no service is left.
+            return []
+        return [service for service in services if service.name in deleted]
+
+    def describe_stopping(services: list[Service]) -> str:
+        return "; ".join(f"{service.name} is stopping" for service in services if service.state == "stopping")
+
+    services = await poll_until(
+        operation, fetch, describe_stopping, lambda each: not describe_stopping(each), "the services to stop"
+    )
+    for service in services:
+        if service.state in ("blocked", "unknown"):
+            message = f"{context}the service {service.name} may still be active: {one_line(service.reason)}"
+            raise Failed(message, f"see `covey failover why {service.name}`")
+
+
 async def _wait_while_starting(operation: Operation, names: Collection[str]) -> list[StartOutcome]:
     clock = asyncio.get_running_loop().time
     started_at = clock()
 
     async def fetch() -> list[StartOutcome]:
-        try:
-            return await query_failover(operation, timeout=CALL_TIMEOUT_SECONDS).start_outcomes()
-        except Timeout as error:  # Losing the primary can cause a timeout, and `poll_until` retries only NoQuorum.
-            raise NoQuorum(error.message) from None
+        return await with_transient_timeout(query_failover(operation, timeout=CALL_TIMEOUT_SECONDS).start_outcomes())
 
     def describe_pending(outcomes: list[StartOutcome]) -> str:
         pending = [outcome for outcome, seconds in PATIENCE_SECONDS.items() if clock() < started_at + seconds]

@@ -8,11 +8,12 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from ...interfaces.cluster_file import Applied, Conditions, Question, RolledBack, VersionDiff
+from ....errors import Refused
+from ...interfaces.cluster_file import Applied, Conditions, Question, RolledBack, VersionDiff, list_irreversible
 from .hazards import check_safety, describe_effects
 from .operation import Operation
 from .overview import has_halted_steps
-from .questions import attempt_question
+from .questions import attempt_question, irreversible_question
 from .sources import Sources
 
 WithWarnings = TypeVar("WithWarnings", bound=Applied | VersionDiff)
@@ -48,11 +49,13 @@ class SettingsChange:
     describe: Callable[[Applied], str]
     """Words the question about a plan's changes, or returns ""."""
     yes: bool
-    """Everything is confirmed in advance."""
+    """Everything but an irreversible step is confirmed in advance."""
     if_version: int | None = None
     if_safe: bool = False
-    if_reversible: bool = False
+    if_reversible: bool = True
     """The node refuses each plan that has an irreversible step, including the one that it would commit."""
+    shows_irreversible: bool = False
+    """Despite `if_reversible`, `plan` returns such steps for a person to see, and `confirm` allows them."""
     confirms_interruptions: bool = True
     """Interrupting a service needs a confirmation too."""
     announces_hazards: bool = True
@@ -89,7 +92,14 @@ class SettingsChange:
             operation.warnings.clear()  # The apply repeats the plan's warnings.
         questions = self._questions_to_ask()
         conditions: Conditions = {"confirmed": self._confirmed_digest} if self._confirmed_digest else {"ask": questions}
-        result = await self._call(operation, conditions, plan=False)
+        try:
+            result = await self._call(operation, conditions, plan=False)
+        except Refused:
+            if self.shows_irreversible and self._confirmed_digest is None:
+                planned = await self.plan(operation)
+                if self._list_irreversible(planned):
+                    raise Unconfirmed(planned, operation.warnings) from None
+            raise
         if result.plan:
             raise Unconfirmed(result, operation.warnings)
         if "interruption" not in questions:
@@ -106,6 +116,7 @@ class SettingsChange:
         and `if_safe` is set.
         """
         questions = [self.describe(planned), further_question, attempt_question(planned)]
+        questions.append(irreversible_question(self._list_irreversible(planned)))
         must_confirm_interruption = "interruption" in self._questions_to_ask() and planned.raises(["interruption"])
         if must_confirm_interruption:
             names = dict.fromkeys(effect.service for effect in planned.effects or () if effect.interrupts)
@@ -120,6 +131,11 @@ class SettingsChange:
         """Make `commit` apply this plan or nothing."""
         assert planned.digest, "every plan has a digest"
         self._confirmed_digest = planned.digest
+        if self.shows_irreversible and self._list_irreversible(planned):
+            self.if_reversible = False  # The digest covers these steps, so the node takes no others.
+
+    def _list_irreversible(self, planned: Applied) -> list[str]:
+        return list_irreversible(planned.node_changes, self.undefine)
 
     def _questions_to_ask(self) -> list[Question]:
         questions = [] if self.yes else list(self.questions)
@@ -130,7 +146,8 @@ class SettingsChange:
         return questions
 
     async def _call(self, operation: Operation, confirmation: Conditions, *, plan: bool) -> Applied:
-        conditions = Conditions(undefine=list(self.undefine), attempts=self._attempts, if_reversible=self.if_reversible)
+        if_reversible = self.if_reversible and not (plan and self.shows_irreversible)
+        conditions = Conditions(undefine=list(self.undefine), attempts=self._attempts, if_reversible=if_reversible)
         if self.if_version is not None:
             conditions["if_version"] = self.if_version
         return await self.send(operation, plan, conditions | confirmation)

@@ -18,6 +18,11 @@ T = TypeVar("T")
 
 POLL_INTERVAL_SECONDS = 0.2
 
+FIRST_POLL_INTERVAL_SECONDS = 0.03
+"""Most waits are short, so the interval starts with this, and grows to `POLL_INTERVAL_SECONDS`."""
+
+POLL_INTERVAL_GROWTH = 1.3
+
 TRANSIENT_ERRORS: tuple[type[CoveyError], ...] = (ConnectionLost, NoDaemon, NoQuorum, NoService, NotOnline, ServiceDied)
 """Transient errors during a startup, restart or election."""
 
@@ -43,6 +48,14 @@ def polling(bus: Client) -> Iterator[None]:
         current_cause.reset(token)
 
 
+async def with_transient_timeout(call: Awaitable[T]) -> T:
+    """Await a call for `poll_until`, which is to repeat it after a timeout. Losing the primary can cause one."""
+    try:
+        return await call
+    except Timeout as error:
+        raise NoQuorum(error.message) from None
+
+
 async def poll_until(
     operation: Operation,
     fetch: Callable[[], Awaitable[T]],
@@ -63,6 +76,7 @@ async def poll_until(
     # The operation's timer can expire during a fetch or a sleep, and must then give the same message as this loop.
     operation.timeout_message = f"{timed_out}; the first check has not finished"
     remaining_at_last_contact = operation.remaining_seconds
+    interval = FIRST_POLL_INTERVAL_SECONDS
     while True:
         try:
             with polling(operation.bus):
@@ -95,4 +109,5 @@ async def poll_until(
                 operation.report_state(summary)
         if operation.remaining_seconds <= POLL_INTERVAL_SECONDS:
             raise Timeout(operation.timeout_message, operation.timeout_hint)
-        await asyncio.sleep(POLL_INTERVAL_SECONDS)
+        await asyncio.sleep(interval)
+        interval = min(interval * POLL_INTERVAL_GROWTH, POLL_INTERVAL_SECONDS)

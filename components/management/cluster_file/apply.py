@@ -38,7 +38,16 @@ from ...dcm.compare_and_swap import compare_and_swap
 from ...dcm.lifecycle.rpc_context import RpcContext
 from ...dcm.node.cluster_queries import read_hold
 from ...dcm.node_transactions import Transaction
-from ...interfaces.cluster_file import Applied, Change, ContentSource, NodeChange, Origin, Question, RolledBack
+from ...interfaces.cluster_file import (
+    Applied,
+    Change,
+    ContentSource,
+    NodeChange,
+    Origin,
+    Question,
+    RolledBack,
+    list_irreversible,
+)
 from ...interfaces.hold import HELD
 from ...interfaces.resources import call_resources
 from ...registry.settings import MAX_OPERATIONS
@@ -528,22 +537,10 @@ def _require_role(request: Request, plan: Plan) -> None:
 
 def require_reversible_rows(rows: Sequence[NodeChange], undefine: Sequence[tuple[str, str, str]] = ()) -> None:
     """Raise Refused if a row is an irreversible step. `undefine` has the confirmed removals."""
-    if steps := _list_irreversible(rows, undefine):
+    if steps := list_irreversible(rows, undefine):
         message = f"the plan has irreversible steps for {format_some(steps)}; nothing was changed"
-        raise Refused(message, "to see them, use --plan instead of --if-reversible")
-
-
-def _list_irreversible(rows: Sequence[NodeChange], undefine: Sequence[tuple[str, str, str]]) -> list[str]:
-    """Name the resources for which a plan has an irreversible step, each with its node."""
-    confirmed = set(undefine)
-    steps = {
-        f"{row.cls} {row.key or row.name} on {node}"
-        for row in rows
-        for node in row.nodes
-        # The mark of a released resource is about its removal, which happens only if it is confirmed.
-        if row.is_irreversible and (row.action != "release" or (row.cls, row.key, node) in confirmed)
-    }
-    return sorted(steps)
+        hint = "--plan shows what is lost; to accept that, pass --allow-irreversible (in Python, if_reversible=False)"
+        raise Refused(message, hint)
 
 
 def without_duplicates(findings: list[Finding]) -> list[Finding]:
@@ -561,7 +558,7 @@ def _digest(plan: Plan, file: ClusterFile) -> str:
     # A call may begin or end while the user is asked, which must not make a confirmed cancellation fail.
     cancelled = [msgspec.structs.replace(each, is_in_flight=msgspec.UNSET) for each in plan.cancelled_removals]
     halted = sorted(row.halted_step for row in plan.node_changes if row.halted_step)  # They alter what a removal loses.
-    confirmed = [changes, interruptions, cancelled, halted, _list_irreversible(plan.node_changes, file.undefine)]
+    confirmed = [changes, interruptions, cancelled, halted, list_irreversible(plan.node_changes, file.undefine)]
     return hashlib.sha256(msgspec.json.encode(confirmed, order="sorted")).hexdigest()
 
 

@@ -16,7 +16,9 @@ from .edits import Edits
 
 OWNER = "databases"
 REFUSED = 5
-"""The exit code of `--if-reversible`."""
+"""The exit code of a plan with an irreversible step."""
+
+ALLOW = "--yes --allow-irreversible"
 
 WRITE_INTERVAL_SECONDS = 5.0
 
@@ -47,18 +49,20 @@ class Databases(Area):
             return
         rows = host.read_rows(name)
         with world.area(Declared).failing(node, "removal-fails"):
-            await self._apply({}, "--undefine --yes --wait")
+            await self._apply({}, f"--undefine {ALLOW}")
         if self._count_attempts(node, "deletion", name):
             rows |= await self._keep_writing(node, name)
             await self._check_halt(node, "deletion", name, rows, {})
             if decision == "keep":
                 await world.covey(f"resource keep Database {name}")
             elif decision == "rollback":
-                await world.covey(f"cluster rollback {history[-1]['version']} --owner {OWNER} --yes --wait")
+                await world.covey(
+                    f"cluster rollback {history[-1]['version']} --owner {OWNER} --yes --allow-irreversible"
+                )
             else:
-                await self._apply({}, "--undefine --yes --wait")
+                await self._apply({}, f"--undefine {ALLOW}")
                 await self._check_gone(name)
-                await self._apply(_database(name, guarded), "--yes --wait")
+                await self._apply(_database(name, guarded), ALLOW)
             self._check_rows(node, name, rows)
         await self._clean_up()
 
@@ -76,15 +80,17 @@ class Databases(Area):
         if not (name := await self._create(guarded)):
             return
         saved_rows, declared = host.read_rows(name), _database(name, guarded)
-        await self._apply({}, "--undefine --yes --wait")
+        await self._apply({}, f"--undefine {ALLOW}")
         history = await world.query("dcm", "cluster_history")
         with world.area(Declared).failing(node, "restore-fails"):
-            await self._apply(declared, "--yes --wait")
+            await self._apply(declared, ALLOW)
         if history and self._count_attempts(node, "restoration", name):
             if rolls_back:
-                await world.covey(f"cluster rollback {history[-1]['version']} --owner {OWNER} --yes --wait")
+                await world.covey(
+                    f"cluster rollback {history[-1]['version']} --owner {OWNER} --yes --allow-irreversible"
+                )
             await self._check_halt(node, "restoration", name, await self._keep_writing(node, name), declared)
-            await self._apply(declared, "--yes --wait")
+            await self._apply(declared, ALLOW)
             self._check_rows(node, name, saved_rows)
         await self._clean_up()
 
@@ -96,11 +102,11 @@ class Databases(Area):
         if not history or not (name := await self._create(guarded=False)):
             return
         line = f"cluster rollback {history[-1]['version']} --owner {OWNER}"
-        line = f"{self._apply_line({}) if command == 'apply' else line} --undefine --yes --wait --if-reversible"
+        line = f"{self._apply_line({}) if command == 'apply' else line} --undefine --yes"
         first = await world.covey(line)
         if first.code != 0 and self._is_calm():
             world.report("reversible-refused", f"`covey {line}` exited with {first.code}")
-        if first.code == 0 and (await self._apply(_database(name, guarded=False), "--yes --wait")).code == 0:
+        if first.code == 0 and (await self._apply(_database(name, guarded=False), ALLOW)).code == 0:
             second = await world.covey(line)
             await asyncio.sleep(WRITE_INTERVAL_SECONDS)
             if self._is_calm() and (second.code != REFUSED or self._find_holders(name) != set(NODES)):
@@ -110,8 +116,8 @@ class Databases(Area):
     async def _check_halt(self, node: str, step: str, name: str, rows: set[str], file: dict[str, Any]) -> None:
         """Nothing but a confirmed plan repeats the step. Applying `file` would confirm it."""
         world = self.world
-        await world.covey("cluster rollout retry")
-        unattended = await self._apply(file, "--undefine --yes --if-reversible")
+        await world.covey("cluster rollout retry --no-wait")
+        unattended = await self._apply(file, "--undefine --yes --no-wait")
         rows = rows | await self._keep_writing(node, name)
         drift = await world.query("dcm", "cluster_drift", timeout=60)
         doctor = await world.covey("doctor")
@@ -145,7 +151,7 @@ class Databases(Area):
             return None
         name = next(self._names)
         self._unfinished.add(name)
-        if (await self._apply(_database(name, guarded), "--yes --wait")).code != 0:
+        if (await self._apply(_database(name, guarded), ALLOW)).code != 0:
             await self._clean_up()
             return None
         for host in self.world.hosts.values():
@@ -164,7 +170,7 @@ class Databases(Area):
 
     async def _clean_up(self) -> None:
         """Release the databases, and give up what has halted."""
-        outcome = await self._apply({}, "--yes")
+        outcome = await self._apply({}, "--yes --no-wait")
         for name in sorted(self._unfinished):
             kept = await self.world.covey(f"resource keep Database {name}")
             if outcome.code == 0 and not kept.is_uncertain:

@@ -55,7 +55,7 @@ class Edits(Area):
 
     async def set_up(self) -> None:
         self._initial = initial_file(self.world.site, self.world.area(Alerts).url)
-        outcome = await self.world.insist(f"cluster apply {self.write(self._initial)}")
+        outcome = await self.world.insist(f"cluster apply {self.write(self._initial)} --no-wait")
         assert outcome.code == 0, outcome
         self._initial["resources"] |= optional_declarations(self.world.site)
         assert await self.world.read_settings()
@@ -267,7 +267,7 @@ class Edits(Area):
             return None
         self._note_changes(plan.data)
         with rollouts.attempt():
-            outcome = await world.covey(f"{line} {options}", at_prompt=at_prompt)
+            outcome = await world.covey(f"{line} {options or '--no-wait'}", at_prompt=at_prompt)
             before = world.settings
             is_readable = await world.read_settings()
         world.area(Declared).note_change(line, before, plan, outcome)

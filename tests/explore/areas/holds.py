@@ -48,7 +48,7 @@ class Holds(Area):
         plan = await world.covey("cluster resume --plan")
         await self.check()
         baseline, self._baseline = self._baseline, None
-        if (await world.insist("cluster resume --yes", seconds=30)).code != 0:
+        if (await world.insist("cluster resume --yes --no-wait --allow-irreversible", seconds=30)).code != 0:
             return
         self._may_be_held = False
         world.disturbed.end(self)

@@ -77,7 +77,7 @@ class Rollouts(Area):
     async def retry_rollout(self, wait: bool) -> None:
         started_at = self.world.now()
         with self.attempt():
-            outcome = await self.world.covey("cluster rollout retry" + " --wait" * wait)
+            outcome = await self.world.covey("cluster rollout retry" + " --no-wait" * (not wait))
         if wait:
             self.check_wait(outcome, started_at)
 
@@ -171,7 +171,7 @@ class Rollouts(Area):
         if state == "halted" or (has_policy and had_faults and state != "running"):
             started_at = world.now()
             with self.attempt():
-                if (await world.covey("cluster rollout retry")).code == 0:
+                if (await world.covey("cluster rollout retry --no-wait")).code == 0:
                     self._retried_at = started_at
 
     async def unsettled(self) -> AsyncIterator[Unsettled]:

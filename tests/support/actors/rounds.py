@@ -89,7 +89,9 @@ class Round:
         """Run the command that would remove what is no longer declared for some node."""
         path = self.site.directory / "cluster.yaml"
         path.write_text(yaml.safe_dump({"covey": 1, "resources": declarations}))
-        answer = self.other.covey("cluster", "apply", str(path), "--prune", "--undefine", "--yes")
+        answer = self.other.covey(
+            "cluster", "apply", str(path), "--prune", "--undefine", "--yes", "--allow-irreversible"
+        )
         self.site.log(f"apply --prune --undefine: {answer}")
         return answer
 

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 from covey.cli.cluster import resume
+from covey.components.client.operations import service_starts
 
 PLAN = {
     "plan": True,
@@ -27,7 +28,7 @@ def questions(bus, monkeypatch):
 
 
 def test_the_confirmed_plan_is_sent_with_the_commit(covey, bus, questions):
-    result = covey("cluster", "resume")
+    result = covey("cluster", "resume", "--no-wait")
     assert "after fencing n1" in result.stdout and result.stderr.count("n1 is not online") == 1
     assert "Service nginx" in result.stdout
     assert questions == ["Resume the cluster?"]
@@ -37,9 +38,16 @@ def test_the_confirmed_plan_is_sent_with_the_commit(covey, bus, questions):
     ]
 
 
-def test_json_output_is_one_document_without_a_question(covey, questions):
-    assert json.loads(covey("cluster", "resume", "-o", "json").stdout)["warnings"] == PLAN["warnings"]
-    assert not questions
+def test_json_output_is_one_document_without_a_question(covey, bus, questions):
+    assert json.loads(covey("cluster", "resume", "--no-wait", "-o", "json").stdout)["warnings"] == PLAN["warnings"]
+    assert not questions and bus.calls[-1][-1]["if_reversible"]
+
+
+def test_a_service_that_starts_on_no_node_fails_the_command(covey, bus, questions, monkeypatch):
+    monkeypatch.setitem(service_starts.PATIENCE_SECONDS, "failed", 0.0)
+    bus.responses["failover", "start_outcomes"] = [{"name": "db", "outcome": "failed", "detail": "db has failed"}]
+    result = covey("cluster", "resume", "--yes")
+    assert result.exit_code == 1 and "the cluster has resumed, but db has failed" in result.stderr
 
 
 def test_nothing_is_asked_if_the_cluster_is_not_held(covey, bus, questions):

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from covey.errors import Refused
 
 DELETION = {"section": "failover", "name": "web", "action": "delete"}
 STOP = {"service": "web", "node": "n1", "action": "stop", "certain": True}
@@ -54,9 +55,41 @@ def test_an_apply_that_interrupts_nothing_is_planned_once(covey: Any, bus: Any, 
     assert len(applies(bus)) == 1
 
 
+@pytest.mark.usefixtures("terminal")
+@pytest.mark.parametrize(
+    ("options", "answer", "code", "is_taken"),
+    [
+        ([], "y\n", 0, True),
+        ([], "n\n", 130, False),
+        (["--yes"], "y\n", 5, False),
+        (["--if-reversible"], "y\n", 5, False),
+        (["--allow-irreversible"], "", 0, True),
+        (["--plan"], "", 0, False),
+    ],
+)
+def test_an_irreversible_step_needs_an_answer_or_the_option(
+    covey: Any, bus: Any, file: str, options: list[str], answer: str, code: int, is_taken: bool
+) -> None:
+    row = {"section": "resources", "name": "a", "nodes": ["n1"], "class": "Db", "key": "a", "action": "define"}
+    commits = []
+
+    def respond(plan: bool, if_reversible: bool, confirmed: str | None = None, **_: Any) -> Any:
+        if if_reversible:
+            return Refused("the plan has irreversible steps")
+        if not plan:
+            commits.append(confirmed)
+        return result(plan, node_changes=[row | {"note": "", "is_irreversible": True}], digest="d1")
+
+    bus.responses["dcm", "cluster_apply"] = respond
+    outcome = covey("cluster", "apply", file, "--no-wait", *options, input=answer)
+    assert (outcome.exit_code, bool(commits)) == (code, is_taken)
+    assert ("destroy data of Db a on n1" in outcome.stderr) == (not options)
+    assert options or commits in ([], ["d1"]), "an answer allows only the plan that was shown"
+
+
 def test_a_script_is_warned_of_an_interruption_and_is_not_asked(covey: Any, bus: Any, file: str) -> None:
     bus.responses["dcm", "cluster_apply"] = stopping
-    outcome = covey("cluster", "apply", file)
+    outcome = covey("cluster", "apply", file, "--no-wait")
     assert (outcome.exit_code, outcome.stderr) == (0, "warning: web on n1 will stop\n")
     assert [arguments["ask"] for arguments in applies(bus)] == [[]]
 

@@ -20,9 +20,9 @@ covey resource wait 5f1c09e2b7a4
 covey resource define Lamp Name=desk Brightness=80% --node n2
 covey resource undefine Lamp desk --yes
 
-echo '{covey: 1, resources: {desk: {class: Lamp, nodes: [n2], values: {Name: desk}}}}' | covey cluster apply - --wait
+echo '{covey: 1, resources: {desk: {class: Lamp, nodes: [n2], values: {Name: desk}}}}' | covey cluster apply -
 touch stuck
-echo '{covey: 1, resources: {}}' | exits 1 covey cluster apply - --prune --undefine --yes
+echo '{covey: 1, resources: {}}' | exits 1 covey cluster apply - --prune --undefine --yes --allow-irreversible
 covey resource keep Lamp desk --node n2
 
 covey plugin ls

@@ -159,7 +159,7 @@ def test_an_older_listing_does_not_stand_in_for_a_discovery_that_never_finishes(
         apply(note("a"), controllers={"notes": {"options": {"book": "second"}}})
 
 
-def test_corrections_that_a_hold_prevents_get_a_warning(notes, node, apply) -> None:
+def test_during_a_hold_an_apply_stores_its_change_and_says_so(notes, node, apply) -> None:
     async def hold():
         async with connect(node.state, component=True) as bus:
             await bus.call("registry", "put", key=HOLD_KEY, value={"since": "2026-01-01T00:00:00.000Z"})
@@ -168,8 +168,17 @@ def test_corrections_that_a_hold_prevents_get_a_warning(notes, node, apply) -> N
     node.run(hold())
     notes.texts.clear()
     node.call("resources", "refresh")
-    assert "did not wait for the planned changes" in apply(note("a")).warnings[-1]
+    for text, is_changed in (("v1", False), ("v2", True)):
+        applied = apply(note("a", text))
+        assert (applied.changed, "stored, but this did not wait" in applied.warnings[-1]) == (is_changed, True)
     assert not notes.texts
+
+
+def test_an_apply_without_declarations_neither_waits_nor_fails_for_another_rollout(notes, node, apply) -> None:
+    notes.broken.add("a")
+    node.call("dcm", "cluster_apply", text=yaml.safe_dump({"covey": 1, "resources": {"a": note("a")}}))
+    applied = apply(responses={"noted": {"log": "warning"}})
+    assert applied.rollout.state == "running" and "did not wait for other declarations" in applied.warnings[-1]
 
 
 def test_the_corrections_of_an_actor_on_any_node_are_awaited(notes, cluster, tmp_path, monkeypatch) -> None:

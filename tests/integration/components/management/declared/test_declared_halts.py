@@ -17,6 +17,8 @@ __all__ = ["clock", "cluster", "site"]  # fixtures
 
 pytestmark = pytest.mark.slow
 
+ALLOWED = {"yes": True, "if_reversible": False}
+
 
 def write_file(site, resources):
     path = site.root / "cluster.yaml"
@@ -115,12 +117,12 @@ def test_a_refused_deletion_waits_for_a_confirmed_plan_and_then_saves_the_newer_
     planned = plan(site, {}, undefine=True)
     assert (steps(planned), planned.node_changes[0].removal_note) == ([("undefine", True)], REPLACES_COPY)
     with pytest.raises(Refused, match="Try again to remove Account new on n1"):
-        apply(site, {}, undefine=True)
+        apply(site, {}, undefine=True, if_reversible=False)
     with pytest.raises(Refused, match="irreversible steps for Account new on n1"):
-        apply(site, {}, undefine=True, yes=True, if_reversible=True)
+        apply(site, {}, undefine=True, yes=True)
     assert mail(site) == "newer"
 
-    apply(site, {}, undefine=True, yes=True, wait=bool(keys))
+    apply(site, {}, undefine=True, **ALLOWED)
     assert "new" not in site.objects["Account"]
     assert count_reports(site, "a client is connected") == 0
     roll_back(site, version)
@@ -137,12 +139,12 @@ def test_a_failed_restore_waits_for_a_confirmed_plan(site, monkeypatch, keys):
     planned = roll_back(site, version, plan=True)
     assert steps(planned) == [("define", True)] and planned.node_changes[0].note.startswith(OVERWRITES)
     with pytest.raises(Refused, match="Restore the saved copy of Account new on n1"):
-        roll_back(site, version)
+        roll_back(site, version, if_reversible=False)
     with pytest.raises(Refused, match="irreversible steps for Account new on n1"):
-        apply(site, account(site, **keys), yes=True, if_reversible=True)
+        apply(site, account(site, **keys), yes=True)
     assert mail(site) is None
 
-    roll_back(site, version, yes=True)
+    roll_back(site, version, **ALLOWED)
     assert mail(site) == "unread"
     assert count_reports(site, "the disk is full") == 0
 
@@ -153,8 +155,8 @@ def test_the_remains_of_a_failed_restore_are_not_adopted_after_a_rollback(site, 
     assert count_reports(site, "the disk is full") == 3
     renamed = {"other": account(site)["Account-new"]}
     with pytest.raises(Refused, match="Restore the saved copy"):
-        apply(site, renamed)
-    apply(site, renamed, yes=True)
+        apply(site, renamed, if_reversible=False)
+    apply(site, renamed, **ALLOWED)
     assert mail(site) == "unread"
 
 
@@ -173,17 +175,17 @@ def test_a_step_stays_halted_if_the_node_loses_its_journal(site, monkeypatch, ha
     assert mail(site) == left
 
     if halt is halt_restore:
-        apply(site, account(site), yes=True)
+        apply(site, account(site), **ALLOWED)
         assert mail(site) == "unread"
     else:
-        apply(site, {}, undefine=True, yes=True)
+        apply(site, {}, undefine=True, **ALLOWED)
         assert "new" not in site.objects["Account"]
     assert count_reports(site, "is halted") == 0
 
 
 def test_removing_the_remains_of_a_failed_restore_keeps_the_copy(site, monkeypatch):
     version = halt_restore(site, monkeypatch)
-    (row,) = [row for row in apply(site, {}, undefine=True, yes=True).node_changes if row.action == "undefine"]
+    (row,) = [row for row in apply(site, {}, undefine=True, **ALLOWED).node_changes if row.action == "undefine"]
     assert (row.is_irreversible, row.removal_note) == (True, LOSES_REMAINS)
     assert "new" not in site.objects["Account"]
     roll_back(site, version)
@@ -203,19 +205,19 @@ def test_keep_ends_a_halted_step_and_leaves_the_resource(site, monkeypatch, halt
 @GUARDS
 def test_a_rollback_ends_a_halted_deletion_without_restoring_the_older_copy(site, monkeypatch, keys):
     version = halt_removal(site, monkeypatch, **keys)
-    assert steps(roll_back(site, version, yes=True, if_reversible=True)) == [("skip", False)]
+    assert steps(roll_back(site, version, yes=True)) == [("skip", False)]
     assert mail(site) == "newer"
     assert count_reports(site, "a client is connected") == 0
 
 
-def test_the_command_asks_before_another_attempt_and_refuses_it_with_if_reversible(site, monkeypatch):
+def test_the_command_asks_before_another_attempt_and_refuses_it_by_default(site, monkeypatch):
     halt_restore(site, monkeypatch)
     (node,) = with_commands([site.node])
     command = ("cluster", "apply", str(write_file(site, account(site))))
-    assert "Restore the saved copy of Account new on n1?" in node.covey(*command).err
-    assert node.covey(*command, "--yes", "--if-reversible").code == 5
+    assert "Restore the saved copy of Account new on n1?" in node.covey(*command, "--allow-irreversible").err
+    assert node.covey(*command, "--yes").code == 5
     assert mail(site) is None
-    assert "the halted steps get another attempt" in node.covey(*command, "--yes", "--wait").out
+    assert "the halted steps get another attempt" in node.covey(*command, "--yes", "--allow-irreversible").out
     assert mail(site) == "unread"
 
 
@@ -249,7 +251,7 @@ def test_another_attempt_needs_the_role_of_its_class(site, monkeypatch):
 
     async def apply_as_operator():
         async with covey.connect(site.node.state, name=AS_OPERATOR) as bus:
-            await bus.cluster.apply(write_file(site, {}), undefine=True, yes=True)
+            await bus.cluster.apply(write_file(site, {}), undefine=True, **ALLOWED)
 
     with other_users(), pytest.raises(Denied) as denied:
         site.node.run(apply_as_operator())

@@ -21,21 +21,24 @@ def apply(site, resources, **options):
     return site.node.run(site.node.bus.cluster.apply(path, prune=True, yes=True, **options))
 
 
-def test_if_reversible_refuses_only_the_plans_with_an_irreversible_step(site):
+def test_only_the_plans_with_an_irreversible_step_are_refused(site):
     bucket = site.entries("new", classes=["Bucket"])
     version = site.apply(site.entries("new"))["current_version"]
     with pytest.raises(Refused, match="irreversible steps for Bucket new on actor:buckets; nothing was changed"):
-        apply(site, {}, undefine=True, if_reversible=True)
+        apply(site, {}, undefine=True)
     with pytest.raises(Refused, match="irreversible steps for Bucket new"):
-        site.node.run(site.node.bus.cluster.rollback(site.first, undefine=True, yes=True, if_reversible=True))
+        site.node.run(site.node.bus.cluster.rollback(site.first, undefine=True, yes=True))
     assert site.node.call("dcm", "cluster_history")[-1]["version"] == version
+    (node,) = with_commands([site.node])
+    command = ("cluster", "apply", str(site.root / "cluster.yaml"), "--prune", "--undefine")
+    assert [node.covey(*command, option).code for option in ("--yes", "--plan")] == [5, 0]
     assert site.contents("new") == ["ours"] * 3
 
-    apply(site, bucket, undefine=True, if_reversible=True)
+    apply(site, bucket, undefine=True)
     assert site.contents("new") == [None, None, "ours"]
     with pytest.raises(Refused, match="irreversible steps for Account new on n1"):
-        apply(site, bucket | site.entries("new", "passes over the copy", ["Account"]), if_reversible=True)
-    assert apply(site, {}, if_reversible=True).changed, "without `undefine`, the bucket is only released"
+        apply(site, bucket | site.entries("new", "passes over the copy", ["Account"]))
+    assert apply(site, {}).changed, "without `undefine`, the bucket is only released"
 
 
 @pytest.mark.parametrize(("condition", "error"), [("if_reversible", Refused), ("confirmed", ChangedMeanwhile)])
@@ -60,7 +63,7 @@ def test_a_pending_removal_that_replaces_a_copy_stays_marked_when_an_apply_resum
     monkeypatch.setattr(site.plugin.Accounts, "save", fail)
     site.apply({})
     with pytest.raises(Refused, match="irreversible steps for Account new on n1"):
-        apply(site, {}, if_reversible=True)
+        apply(site, {})
 
 
 @pytest.mark.parametrize("obstacle", ["discovery", "offline"])
@@ -76,11 +79,11 @@ def test_a_creation_that_cannot_be_checked_is_irreversible_but_an_edit_is_not(si
         monkeypatch.setattr(section, "list_online", lambda *_: set())
     harmless = site.entries("found", "edited", ["Account"]) | site.entries("new", classes=["File", "Bucket"])
     with pytest.raises(Refused, match=r"irreversible steps for Account (Account-)?new on n1; nothing"):
-        apply(site, harmless | site.entries("new", "other", ["Account"]), if_reversible=True)
+        apply(site, harmless | site.entries("new", "other", ["Account"]))
     (node,) = with_commands([site.node])
     shown = node.covey("cluster", "apply", str(site.root / "cluster.yaml"), "--plan").out
     assert shown.count("irreversible: it may be created anew") == 1
-    assert apply(site, harmless, if_reversible=True, wait=False).changed
+    assert apply(site, harmless, wait=False).changed
 
 
 def test_the_warning_of_a_creation_says_that_only_the_admin_can_restore_the_copy_afterwards(site):
@@ -94,7 +97,7 @@ def test_the_warning_of_a_creation_says_that_only_the_admin_can_restore_the_copy
     assert site.plugin.copies["new", "removal"]["mail"] == "unread"
 
 
-def test_resume_with_if_reversible_keeps_the_hold_while_a_creation_may_pass_over_a_copy(site, monkeypatch):
+def test_resume_keeps_the_hold_while_a_creation_may_pass_over_a_copy(site, monkeypatch):
     async def hold():
         async with connect(site.node.state, component=True) as bus:
             await bus.call("registry", "put", key=HOLD_KEY, value={"since": "2026-01-01T00:00:00.000Z"})
@@ -110,9 +113,9 @@ def test_resume_with_if_reversible_keeps_the_hold_while_a_creation_may_pass_over
     for discover in (fail, site.plugin.Accounts.discover):
         monkeypatch.setattr(site.plugin.Accounts, "discover", discover)
         site.node.call("resources", "refresh")
-        refused = node.covey("cluster", "resume", "--if-reversible")
+        refused = node.covey("cluster", "resume", "--yes")
         assert (refused.code, "irreversible steps for Account new on n1" in refused.err) == (5, True)
     assert site.contents("new")[1] is None
     site.objects["Account"]["new"] = site.plugin.copies["new", "removal"]
     site.node.call("resources", "refresh")
-    assert "the cluster has resumed" in node.covey("cluster", "resume", "--if-reversible").out
+    assert "the cluster has resumed" in node.covey("cluster", "resume", "--yes").out

@@ -62,7 +62,7 @@ def test_a_restoration_without_effect_is_repeated_once_that_is_confirmed(site, m
         assert "it still has the same Content" in drift(site)[0][1]
     site.node.clock.advance("10s")
     assert site.contents("found")[1] == "ours"
-    site.node.run(site.node.bus.cluster.rollback(site.first, undefine=True, yes=True))
+    site.node.run(site.node.bus.cluster.rollback(site.first, undefine=True, yes=True, if_reversible=False))
     assert site.contents("found")[1] == "theirs"
 
 
@@ -119,8 +119,9 @@ def test_a_timeout_during_a_removal_says_that_the_settings_were_applied(site, ha
     undefine = hang("undefine")
     path = site.root / "cluster.yaml"
     path.write_text("{covey: 1, resources: {}}")
-    with pytest.raises(Timeout, match="the settings were applied, but the removal of Account new on n1"):
-        site.node.run(site.node.bus.cluster.apply(path, prune=True, undefine=True, yes=True, wait=False, timeout=3))
+    with pytest.raises(Timeout, match="waiting for the rollout") as raised:
+        site.node.run(site.node.bus.cluster.apply(path, prune=True, undefine=True, yes=True, timeout=3))
+    assert "the change is stored" in raised.value.hint
     undefine.release()
     assert site.contents("new")[1] is None
 
