@@ -73,7 +73,8 @@ def test_restore_check_reports_the_plan_and_changes_nothing(covey, backup_file, 
 
 
 def test_the_list_of_a_directory_names_a_backup_that_is_not_scheduled(covey, backup_file, tmp_path) -> None:
-    assert f"skipping {backup_file} (lab at revision" in covey("registry", "backups", str(tmp_path)).stderr
+    (file,) = json.loads(covey("registry", "backups", str(tmp_path), "-o", "json").stdout)["data"]["files"]
+    assert (file["file"], file["schedule"]) == (str(backup_file), "")
 
 
 def test_restore_requires_confirmation_and_creates_the_node(covey, backup_file, node_file, tmp_path) -> None:
