@@ -52,7 +52,7 @@ def measure(flags: Flags, count: int, moves: int) -> dict[str, object]:
     script.write_text(script.read_text().replace('"$1 $flag"', '"$1 $flag $(date +%s.%N)"'))
     flags.cluster.up()
     owner, standby = flags.cluster
-    settings = {"nodes": [owner.name, standby.name], "lease": "1m"}
+    settings = {"nodes": [owner.name, standby.name], "lease": "1m", "fence": "none"}
     services = {name: {"resources": [{"class": "Flag", "key": name}], **settings} for name in names}
     (flags.folder / "services.yaml").write_text(json.dumps({"covey": 1, "failover": services}))
     failover(owner, "define", str(flags.folder / "services.yaml"))

@@ -118,8 +118,8 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     """How long a failure counts."""
     failback: bool = False
     """Whether the service moves back when a preferred node returns."""
-    fence: tuple[str, ...] = ()
-    """A command that fences a node."""
+    fence: tuple[str, ...] | None = None
+    """A command that fences a node. It is empty for `fence: none`, since a node of 0.9.0 can read and dump that."""
     fence_timeout: float = 60.0
     """The time after which that command is killed."""
     checks: tuple[ResourceRef, ...] = ()
@@ -143,6 +143,11 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     def replicated(self) -> ResourceRef | None:
         """The resource that has an instance on each node."""
         return self.resources[0] if self.resources and self.resources[0].replicated else None
+
+    @property
+    def waives_fencing(self) -> bool:
+        """Whether the service may run on nodes that cannot be fenced."""
+        return self.fence == ()
 
     @property
     def min_copies(self) -> int:

@@ -77,6 +77,11 @@ class SectionDraft:
         self._declarations: dict[str, DeclarationEntry] | None = None
         self._problems: list[Problem] = []
 
+    @property
+    def is_rollback(self) -> bool:
+        """Whether the change restores an earlier version of the settings, which its user cannot edit."""
+        return self._file.is_rollback
+
     def error(self, path: Sequence[str | int], message: str, hint: str = "") -> None:
         """Refuse the file. `path` leads from the section to the value at fault, as in `("web", "nodes", 0)`."""
         self._problems.append(_problem((self._section, *path), "refused", message, hint))
@@ -118,6 +123,12 @@ class SectionDraft:
     async def entries_of(self, section: type[Section]) -> dict[str, Any]:
         """Return the valid entries that the same file has in another section, by name. Its planner reports the rest."""
         return (await _read_section(section, self._file)).entries[section.name]
+
+    async def values_after(self, section: Section, bus: Client) -> dict[str, Any]:
+        """Return what `after` is for another section. The file is planned again if that section changes meanwhile."""
+        current = await StoredSections.read(bus, section)
+        self.require(section.guard, current.guard_revision)
+        return current.updated(await _read_section(section, self._file), self._file)[section.name]
 
     async def declares(self, description: Mapping[str, Any], key: str) -> bool:
         """Return whether the same file declares a resource of this class, which may not exist yet."""
@@ -281,7 +292,7 @@ class StoredSections:
 
     def __init__(self, sections: Sequence[Section], guard_revision: int, stored: dict[str, Stored]) -> None:
         self._sections = sections
-        self._guard_revision = guard_revision
+        self.guard_revision = guard_revision
         self.stored = stored
 
     @classmethod
@@ -310,7 +321,7 @@ class StoredSections:
                 plan.reserve_for_admin(section.name, stored.values)
         if not plan.changes:
             plan.put, plan.delete = {}, []
-        plan.guard(self._sections[0].guard, self._guard_revision)
+        plan.guard(self._sections[0].guard, self.guard_revision)
 
 
 async def _read_entries(bus: Client, sections: Sequence[Section]) -> dict[str, Stored]:

@@ -39,8 +39,8 @@ controllers:
               Start: [sh, -c, 'touch "$COVEY_STATE/$COVEY_KEY_Name"']
               Stop: [sh, -c, 'rm -f "$COVEY_STATE/$COVEY_KEY_Name"']
 failover:
-  web: {resources: [{class: Flag, key: web}]}
-  reports: {resources: [{class: Flag, key: reports}], nodes: [n5]}
+  web: {resources: [{class: Flag, key: web}], fence: none}
+  reports: {resources: [{class: Flag, key: reports}], fence: none, nodes: [n5]}
 """
 
 

@@ -13,3 +13,4 @@ controllers:
 failover:
   sessions:
     resources: [{class: RedisServer, key: sessions}]
+    fence: none   # with shared storage, set up a fence device or a watchdog instead

@@ -14,7 +14,10 @@ covey: 1
 controllers:   # a Flag stands in for a real service: it "runs" while its file exists
   exec: {options: {files: ['$PWD/flag.yaml']}}
 failover:
-  web: {nodes: {role: web}, resources: [{class: Flag, key: web}]}
+  web:
+    nodes: {role: web}
+    resources: [{class: Flag, key: web}]
+    fence: none   # a lab has no host to turn off
 resources:
   motd:
     class: File

@@ -83,7 +83,13 @@ def test_services_and_alerts_are_recovered_although_an_empty_cluster_has_formed(
     original = formed(first, "n1 n2 n3", "n1 n2 n3")["id"]
     cluster.wait_ready()
     first.call("registry", "put", key="/app/kept", value=42)
-    service = {"resources": [{"class": "Flag", "key": "a"}], "nodes": ["n2", "n3"], "lease": "8s", "stop_timeout": "1s"}
+    service = {
+        "resources": [{"class": "Flag", "key": "a"}],
+        "nodes": ["n2", "n3"],
+        "lease": "8s",
+        "fence": "none",
+        "stop_timeout": "1s",
+    }
     settings = {
         "failover": {"web": service},
         "conditions": {"raised": {"class": "Flag", "event": 'Name == "b" && Running', "responses": ["mark"]}},

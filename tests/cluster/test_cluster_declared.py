@@ -102,7 +102,7 @@ def obstacles(node: Node) -> list[str]:
 @pytest.mark.extended
 def test_failover_limits_corrections_and_only_undefine_removes_resources(cluster: Cluster) -> None:
     first, second = cluster
-    service = "failover: {light: {nodes: [n1, n2], resources: [{class: Lamp, key: desk}]}}"
+    service = "failover: {light: {nodes: [n1, n2], resources: [{class: Lamp, key: desk}], fence: none}}"
     assert apply(cluster, service).code != 0
     assert apply(cluster, f"{lamps(desk='red', hall='red')}\n{service}").code == 0
     for node in cluster:
@@ -154,9 +154,9 @@ def test_failover_limits_corrections_and_only_undefine_removes_resources(cluster
 
 SERVICES = """
 failover:
-  kept: {nodes: [n1, n2], resources: [{class: Lamp, key: kept}]}
-  retired: {nodes: [n1], resources: [{class: Lamp, key: retired}]}
-  wanted: {nodes: [n1], resources: [{class: Lamp, key: wanted}]}
+  kept: {nodes: [n1, n2], resources: [{class: Lamp, key: kept}], fence: none}
+  retired: {nodes: [n1], resources: [{class: Lamp, key: retired}], fence: none}
+  wanted: {nodes: [n1], resources: [{class: Lamp, key: wanted}], fence: none}
 """
 
 

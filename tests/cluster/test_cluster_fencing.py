@@ -33,7 +33,8 @@ def test_a_lost_host_is_turned_off_once_and_its_leases_end_at_once(start_flags, 
     device = {"nodes": ["n2"], "agent": str(agent), "parameters": {"status_file": str(power)}, "after": "0s"}
     keys = ("a", "b", "link", "query")
     services = {
-        key: {"resources": [{"class": "Flag", "key": key}], "nodes": ["n2", "n1"], "lease": "1h"} for key in keys
+        key: {"resources": [{"class": "Flag", "key": key}], "nodes": ["n2", "n1"], "lease": "1h", "fence": "none"}
+        for key in keys
     }
     file = tmp_path / "cluster.yaml"
     file.write_text(json.dumps({"covey": 1, "fencing": {"bmc": device}, "failover": services}))

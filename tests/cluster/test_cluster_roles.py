@@ -349,7 +349,7 @@ def files_that_name(lab: Lab, path: Path) -> list[dict[str, Any]]:
         {"resources": {"a": spool | {"rollout": {"check": [name]}}}},
         {"fencing": {"a": {"nodes": ["n2"], "agent": name, "parameters": {"password": secret}}}},
         {"backups": {"a": {"directory": name}}},
-        {"failover": {"a": {"resources": [unit], "requires": [unit | {"key": "b", "check": [name]}]}}},
+        {"failover": {"a": {"resources": [unit], "requires": [unit | {"key": "b", "check": [name]}], "fence": "none"}}},
         *({"responses": {"a": response}} for response in responses(lab, path)),
     ]
 

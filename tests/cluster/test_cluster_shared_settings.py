@@ -30,7 +30,7 @@ controllers:
               Start: [sh, -c, 'touch "$COVEY_STATE/FLAG"']
               Stop: [sh, -c, 'rm -f "$COVEY_STATE/FLAG"']
 failover:
-  web: {resources: [{class: Flag, key: web}]}
+  web: {resources: [{class: Flag, key: web}], fence: none}
 """
 
 

@@ -89,7 +89,7 @@ responses:
   run: {command: [/bin/sh, -c, 'echo "rejected $0" >&2; exit 1', %(command)s]}
   post: {webhook: {url: 'http://127.0.0.1:9/%(url)s', headers: {X-Key: %(header)s}}}
 failover:
-  db: {resources: [{class: OcfTestDb, key: db}], nodes: [n1]}
+  db: {resources: [{class: OcfTestDb, key: db}], nodes: [n1], fence: none}
 """
 AS_NOBODY = f"""\
 import contextlib, os, sys

@@ -36,7 +36,7 @@ cat >cluster.yaml <<END
 covey: 1
 conditions: {bright: {class: GpuDevice, event: PowerLimit > 200}}
 responses: {note: {log: warning}}
-failover: {web: {resources: [{class: Server, key: a}], nodes: [n1]}}
+failover: {web: {resources: [{class: Server, key: a}], fence: none, nodes: [n1]}}
 END
 echo '{covey: 1, responses: {note: {log: warning}}}' | covey response define -
 covey cluster apply cluster.yaml
@@ -109,7 +109,7 @@ PIPES = {
     ("config check", "file"): Pipe("cat empty.yaml", "covey config check -", "has 'standard input: ok' <out"),
     ("config show", "file"): Pipe("cat empty.yaml", "covey config show -", "has 127.1.0.5 <out"),
     ("failover define", "file"): Pipe(
-        echo("failover: {piped: {resources: [{class: Server, key: b}], nodes: [n1]}}"),
+        echo("failover: {piped: {resources: [{class: Server, key: b}], fence: none, nodes: [n1]}}"),
         "covey failover define -",
         "retry 'covey failover ls | has \"piped .*running\"'; covey failover undefine piped --yes",
     ),
@@ -369,7 +369,10 @@ def answer_on_terminal(lab: Shell, line: str, reply: str) -> tuple[int, str]:
 
 @pytest.mark.parametrize("command", ["cluster apply", "failover define"])
 def test_a_person_who_pipes_a_file_is_asked_before_a_service_is_interrupted(lab: Shell, command: str) -> None:
-    line = echo("failover: {web: {resources: [{class: Server, key: a}], nodes: [n2]}}") + f" | covey {command} -"
+    line = (
+        echo("failover: {web: {resources: [{class: Server, key: a}], fence: none, nodes: [n2]}}")
+        + f" | covey {command} -"
+    )
     before = lab.check("retry 'covey failover ls | has \"web .*running\"'; covey cluster dump")
     code, screen = answer_on_terminal(lab, line, "n")
     assert (code, "Interrupt web?" in screen) == (130, True), screen
@@ -396,7 +399,8 @@ def test_a_closed_stream_is_neither_an_empty_value_nor_a_place_for_a_backup(lab:
 def test_a_script_is_warned_of_an_interruption(lab: Shell) -> None:
     for key, template in zip("ba", WITHOUT_INPUT.values(), strict=True):  # This ends with the service as it was.
         lab.check(
-            echo(f"failover: {{web: {{resources: [{{class: Server, key: {key}}}], nodes: [n1]}}}}") + " >web.yaml"
+            echo(f"failover: {{web: {{resources: [{{class: Server, key: {key}}}], fence: none, nodes: [n1]}}}}")
+            + " >web.yaml"
         )
         answer = lab.run(template.format("failover define web.yaml"))
         assert (answer.code, "warning: web on n1" in answer.err) == (0, True), answer

@@ -42,7 +42,7 @@ PUMP = {
 }
 SETTINGS = {"covey": 1, "controllers": {"exec": {"options": {"classes": {"Pump": PUMP}}}}}
 FAULTS = {
-    "failover": {"pump": {"resources": [{"class": "Pump", "key": "first"}], "restarts": 0}},
+    "failover": {"pump": {"resources": [{"class": "Pump", "key": "first"}], "restarts": 0, "fence": "none"}},
     "conditions": {"wet": {"class": "Pump", "event": f'Text == "{SECRET}"'}},
     "resources": {"text": {"class": "Pump", "values": {"Name": "second", "Text": "other"}}},
 }

@@ -79,7 +79,9 @@ class Site:
                 (directory / "etc-systemd" / f"{service}.service").write_text(unit)
             hosts[name].run(INSTALL_COVEY)
         self.wait_for_voters()
-        services = {service: {"resources": [{"class": "Service", "key": service}]} for service in SERVICES}
+        services = {
+            service: {"resources": [{"class": "Service", "key": service}], "fence": "none"} for service in SERVICES
+        }
         services["slow"]["stop_timeout"] = "60s"  # A service whose stop exceeds this counts as down.
         sections = {
             "covey": 1,

@@ -108,7 +108,7 @@ def test_a_failback_waits_for_a_slow_nginx_and_a_hanging_restart_is_not_excused_
 
 def test_a_unit_that_hangs_in_a_restart_alerts_and_start_timeout_moves_it(hosts) -> None:
     first, second = hosts
-    service = {"nodes": ["n1", "n2"], "resources": [ADDRESS, SERVER]}
+    service = {"nodes": ["n1", "n2"], "resources": [ADDRESS, SERVER], "fence": "none"}
     assert apply(first, service).endswith("0")
     block_until(lambda: first.succeeds("covey failover ls | grep 'shop  *running  *n1'"), "the service")
     (first.directory / "hold").touch()

@@ -31,6 +31,7 @@ def append_slow_unit(db: Case) -> None:
         db.hosts[name].run(SLOW_UNIT)
     content = yaml.safe_load(db.cluster.cluster_file.read_text())
     content["failover"]["db"]["resources"].append({"class": "Service", "key": "slow"})
+    content["failover"]["db"]["fence"] = "none"
     db.cluster.cluster_file.with_name("slow.yaml").write_text(yaml.safe_dump(content))
     db.cluster.run_covey("n1", "cluster apply /etc/covey/slow.yaml")
     db.wait(lambda: db.hosts[db.owner].run("systemctl is-active slow || true").strip() == "active", "the unit")

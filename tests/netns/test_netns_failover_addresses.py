@@ -87,7 +87,12 @@ def test_an_ipv6_address_follows_its_link_and_passes_to_another_service(site: Si
 
     def apply(left: list[dict[str, str]], right: list[dict[str, str]], **settings: object) -> None:
         services = {
-            name: {"nodes": nodes, "resources": [{"class": "OcfHeartbeatDummy", "key": name}, *more], **settings}
+            name: {
+                "nodes": nodes,
+                "resources": [{"class": "OcfHeartbeatDummy", "key": name}, *more],
+                "fence": "none",
+                **settings,
+            }
             for name, nodes, more in (("left", ["n1", "n2"], left), ("right", ["n3"], right))
         }
         sections = {"controllers": {"ocf": {"options": {"agents": AGENTS}}}, "failover": services}

@@ -32,7 +32,7 @@ UNITS = {
 
 def define(shell: SystemdShell, resources: list[dict[str, str]], **sections: object) -> str:
     """Define the service `app`, and return the warnings."""
-    service = {"resources": resources, "stop_timeout": "6s", "lease": "10s", "monitor": "0.5s"}
+    service = {"resources": resources, "stop_timeout": "6s", "lease": "10s", "monitor": "0.5s", "fence": "none"}
     (shell.directory / "app.yaml").write_text(json.dumps({"covey": 1, "failover": {"app": service}, **sections}))
     return shell.run("covey cluster apply app.yaml 2>&1")
 

@@ -17,7 +17,7 @@ DAEMON = "[Service]\nExecStart=/bin/sleep 1000\n"
 
 def start_service(shell: SystemdShell, *units: str) -> None:
     """Define the service `app` with these units, and wait until it runs."""
-    service = {"resources": [{"class": "Service", "key": unit} for unit in units]}
+    service = {"resources": [{"class": "Service", "key": unit} for unit in units], "fence": "none"}
     (shell.directory / "app.yaml").write_text(json.dumps({"covey": 1, "failover": {"app": service}}))
     shell.covey(f"failover define {shell.directory}/app.yaml")
     block_until(lambda: re.search("app +running", shell.covey("failover ls")), "the service")

@@ -196,7 +196,7 @@ def test_a_value_that_never_appears_fails_on_the_first_node(shop):
 
 def test_a_broken_file_for_a_stopped_service_is_taken_back_at_its_start(shop):
     on_all(shop.hosts, "systemctl disable --now nginx")
-    service = {"web": {"resources": [{"class": "Service", "key": "nginx"}], "restarts": 0}}
+    service = {"web": {"resources": [{"class": "Service", "key": "nginx"}], "restarts": 0, "fence": "none"}}
     assert shop.apply(site("store", serves("third"), "Reload"), failover=service)[0] == 0
     wait_for(lambda: "third" in shop.served, "the service")
     assert shop.apply(site("store", serves("fifth"), "Reload"))[0] == 0

@@ -171,7 +171,7 @@ def test_the_orphans_of_a_crashed_agent_are_killed_and_earlier_daemons_are_not(h
     settings = json.loads(host.run("covey cluster dump -o json"))["data"]
     settings["controllers"]["ocf"]["options"]["agents"] |= agents
     resources = [{"class": "OcfHeartbeatAnything", "key": "first"}, {"class": "OcfHeartbeatNginx", "key": "own"}]
-    settings["failover"]["pair"] = {"nodes": [host.name], "resources": resources}
+    settings["failover"]["pair"] = {"nodes": [host.name], "resources": resources, "fence": "none"}
     (host.files / "root/pair.yaml").write_text(json.dumps(settings))
     host.run("covey cluster apply pair.yaml")
     wait_for(lambda: "started" in host.run("covey failover history pair"), "the service")

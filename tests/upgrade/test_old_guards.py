@@ -84,7 +84,7 @@ def released_service(release: str, directory: Path, *, watchdog: Path | None) ->
             node.python = installation.python
         bootstrap(cluster[1])  # `Cluster.up` waits for a readiness that the first releases do not report.
         join(cluster[1], cluster[2])
-        file = flags.file(nodes=["n1", "n2"], lease="5m", monitor="500ms")
+        file = flags.file(fence=[], nodes=["n1", "n2"], lease="5m", monitor="500ms")
         define = partial(run_released, release, cluster[1], "failover", "define", file)
         block_until(lambda: define().returncode == 0, "the nodes to know the class")
         flags.wait(cluster[1], "running", "n1")

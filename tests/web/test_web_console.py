@@ -207,7 +207,9 @@ def test_the_overview_explains_alerts_and_services(lab: Cluster, page: Page, con
     expect(panel(page, "Alerts").get_by_text("silenced")).to_have_count(1)
     assert lab[2].covey("condition", "unsilence", "dim", "--node", "n3").code == 0
     file.write_text(
-        json.dumps({"covey": 1, "failover": {"shop": {"resources": [{"class": "Lamp", "key": "lamp-05"}]}}})
+        json.dumps(
+            {"covey": 1, "failover": {"shop": {"resources": [{"class": "Lamp", "key": "lamp-05"}], "fence": "none"}}}
+        )
     )
     assert lab[2].covey("failover", "define", str(file)).code == 0
     page.reload()

@@ -156,7 +156,8 @@ class Workload:
     # --- every fortnight ---
 
     async def _start_service(self, name: str, nodes: list[str]) -> None:
-        await self._apply(name, failover={name: {"nodes": nodes, "resources": [{"class": "Container", "key": name}]}})
+        service = {"nodes": nodes, "resources": [{"class": "Container", "key": name}], "fence": "none"}
+        await self._apply(name, failover={name: service})
         await self.wait_for_services({"web", name})
 
     async def wait_for_services(self, names: set[str]) -> None:

@@ -39,7 +39,6 @@ async def find_broken_needs(bus: Client, plan: Plan, before: Content, after: Con
     """Return an error for each changed entry that no longer provides what an unchanged one of another owner needs."""
     changed = {entry_path(change.section, change.name) for change in plan.changes}
     needs = [need for need in _list_needs(after) if need.owner != plan.owner and need.path not in changed]
-    _warn_of_lost_fencing(plan, needs, before, after)
     losses = list(_find_lost_classes(plan, needs))
     replaced = [change for change in plan.changes if change.section == "resources" and change.before]
     for cls in sorted({change.before["class"] for change in replaced}):
@@ -119,15 +118,3 @@ async def _fetch_key_attributes(bus: Client, cls: str) -> list[str] | None:
         return list((await call_resources(bus).class_(cls=cls)).key)
     except ResourceNotFound:
         return None
-
-
-def _warn_of_lost_fencing(plan: Plan, needs: list[_Need], before: Content, after: Content) -> None:
-    """No service names a fence device, so none could give it up, and a refusal would keep the device for ever."""
-    nodes = sorted(_fenceable_nodes(before) - _fenceable_nodes(after))
-    services = sorted({need.user for need in needs if need.path.startswith("failover/")})
-    if nodes and services:
-        plan.warnings.append(f"no device can fence {format_some(nodes)} any more, also for {format_some(services)}")
-
-
-def _fenceable_nodes(content: Content) -> set[str]:
-    return {node for device in content.entries("fencing").values() for node in device["nodes"]}

@@ -22,9 +22,9 @@ FINDINGS = {
     "would be killed before it has shut down. Raise `stop_timeout`.",
     "doctor.failover_standby": "A node runs no failover services. Run `covey failover unstandby NODE`.",
     "doctor.failover_stopped": "An operator has stopped a failover service. Run `covey failover start NAME`.",
-    "doctor.failover_unprotected": "A node cannot enforce the stop of a failover service: it has no way to kill it, no "
-    "watchdog and no fencing. If the stop hangs during a partition, the service runs on two nodes. Or the node "
-    "matches the service's selector, and lacks a fence device although other matching nodes have one.",
+    "doctor.failover_unprotected": "A node of a failover service has no watchdog and no fencing, so the service runs "
+    "on two nodes if that one freezes. With `fence: none`, this is reported only if the node cannot kill the service "
+    "either, so that a stop that hangs during a partition is enough.",
     "doctor.failover_unsafe": "A resource of a failover service can be active without covey knowing, for example "
     "because systemd starts it at boot, the node's watchdog does not protect it, or a setting of a replicated "
     "resource undermines its guarantees. Or its long `lease` does not protect it on a node with `isolation: inline`.",

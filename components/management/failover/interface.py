@@ -3,8 +3,9 @@
 from typing import Annotated, Protocol
 
 import covey
+from msgspec import UNSET
 
-from ....bus.rpc.typed.results import Result, Time, one_of
+from ....bus.rpc.typed.results import Maybe, Result, Time, one_of
 from ...interfaces.failover import Definition, Service
 from ...interfaces.maintenance import MaintenanceMethods
 from .model.messages import ASYNCHRONOUS_STALL_SECONDS, Device, Digests, Hazard
@@ -51,6 +52,7 @@ class Inspection(Result, frozen=True):
     version: int
     hazards: dict[str, tuple[Hazard, ...]] = {}
     digests: dict[str, dict[str, Digests]] = {}
+    has_watchdog: Maybe[bool] = UNSET
 
     @property
     def takes_part(self) -> bool:

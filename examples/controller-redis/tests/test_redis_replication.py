@@ -212,7 +212,7 @@ def test_a_service_moves_with_its_data_and_survives_a_wiped_primary(
         first.create()
         try:
             cluster.up()
-            text = "{covey: 1, failover: {sessions: {replicated: {class: RedisServer, key: sessions}}}}"
+            text = "{covey: 1, failover: {sessions: {replicated: {class: RedisServer, key: sessions}, fence: none}}}"
             cluster[1].call("dcm", "cluster_apply", text=text, timeout=60)
             wait_for_primary("n1")
             first.write(1)

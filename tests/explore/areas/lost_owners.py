@@ -127,9 +127,8 @@ class LostOwners(Area):
             "resources": [{"class": "Unit", "key": UNIT}],
             "nodes": [owner, OTHER_NODE],
             "lease": f"{LEASE_SECONDS}s",
+            "fence": fence_command(world.site) if fence else "none",
         }
-        if fence:
-            service["fence"] = fence_command(world.site)
         await self._undefine()  # A restore or a rollback may have brought an earlier one back.
         path = world.area(Edits).write({"covey": 1, "failover": {SERVICE: service}})
         return (await world.covey(f"failover define {path}")).code == 0 and await self._is_defined()

@@ -66,7 +66,7 @@ class FlagResources:
 
     def file(self, name: str = "web", /, **settings: Any) -> str:
         """Write a definition of a service, and return its path."""
-        web = {"resources": [{"class": "Flag", "key": key} for key in "ab"], **settings}
+        web = {"resources": [{"class": "Flag", "key": key} for key in "ab"], "fence": "none", **settings}
         (self.folder / "web.yaml").write_text(json.dumps({"covey": 1, "failover": {name: web}}))
         return str(self.folder / "web.yaml")
 

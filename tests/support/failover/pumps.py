@@ -42,7 +42,7 @@ class Pumps(covey.Controller):
         journal.append(f"{action} {self.node.name}")
 """
 
-SERVICE = "covey: 1\nfailover:\n  water:\n    resources: [{class: Pump, key: main}]\n"
+SERVICE = "covey: 1\nfailover:\n  water:\n    fence: none\n    resources: [{class: Pump, key: main}]\n"
 
 
 @pytest.fixture

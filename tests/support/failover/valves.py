@@ -73,7 +73,10 @@ def valves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cluster: object) -> 
 
 def define(node: HostedNode, **services: dict[str, Any]) -> Any:
     """Define services with these settings, and return the apply's result. Each consists of the valve of its name."""
-    section = {name: {"resources": [{"class": "Valve", "key": name}], **each} for name, each in services.items()}
+    section = {
+        name: {"resources": [{"class": "Valve", "key": name}], "fence": "none", **each}
+        for name, each in services.items()
+    }
     return node.call("dcm", "cluster_apply", text=json.dumps({"covey": 1, "failover": section}), timeout=60)
 
 

@@ -81,7 +81,9 @@ class WebCluster:
         wait_for_ready = f"--state {site.directory / 'n1'} cluster wait-for ready --timeout 100s"
         site.hosts["n1"].run(f"{sys.executable} -P -m covey.cli {wait_for_ready}")
         resources = [{"class": "OcfHeartbeatIPaddr2", "key": "web-address"}, {"class": "Nginx", "key": "web"}]
-        text = json.dumps({"covey": 1, "failover": {"web": {"nodes": NAMES, "resources": resources, **settings}}})
+        text = json.dumps(
+            {"covey": 1, "failover": {"web": {"nodes": NAMES, "resources": resources, "fence": "none", **settings}}}
+        )
         self.call("n1", "dcm", "cluster_apply", text=text)
         self.recover()
 

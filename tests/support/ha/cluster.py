@@ -143,13 +143,14 @@ class DatabaseCluster:
     def define_service(self, variant: Variant) -> None:
         """Apply the example's cluster file, which is unchanged unless the cluster has fencing or its own lease."""
         self.variant = variant
-        if self.fencing or variant.lease_seconds:
-            content = yaml.safe_load(self.cluster_file.read_text())
-            if self.fencing:
-                self.extend_cluster_file(content)
-            if variant.lease_seconds:
-                content["failover"][SERVICE]["lease"] = f"{variant.lease_seconds}s"
-            self.cluster_file.write_text(yaml.safe_dump(content))
+        content = yaml.safe_load(self.cluster_file.read_text())
+        if self.fencing:
+            self.extend_cluster_file(content)
+        elif "replicated" not in content["failover"][SERVICE]:
+            content["failover"][SERVICE]["fence"] = "none"
+        if variant.lease_seconds:
+            content["failover"][SERVICE]["lease"] = f"{variant.lease_seconds}s"
+        self.cluster_file.write_text(yaml.safe_dump(content))
         self.run_covey("n1", "cluster wait-for ready --timeout 5m")
         self.run_covey("n1", f"cluster apply /etc/covey/{variant.cluster_file}")
 

@@ -205,6 +205,7 @@ class Site:
                 "nodes": ["n2", "n3"],
                 "restarts": 0,
                 "monitor": "1m",
+                "fence": "none",
             }
 
         web = service("web", "true") | {"fence": ["true", self.mark("fence")]}

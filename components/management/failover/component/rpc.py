@@ -35,7 +35,7 @@ from ....interfaces.resources import call_resources
 from ....interfaces.shutdown import Remainder
 from ....interfaces.withheld import may_see_data, withhold
 from ..host.check_command import run_check
-from ..host.watchdog import is_watchdog_running
+from ..host.watchdog import inspect_watchdog, is_watchdog_running
 from ..interface import (
     DeviceProblem,
     DeviceStatus,
@@ -216,7 +216,8 @@ class FailoverService:
             status = Status(hazards=tuple(await inspect_units(self._context, definition)))
             host = inspect_own_host(self._context, mirror.situation(name), definition)
             hazards[name] = collect_hazards(host, status, has_fence_device=has_device, watchdog_taken=is_taken)
-        return Inspection(VERSION, hazards, dict(zip(services, digests, strict=True)))
+        has_watchdog = bool(watchdog) and not inspect_watchdog(watchdog)
+        return Inspection(VERSION, hazards, dict(zip(services, digests, strict=True)), has_watchdog)
 
     @covey.verb(covey.Role.COMPONENT)
     async def try_checks(self, *, commands: list[list[str]]) -> list[str]:

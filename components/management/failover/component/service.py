@@ -15,7 +15,6 @@ from .rpc import FailoverService
 from .running.device_checks import DeviceChecks
 from .running.manager import Manager
 from .running.planner import NodeRenamed
-from .sections.device_section import FencingSection
 from .sections.section import FailoverSection
 from .shared_state.mirror import Mirror
 from .shared_state.restore_marker import RestoreMarker
@@ -59,10 +58,11 @@ async def main(context: covey.ComponentContext) -> None:
     service = FailoverService(context, mirror, restart_pauses, fencer, checks)
     offered_by = (await call_dcm(context.bus).components()).offered_by
     has_section = offered_by.get("section.fencing") == "failover"  # A plugin keeps its section of that name.
+    section = FailoverSection(context.bus)
     async with (
         context.bus.serve("failover", service),
-        FailoverSection(context.bus).serve(context),
-        FencingSection(context.bus).serve(context) if has_section else nullcontext(),
+        section.serve(context),
+        section.fencing.serve(context) if has_section else nullcontext(),
     ):
         await context.ready("failover", "doctor.failover")
         jobs = (

@@ -114,7 +114,8 @@ class Target:
     def command(self, service: Situation) -> FenceCommand:
         """Return a service's command for this node. It has no words if the service has none."""
         definition = service.definition
-        words = (word.replace("{node}", self.node).replace("{service}", service.name) for word in definition.fence)
+        template = definition.fence or ()
+        words = (word.replace("{node}", self.node).replace("{service}", service.name) for word in template)
         return FenceCommand(tuple(words), service.name, definition.fence_timeout)
 
     def attempt(self, *last_resort: FenceCommand) -> Attempt:

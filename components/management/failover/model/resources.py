@@ -41,6 +41,15 @@ def is_address(ref: ResourceRef) -> bool:
     return ref.cls.startswith(("OcfHeartbeatIPaddr", "OcfHeartbeatIPv6addr"))
 
 
+def needs_fencing(definition: Definition, *, is_synchronous: bool) -> bool:
+    """Return whether a second active copy of a service could do harm, and its definition does not accept that.
+
+    An address holds no data, and a former primary cannot commit if it replicates synchronously.
+    """
+    is_harmless = all(is_synchronous if ref.replicated else is_address(ref) for ref in definition.resources)
+    return not (is_harmless or definition.waives_fencing)
+
+
 def is_mount(ref: ResourceRef) -> bool:
     return ref.cls == "OcfHeartbeatFilesystem" or (is_unit(ref) and ref.key.endswith(".mount"))
 

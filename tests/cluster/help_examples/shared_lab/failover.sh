@@ -1,7 +1,7 @@
 cat >web.yaml <<'END'
 covey: 1
 failover:
-  web: {resources: [{class: Server, key: a}], nodes: [n1, n2]}
+  web: {resources: [{class: Server, key: a}], nodes: [n1, n2], fence: none}
 END
 covey failover define web.yaml
 retry 'covey failover why web | has "n2 can"'

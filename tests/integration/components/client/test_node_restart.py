@@ -31,7 +31,7 @@ def start_service(cluster: MakeCluster, size: int = 3, servers: int = 3, on: int
         first.call("dcm", "registry_define_server", number=number, timeout=60)
     preference = [f"n{on}", *(node.name for node in nodes if node.number != on)]
     # A fence command that fails holds the service up, and shows in its history.
-    text = f"{SERVICE}    nodes: [{', '.join(preference)}]\n    fence: [/bin/false]\n"
+    text = SERVICE.replace("none", "[/bin/false]") + f"    nodes: [{', '.join(preference)}]\n"
     first.call("dcm", "cluster_apply", text=text, timeout=60)
     assert wait_for_state(first, "running") == f"n{on}"
     return nodes
@@ -244,7 +244,8 @@ def test_resume_waits_for_an_absent_owner_and_fences_it_only_by_force(
 def test_a_service_that_is_edited_during_a_pause_resumes(pumps: Any, cluster: MakeCluster, for_restart: bool) -> None:
     other, owner = start_service(cluster, size=2, servers=1, on=2)
     text = (
-        SERVICE.replace("key: main", "key: main, running: Running") + "    nodes: [n2, n1]\n    fence: [/bin/false]\n"
+        SERVICE.replace("key: main", "key: main, running: Running").replace("none", "[/bin/false]")
+        + "    nodes: [n2, n1]\n"
     )
 
     async def edit_during_an_absence() -> None:

@@ -32,7 +32,14 @@ def settings(directory, edition, name="n2"):
         "resources": {
             "motd": {"class": "File", "nodes": [name], "values": values, "per_node": {name: {"Mode": "0600"}}}
         },
-        "failover": {"water": {"resources": [{"class": "Pump", "key": "main"}], "nodes": [name], "restarts": edition}},
+        "failover": {
+            "water": {
+                "resources": [{"class": "Pump", "key": "main"}],
+                "nodes": [name],
+                "restarts": edition,
+                "fence": "none",
+            }
+        },
         "fencing": {"bmc": Devices(directory).entry("bmc", [name], level=edition)},
     }
 

@@ -249,7 +249,7 @@ def test_mistakes_are_refused_with_their_position(cluster: Start, root: Path) ->
 def test_other_sections_can_use_the_classes_that_the_file_introduces(cluster: Start, root: Path) -> None:
     node = cluster(controllers=ENABLED)[1]
     text = ocf(root, "text: x") + INLINE + "conditions:\n  hot: {class: Lamp, event: Watts > 30}\n"
-    failover = "failover:\n  db: {resources: [{class: OcfTestEcho, key: %s}]}\n"
+    failover = "failover:\n  db: {resources: [{class: OcfTestEcho, key: %s}], fence: none}\n"
     assert "Wats" in refusal(node, text.replace("Watts >", "Wats >"), plan=True)
     assert refusal(node, text + failover % "b", plan=True).endswith("the section `controllers` has no OcfTestEcho 'b'")
     assert len(apply(node, text + failover % "a", plan=True)["changes"]) == 4
@@ -261,7 +261,7 @@ def test_a_resource_cannot_be_taken_from_a_failover_service_that_stays(cluster: 
     node = cluster(controllers=ENABLED)[1]
     apply(node, "covey: 1\ncontrollers:\n" + INLINE)
     text = ocf(root, "text: x")
-    failover = "failover:\n  db: {resources: [{class: OcfTestEcho, key: a}]}\n"
+    failover = "failover:\n  db: {resources: [{class: OcfTestEcho, key: a}], fence: none}\n"
     apply(node, text + failover)
     in_use = "2 cluster.in_use: the failover service db uses OcfTestEcho 'a', which would not exist"
     assert refusal(node, "covey: 1\ncontrollers: {}\n", prune=True) == in_use
@@ -327,7 +327,7 @@ def test_an_operator_can_neither_apply_the_section_nor_run_its_programs_with_a_p
     "use",
     [
         "resources: {a: {class: Lamp, values: {Name: a}, on_change: [{class: Lamp, key: a, action: Start}]}}",
-        "failover: {a: {resources: [{class: Lamp, key: a}]}}",
+        "failover: {a: {resources: [{class: Lamp, key: a}], fence: none}}",
         "conditions: {a: {class: Lamp, event: Watts > 1}}",
     ],
 )

@@ -17,6 +17,7 @@ from .....interfaces.hold import HELD
 from .....interfaces.shutdown import SHUTDOWN
 from ...model.messages import Hazard, SlowStart, Status, Wait
 from ...model.placement import ACTIVITY, Situation
+from ...model.resources import needs_fencing
 from ...model.settings import compare_settings
 from . import backlogs, copies
 
@@ -31,10 +32,10 @@ NO_SUCCESSOR = "no other node can run the service"
 
 RUNNING_STATES = ("running", "failing")
 
-NO_FENCE_DEVICE = Hazard(
+UNFENCED = Hazard(
     "unprotected",
-    "it has no fence device, unlike other matching nodes, so they would take over without fencing it",
-    "add it to the section `fencing`",
+    "there is no fence device and no watchdog, so a node that freezes can keep it active after another has taken over",
+    "set up one of them, give the service a `fence` command, or accept that with `fence: none`",
 )
 
 
@@ -93,11 +94,12 @@ def describe_no_match(situation: Situation) -> str:
     return "; ".join(explain_no_match(selector, [each.present for each in situation.labels.values()]))
 
 
-def lacks_fence_device(situation: Situation, node: str) -> bool:
-    """Return whether a selector brings in a node that the devices leave out, since those know nodes only by name."""
-    if not situation.definition.selector or situation.can_fence(node):
+def _lacks_fencing(situation: Situation, node: str) -> bool:
+    """Return whether a service needs fencing, and a node that reports has neither that nor a watchdog."""
+    if node not in situation.members or situation.members[node].has_watchdog or situation.can_fence(node):
         return False
-    return situation.allows(node) and any(map(situation.allows, situation.fenceable))
+    roster = situation.state.roster  # Without one, no instance has been promoted yet.
+    return needs_fencing(situation.definition, is_synchronous=roster is None or roster.synchronous)
 
 
 def lease_left(situation: Situation, seconds: float) -> str:
@@ -372,8 +374,9 @@ def _exposure(situation: Situation, owner: str, essential: Collection[str], abse
     is_planned = bool(absent_servers) and situation.standby.issuperset(absent_servers)
     if owner in essential and not is_planned:
         return f"the registry would lose its majority without {owner}; {majority_hint(absent_servers)}"
-    if lacks_fence_device(situation, owner):
-        return f"{owner}: {NO_FENCE_DEVICE.message}; {NO_FENCE_DEVICE.hint}"
+    relies_on_devices = any(map(situation.allows, situation.fenceable))
+    if relies_on_devices and _lacks_fencing(situation, owner):
+        return f"{owner}: {UNFENCED.message}; {UNFENCED.hint}"
     if _takeover_candidates(situation, owner):
         return ""
     reasons = {node: situation.unfit(node) or _takeover_hazards(situation, node, owner)[0].message for node in others}
@@ -644,8 +647,8 @@ def _safety_hazards(situation: Situation, node: str) -> list[Hazard]:
     """Return what is unsafe on a node. A lack of protection matters only where the service can run."""
     status = situation.status(node)
     hazards = list(status.hazards) if status else []
-    if lacks_fence_device(situation, node):
-        hazards.append(NO_FENCE_DEVICE)
+    if _lacks_fencing(situation, node):
+        hazards.append(UNFENCED)
     can_run = situation.allows(node) and status is not None and not status.missing
     ignored = {"takeover"} if can_run else {"takeover", "unprotected"}
     return [hazard for hazard in hazards if hazard.kind not in ignored]

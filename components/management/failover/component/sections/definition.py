@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import covey
 import msgspec
@@ -24,7 +24,7 @@ MIN_RENEWAL_SECONDS = 3.0
 
 PUBLIC = covey.Setting(public=True)
 _DEFAULT = Definition(resources=())
-_NODE_NAMES = TypeAdapter(tuple[covey.Verbatim, ...])
+_WORDS = TypeAdapter(tuple[covey.Verbatim, ...])
 _Word = Annotated[str, Field(min_length=1, max_length=256)]
 
 
@@ -127,8 +127,10 @@ class ServiceEntry(StrictModel):
     )
     failback: bool = Field(default=False, description="Move it back when a preferred node returns.")
     kill: bool = Field(default=True, description="Kill its processes if a stop fails or would outlast the lease.")
-    fence: Annotated[tuple[covey.Verbatim, ...], covey.Setting(public="0")] = Field(
-        default=(), description="A program and its arguments that must succeed before a takeover. `{node}` is expanded."
+    fence: Annotated[tuple[covey.Verbatim, ...] | Literal["none"], covey.Setting(public="0")] = Field(
+        default=(),
+        description="A program and its arguments that must succeed before a takeover. `{node}` is expanded. With "
+        "`none`, the service may run on nodes that have neither a fence device nor a watchdog.",
     )
     fence_timeout: Annotated[covey.Duration, covey.between("1s", "1h"), PUBLIC] = Field(
         default=_DEFAULT.fence_timeout, description="Time after which the fence command is killed."
@@ -140,13 +142,23 @@ class ServiceEntry(StrictModel):
         """Validate only the form that was written, since a union would also report why it is not the other."""
         if isinstance(value, dict):
             return validate_selector(value)
-        return _NODE_NAMES.validate_python(value)
+        return _WORDS.validate_python(value)
+
+    @field_validator("fence", mode="before")
+    @classmethod
+    def _validate_fence(cls, value: Any) -> Any:
+        if value == "none":
+            return value
+        if not isinstance(value, list | tuple):
+            raise ValueError("must be `none`, or a list of a program and its arguments")
+        return _WORDS.validate_python(value)
 
     def definition(self) -> Definition:
         """Return the stored form."""
         settings = {name: value for name, value in self if name not in ("replicated", "resources", "requires")}
         if isinstance(self.nodes, dict):
             settings |= {"nodes": (NO_NODE,), "selector": self.nodes}
+        settings["fence"] = () if self.fence == "none" else self.fence or None
         definition = Definition(
             **settings,
             resources=tuple(entry.ref() for entry in self.resources if not entry.check_only),
@@ -179,6 +191,8 @@ def as_file_entry(value: dict[str, Any]) -> dict[str, Any]:
         head["resources"] = resources
     if "selector" in entry:
         entry["nodes"] = entry.pop("selector")
+    if "fence" in entry:
+        entry["fence"] = entry["fence"] or "none"
     if "requires" in entry:
         entry["requires"] = [
             {"when" if name == "running" else name: each for name, each in ref.items()} for ref in value["requires"]

@@ -12,13 +12,14 @@ import msgspec
 from pydantic import Field
 
 from .....interfaces.dcm import call_dcm
-from .....interfaces.failover import DEVICES
+from .....interfaces.failover import DEVICES, Definition
 from ...interface import DeviceProblem, call_failover
 from ...model.messages import Device
 from ..fencing.fence import Metadata, node_parameters, read_metadata, read_secret
 from ..shared_state.mirror import Mirror
 from .definition import PUBLIC, StrictModel
-from .inspection import INSPECT_TIMEOUT_SECONDS
+from .inspection import INSPECT_TIMEOUT_SECONDS, inspect_nodes
+from .protection import ProtectionCheck, fenceable_nodes
 
 MAX_DEVICES = 256
 MAX_PARAMETERS = 64
@@ -62,7 +63,7 @@ class DeviceEntry(StrictModel):
 
 
 class FencingSection(covey.Section):
-    """Validates and stores devices."""
+    """Validates and stores devices, on which the entries of the section `services` may rely."""
 
     name = "fencing"
     entry = DeviceEntry
@@ -70,8 +71,9 @@ class FencingSection(covey.Section):
     omit_if_empty = True
     left_to_the_cluster = "the names of nodes, the agents and their parameters, and secret files"
 
-    def __init__(self, bus: covey.Connection) -> None:
+    def __init__(self, bus: covey.Connection, services: covey.Section) -> None:
         self._bus = bus
+        self._services = services
 
     def encode(self, entry: DeviceEntry) -> Any:
         return msgspec.json.decode(msgspec.json.encode(_as_device(entry)))
@@ -96,7 +98,7 @@ class FencingSection(covey.Section):
             for parameter, value in msgspec.convert(draft.after[name], Device).parameters.items():
                 if covey.is_literal_secret(parameter, value):
                     draft.warn(f"every operator can read `{parameter}` of the device {name}; use {{file: PATH}}")
-        if not changed:
+        if not draft.changed:
             return
         mirror = await Mirror(self._bus).load()
         await mirror.load_cluster()
@@ -106,8 +108,23 @@ class FencingSection(covey.Section):
             draft.error(problem.path, problem.message, problem.hint)
         if draft.role < self.role:  # The check runs the program that the file names.
             draft.warn("the fence devices were not checked against their agents, which needs the role admin")
-        elif not problems:
+            return
+        if changed and not problems:
             await self._check_on_nodes(draft, mirror, changed)
+        await self._check_lost_fencing(draft, mirror)
+
+    async def _check_lost_fencing(self, draft: covey.SectionDraft, mirror: Mirror) -> None:
+        """Check the services of the nodes that lose their last device. A changed service is left to its own section."""
+        fenceable = fenceable_nodes(draft.after)
+        lost = mirror.fenceable - fenceable
+        if not lost:
+            return
+        services = await draft.values_after(self._services, self._bus)
+        protection = ProtectionCheck(self._bus, draft, mirror, fenceable, await inspect_nodes(self._bus, mirror, {}))
+        for name, value in services.items():
+            definition = msgspec.convert(value, Definition)
+            if definition == mirror.definitions.get(name) and any(map(mirror.situation(name).allows, lost)):
+                await protection.check((), name, definition)
 
     async def _check_on_nodes(self, draft: covey.SectionDraft, mirror: Mirror, devices: dict[str, Device]) -> None:
         """A problem is an error if every node that could use the device has it, and otherwise a warning."""

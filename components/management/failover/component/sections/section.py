@@ -15,24 +15,17 @@ from .....interfaces.resource_states import is_unit, state_attribute
 from .....interfaces.resources import call_resources
 from ...interface import Inspection, describe_loss
 from ...model.messages import HISTORY, RECOVERIES, Hazard
-from ...model.placement import Situation
 from ...model.resources import is_agent
 from ...model.settings import compare_settings
 from ..commands.effects import predict, with_unmet
-from ..explanations.explain import (
-    NO_FENCE_DEVICE,
-    describe_no_match,
-    lacks_fence_device,
-    majority_hint,
-    new_terms_hint,
-    old_terms,
-)
+from ..explanations.explain import describe_no_match, majority_hint, new_terms_hint, old_terms
 from ..running.hazards import missing_check
 from ..shared_state.mirror import UNDEFINED, Mirror
 from .definition import MAX_SERVICES, ServiceEntry, as_file_entry, lease_fits, shortest_lease
 from .device_section import FencingSection
 from .expressions import find_misspelling
 from .inspection import inspect_nodes
+from .protection import ProtectionCheck, fenceable_nodes
 from .requirements import read_requirement, suggest_requirement
 from .trial_checks import Trial, try_new_checks
 
@@ -50,11 +43,12 @@ class FailoverSection(covey.Section):
     name = "failover"
     entry = ServiceEntry
     prefix = SERVICES
-    left_to_the_cluster = "the names of nodes, the keys that a discovery finds, and what the hosts need to run them"
+    left_to_the_cluster = "the names of nodes, the keys that a discovery finds, fencing, and what the hosts need"
 
     def __init__(self, bus: covey.Connection) -> None:
         self._bus = bus
         self._resources = call_resources(bus)
+        self.fencing = FencingSection(bus, services=self)
 
     def encode(self, entry: ServiceEntry) -> Any:
         # The round trip through JSON makes the value compare equal to one that was read from the registry.
@@ -91,12 +85,14 @@ class FailoverSection(covey.Section):
             responding = [node for node, each in inspections.items() if each and each.takes_part]
             failed_trials = await try_new_checks(self._bus, draft, mirror, new, responding)
         await self._announce_effects(draft, mirror, inspections, failed_trials)
-        fenceable = {node for device in (await draft.entries_of(FencingSection)).values() for node in device.nodes}
+        fenceable = fenceable_nodes(await draft.values_after(self.fencing, self._bus))
+        protection = ProtectionCheck(self._bus, draft, mirror, fenceable, inspections)
         node_names = [*mirror.nodes, *await draft.former_node_names(self._bus, mirror.nodes)]
         for name in changed:
             definition = definitions[name]
             _check_settings(draft, name, definition, node_names)
             _check_nodes(draft, name, definition, mirror, inspections, fenceable)
+            await protection.check((name,), name, definition)
             if name in mirror.definitions and mirror.definitions[name].replicated != definition.replicated:
                 message = "the replicated resource of a service cannot be added, removed or replaced"
                 draft.error((name,), message, f"run `covey failover undefine {name}` first, which keeps the data")
@@ -310,7 +306,7 @@ def _check_settings(draft: covey.SectionDraft, name: str, definition: Definition
 def _check_credentials(draft: covey.SectionDraft, name: str, definition: Definition) -> None:
     """Warn of a password in a command, without repeating it."""
     commands = [(f"the check of {ref}", ref.check) for ref in definition.requires]
-    commands.append(("the fence command", definition.fence))
+    commands.append(("the fence command", definition.fence or ()))
     for subject, words in commands:
         line = " ".join(words)
         if covey.is_literal_secret("command", line) or _CREDENTIAL_ARGUMENT.search(line):
@@ -351,13 +347,6 @@ def _check_expression(draft: covey.SectionDraft, path: Path, ref: ResourceRef, d
             draft.warn(f"{ref}: {message}; {hint}")
 
 
-def _check_selector(draft: covey.SectionDraft, planned: Situation) -> None:
-    if note := describe_no_match(planned):
-        draft.warn(f"{planned.name} runs nowhere, because {note}")
-    if nodes := [node for node in planned.allowed_nodes() if lacks_fence_device(planned, node)]:
-        draft.warn(f"{planned.name} on {', '.join(nodes)}: {NO_FENCE_DEVICE.message}; {NO_FENCE_DEVICE.hint}")
-
-
 def _check_nodes(
     draft: covey.SectionDraft,
     name: str,
@@ -368,10 +357,10 @@ def _check_nodes(
 ) -> None:
     """Report what the nodes have found, once for all nodes that agree.
 
-    The `fenceable` nodes get a device from the same file, which they do not know yet.
+    The `fenceable` nodes may get their device from the same file, and so not know of it yet.
     """
     nodes_by_hazard: dict[Hazard, list[str]] = {}
-    planned = replace(mirror.situation(name), definition=definition, fenceable=mirror.fenceable.union(fenceable))
+    planned = replace(mirror.situation(name), definition=definition)
     candidates = [node for node in planned.allowed_nodes(inspections) if node in inspections]
     digests = {node: each.digests.get(name, {}) for node, each in inspections.items() if each}
     reference = next((node for node in candidates if digests.get(node)), "")
@@ -392,7 +381,8 @@ def _check_nodes(
             draft.error((name, "resources"), hazard.message, hazard.hint)
         else:
             draft.warn("; ".join(filter(None, [f"{name} on {', '.join(nodes)}: {hazard.message}", hazard.hint])))
-    _check_selector(draft, planned)
+    if note := describe_no_match(planned):
+        draft.warn(f"{name} runs nowhere, because {note}")
     essential = [node for node in candidates if node in (mirror.essential or ())]
     if essential and len(candidates) > 1:
         message = f"no node can take over {name} if {' or '.join(essential)} is lost"

@@ -15,7 +15,9 @@ __all__ = ["clock", "cluster", "pumps"]  # fixtures
 
 
 def apply(node: HostedNode, water: dict[str, Any] | None, **options: Any) -> Any:
-    services = {} if water is None else {"water": {"resources": [{"class": "Pump", "key": "main"}], **water}}
+    services = (
+        {} if water is None else {"water": {"resources": [{"class": "Pump", "key": "main"}], "fence": "none", **water}}
+    )
     text = json.dumps({"covey": 1, "failover": services})
     return node.call("dcm", "cluster_apply", text=text, prune=True, timeout=60, **options)
 

@@ -265,7 +265,11 @@ def test_a_removal_keeps_the_foreign_file_of_a_node_that_is_exempt_from_an_absen
 def define_stopped_service(sites):
     sites.apply(sites.file("shop", "good"))
     sites.web.running.clear()
-    service = {"resources": [{"class": "Server", "key": "web", "running": "Up == true"}], "restarts": 0}
+    service = {
+        "resources": [{"class": "Server", "key": "web", "running": "Up == true"}],
+        "fence": "none",
+        "restarts": 0,
+    }
     sites.run("dcm", "cluster_apply", 8, text=yaml.safe_dump({"covey": 1, "failover": {"web": service}}), file="f")
     sites.run("failover", "stop", name="web")
 
@@ -301,7 +305,7 @@ def test_the_plan_of_a_resume_lists_the_failed_change_of_an_owner(sites):
 
 @on_one_node
 def test_a_plan_warns_of_an_action_that_only_failover_may_run(sites):
-    service = {"resources": [{"class": "Server", "key": "web", "running": "Up == true"}]}
+    service = {"resources": [{"class": "Server", "key": "web", "running": "Up == true"}], "fence": "none"}
     for services, is_refused in (({"web": service}, True), ({}, False)):
         text = yaml.safe_dump({"covey": 1, "failover": services, "resources": sites.file("shop", "good")})
         warnings = sites.node.call("dcm", "cluster_apply", text=text, plan=True)["warnings"]
@@ -425,7 +429,7 @@ def test_a_rollback_of_one_owner_names_the_declarations_that_its_own_may_have_re
 
 @on_one_node
 def test_a_rollback_of_one_owner_restores_a_service_that_it_has_adopted_and_renamed(sites):
-    service = {"resources": [{"class": "Server", "key": "web", "running": "Up"}]}
+    service = {"resources": [{"class": "Server", "key": "web", "running": "Up"}], "fence": "none"}
     for name, owner in (("db", {}), ("db", {"owner": "db"}), ("pg", {"owner": "db"})):
         text = yaml.safe_dump({"covey": 1, "failover": {name: service}} | owner)
         version = sites.run("dcm", "cluster_apply", text=text, prune=True)["current_version"]
@@ -441,7 +445,7 @@ def test_what_the_entry_of_another_owner_needs_can_be_renamed_but_not_pruned(sit
     text = yaml.safe_dump({"covey": 1, "owner": "base", "controllers": {"file": {"enabled": True}}, "resources": base})
     sites.run("dcm", "cluster_apply", text=text)
     sites.apply(sites.file("shop", "good", RESTART | {"after": ["motd"]}), owner="web")
-    service = {"resources": [{"class": "Server", "key": "web", "running": "Up"}]}
+    service = {"resources": [{"class": "Server", "key": "web", "running": "Up"}], "fence": "none"}
     sites.run("dcm", "cluster_apply", text=yaml.safe_dump({"covey": 1, "owner": "db", "failover": {"db": service}}))
     with pytest.raises(InvalidFile, match="shop comes after 'motd'"):
         sites.apply({"server": server}, owner="base", prune=True)

@@ -182,7 +182,7 @@ def test_an_exec_class_of_a_service_must_stay_readable(cluster, monkeypatch) -> 
     misspelt = text.replace("command: [sh,", "command: [shh,")
     node.call("dcm", "cluster_apply", text=text, timeout=60)
     assert node.call("dcm", "cluster_apply", text=misspelt, plan=True)["changed"], "no service uses it yet"
-    service = "failover: {web: {resources: [{class: Flag, key: a}]}}\n"
+    service = "failover: {web: {resources: [{class: Flag, key: a}], fence: none}}\n"
     node.call("dcm", "cluster_apply", text=text + service, timeout=60)
     with pytest.raises(InvalidFile, match=r"web uses the class Flag.*on n1.*shh"):
         node.call("dcm", "cluster_apply", text=misspelt, timeout=60)

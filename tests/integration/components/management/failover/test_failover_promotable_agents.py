@@ -30,7 +30,7 @@ def test_a_new_definition_is_refused_and_a_stored_one_still_loads(cluster, tmp_p
     options = {"root": str(tmp_path), "agents": {"main": {"agent": "ocf:test:Db"}}}
     node = cluster(1, controllers={"ocf": {"options": options}})[1]
     resource = {"class": "OcfTestDb", "key": "main", "start": "Promote", "stop": "Demote"}
-    file = {"covey": 1, "failover": {"db": {"resources": [resource]}}}
+    file = {"covey": 1, "failover": {"db": {"resources": [resource], "fence": "none"}}}
 
     def apply(document):
         return node.call("dcm", "cluster_apply", text=json.dumps(document), timeout=60)

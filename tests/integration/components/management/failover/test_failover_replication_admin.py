@@ -202,7 +202,7 @@ def test_an_address_that_cannot_start_leaves_the_primary_running(ledger, start_f
     ledger.create("n1", ["a"], "primary")
     flags = start_flags(1, ledger={})
     node, refusal = flags.cluster[1], flags.folder / "refuse-start.n1.a"
-    text = SERVICE + "    restarts: 0\n    resources: [{class: Flag, key: a}]\n"
+    text = SERVICE + "    restarts: 0\n    resources: [{class: Flag, key: a}]\n    fence: none\n"
     refusal.touch()
     node.call("dcm", "cluster_apply", text=text, timeout=60)
     wait_for(node, lambda why: "an addition that has never worked" in why["reason"])
@@ -245,7 +245,12 @@ def test_a_stopped_database_is_started_although_another_resource_is_found_active
     ledger.create("n1", ["a"])
     pumps.running.add("n1")
     node = with_commands(cluster(2, controllers={"ledger": {}, "pumps": {}}))[1]
-    node.call("dcm", "cluster_apply", text=SERVICE + "    resources: [{class: Pump, key: main}]\n", timeout=60)
+    node.call(
+        "dcm",
+        "cluster_apply",
+        text=SERVICE + "    resources: [{class: Pump, key: main}]\n    fence: none\n",
+        timeout=60,
+    )
     assert wait_until_complete(node)["node"] == "n1"
     assert pumps.running == {"n1"}
 

@@ -27,7 +27,7 @@ PUMP = {"class": "Pump", "key": "main"}
 
 
 def water(nodes):
-    return {"water": {"resources": [PUMP], "nodes": nodes}}
+    return {"water": {"resources": [PUMP], "nodes": nodes, "fence": "none"}}
 
 
 def apply(node, **sections):
@@ -106,10 +106,11 @@ def test_a_node_that_begins_to_match_takes_over_only_after_its_declarations(pump
 
 def test_a_matching_node_without_a_fence_device_is_reported(pumps, cluster, tmp_path):
     first, second = cluster(2, controllers={"pumps": {}}, labels={1: WEB})
-    apply(first, failover=water(WEB), fencing={"bmc": Devices(tmp_path).entry("bmc", ["n1"])})
+    service = {"resources": [PUMP], "nodes": WEB}
+    apply(first, failover={"water": service}, fencing={"bmc": Devices(tmp_path).entry("bmc", ["n1"])})
     assert wait_for_state(first, "running") == "n1"
     second.set_labels(WEB)
-    wait_for_sentence(first, "on n2: it has no fence device")
+    wait_for_sentence(first, "on n2: there is no fence device")
     wait_for_sentence(first, "n2 can run it")
     first.call("failover", "move", name="water", to="n2", timeout=60)
     assert "no fence device" in first.call("failover", "ls")[0]["unprotected"]
