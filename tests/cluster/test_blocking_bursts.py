@@ -483,7 +483,7 @@ def test_a_subscription_counts_the_events_that_it_has_read_ahead(bus: covey.Sync
     read_ahead = []
     for number in range(750):
         assert (events.get(PATIENCE).body, events.backlog) == (number, 1999 - number)
-        read_ahead.append(len(events._following))
+        read_ahead.append(len(events._fetcher.arrived))
     assert 0 < max(read_ahead) < 700
     bus.close()
     assert list(events) == []

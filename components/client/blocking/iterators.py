@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from functools import partial
@@ -10,7 +9,6 @@ from typing import Any, Self, TypeVar
 
 from ....bus.rpc.events.subscription import Event, Subscription, take_arrived
 from ....bus.rpc.services.handler_threads import HandlerThreads
-from ....config.fields.quantity_text import DurationLike
 from ....errors import ConnectionLost
 from ...interfaces.groups import GroupMember
 from ..groups import Group, GroupEvent, GroupEvents, GroupProposal
@@ -25,13 +23,6 @@ class _SyncEvents(SyncIterator[T], SyncForm):
         return self._loop, self._events
 
 
-async def _fetch_several(subscription: Subscription, following: deque[Event]) -> Event:
-    """Return the next event, and add those that have arrived after it to `following`."""
-    event = await anext(subscription)
-    following.extend(take_arrived(subscription))
-    return event
-
-
 class SyncSubscription(_SyncEvents[Event]):
     """The blocking form of `covey.Subscription`. As a context manager, it unsubscribes on exit."""
 
@@ -42,10 +33,8 @@ class SyncSubscription(_SyncEvents[Event]):
     ready = make_blocking(Subscription.ready)
 
     def __init__(self, loop: LoopThread, events: Subscription) -> None:
-        super().__init__(loop, events)
         # Asking the loop costs far more than an event, so each fetch also brings those that follow its own.
-        self._following: deque[Event] = deque()
-        self._fetch = partial(_fetch_several, events, self._following)
+        super().__init__(loop, events, partial(take_arrived, events))
 
     def __enter__(self) -> Self:
         self._loop.run(self._events.__aenter__)
@@ -54,17 +43,7 @@ class SyncSubscription(_SyncEvents[Event]):
     @property
     def backlog(self) -> int:
         """The number of events that have arrived and wait to be read."""
-        return self._events.backlog + len(self._following)
-
-    def get(self, timeout: DurationLike | None = None) -> Event:
-        """Return the next event; raises Timeout after `timeout` seconds, and StopIteration at the end.
-
-        In a handler, it also raises Timeout when that handler's caller gives up.
-        """
-        self._loop.check_process()
-        if self._following and self._pending is None and not self._loop.is_closed:
-            return self._following.popleft()
-        return super().get(timeout)
+        return self._events.backlog + len(self._fetcher.arrived)
 
     def close(self) -> None:
         """Unsubscribe and end the iteration."""
@@ -100,12 +79,11 @@ class SyncGroup(SyncGroupEvents):
 
     def __enter__(self) -> Self:
         self._cleanup.enter_context(self._loop.entered(self._events))
-        self._pending = None
+        self._discard_fetched()
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._pending and not self._loop.is_inherited:
-            self._pending.cancel()
+        self._discard_fetched()
         self._cleanup.close()
 
     def vote(self, judge: Callable[[GroupProposal], T]) -> Callable[[GroupProposal], T]:

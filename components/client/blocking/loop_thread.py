@@ -19,8 +19,9 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from concurrent.futures import CancelledError, Future
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import Any, Generic, Protocol, Self, TypeVar
@@ -156,12 +157,16 @@ class LoopThread:
         result: T = self.run(call) if is_in_handler else self._run_job(CallJob(call, self._running))
         return result
 
-    def _run_job(self, job: Job) -> Any:
+    def schedule(self, callback: Callable[[], object]) -> None:
+        """Schedule a callback that is certain to run; raises ConnectionLost."""
         self.check_process()  # A forked child may have inherited the lock while it was held.
+        with self._lock:
+            self.check_usable()
+            self._loop.call_soon_threadsafe(callback)
+
+    def _run_job(self, job: Job) -> Any:
         try:
-            with self._lock:
-                self.check_usable()
-                self._loop.call_soon_threadsafe(job.start)
+            self.schedule(job.start)
             return job.wait()
         except asyncio.CancelledError:
             raise ConnectionLost(CLOSED_MESSAGE) from None
@@ -169,17 +174,18 @@ class LoopThread:
             self.call_soon(job.cancel)  # This matters only if a signal handler has raised, as for Ctrl-C.
             raise
 
-    def wait(self, future: Future[Any], timeout: float | None) -> BaseException | None:
-        """Like `future.exception`, but in a blocking handler, raise Timeout once its caller gives up."""
-        execution = thread_execution.get()
-        if execution is None:
-            return future.exception(timeout)
-        end = math.inf if timeout is None else time.monotonic() + timeout
-        while not future.done() and (seconds_left := end - time.monotonic()) > 0:
-            seconds = min(seconds_left, execution.next_wait_seconds(self._loop.time()))
-            with suppress(TimeoutError):
-                return future.exception(seconds)
-        return future.exception(0)
+    def wait(self, signal: threading.Lock, seconds: float) -> None:
+        """Wait at most `seconds` to acquire a lock. In a blocking handler, raise Timeout once its caller gives up."""
+        if execution := thread_execution.get():
+            seconds = min(seconds, execution.next_wait_seconds(self._loop.time()))
+        signal.acquire(timeout=min(seconds, threading.TIMEOUT_MAX))
+
+    def wait_for_turn(self) -> None:
+        """Wait until the tasks that were started so far have taken their first step. The loop works in order."""
+        signal = threading.Lock()
+        signal.acquire()
+        self.schedule(partial(self._loop.call_soon, signal.release))
+        signal.acquire(timeout=LOOP_TURN_SECONDS)
 
     @contextmanager
     def entered(self, context: AbstractAsyncContextManager[T]) -> Iterator[T]:
@@ -254,22 +260,62 @@ class ClosableIterator(Protocol[T_co]):
         """End the iteration."""
 
 
+class _Fetcher(Generic[T]):
+    """Moves an async iterator's events, or the error that ends it, to `arrived`. Its methods run on the loop.
+
+    An event stays there until the reading thread returns it, so that thread may be interrupted anywhere. `signal` is a
+    plain lock that each fetch releases, because an interrupt can leave the condition of a Future in a broken state.
+    """
+
+    def __init__(self, events: ClosableIterator[T], take_following: Callable[[], list[T]]) -> None:
+        self.arrived: deque[T | BaseException] = deque()
+        self.signal = threading.Lock()
+        self._events = events
+        self._take_following = take_following
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Fetch the next event, unless it has arrived or is being fetched."""
+        if not self.arrived and self._task is None:
+            self._task = asyncio.create_task(self._fetch())
+            self._task.add_done_callback(self._on_done)
+
+    def cancel(self) -> None:
+        """End the current fetch."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _fetch(self) -> None:
+        try:
+            self.arrived.extend([await anext(self._events), *self._take_following()])
+        except Exception as error:
+            self.arrived.append(error)
+        self._task = None
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled():
+            self._task = None
+            self.arrived.append(StopAsyncIteration())
+        if self.signal.locked():
+            self.signal.release()
+
+
 class SyncIterator(Generic[T]):
     """A blocking iterator for use by one thread, such as a watch. As a context manager, it closes on exit.
 
-    A timeout or an interrupted wait loses no event, because the wait continues in the background. It ends when the
-    iterator is closed or garbage-collected.
+    A timeout or an interrupt, as by Ctrl-C, loses no event, because the wait continues in the background. It ends when
+    the iterator is closed or garbage-collected.
     """
 
-    def __init__(self, loop: LoopThread, events: ClosableIterator[T]) -> None:
+    def __init__(
+        self, loop: LoopThread, events: ClosableIterator[T], take_following: Callable[[], list[T]] = list
+    ) -> None:
         self._loop = loop
         self._events = events
-        self._fetch: Callable[[], Awaitable[T]] = events.__anext__
-        self._pending: Future[T] | None = None
+        self._fetcher = _Fetcher(events, take_following)
 
     def __del__(self) -> None:
-        if self._pending is not None and not self._loop.is_inherited:
-            self._pending.cancel()
+        self._loop.call_soon(self._fetcher.cancel)
 
     def __enter__(self) -> Self:
         return self
@@ -281,7 +327,11 @@ class SyncIterator(Generic[T]):
         """End the iteration, also for a thread that is waiting."""
         with suppress(ConnectionLost):
             self._loop.run(self._events.aclose)
-        self._pending = None
+        self._discard_fetched()
+
+    def _discard_fetched(self) -> None:
+        self._loop.call_soon(self._fetcher.cancel)
+        self._fetcher = _Fetcher(self._events, list)
 
     def __iter__(self) -> Self:
         return self
@@ -295,24 +345,29 @@ class SyncIterator(Generic[T]):
         In a handler, it also raises Timeout when that handler's caller gives up.
         """
         self._loop.check_process()
-        timeout = None if timeout is None else to_seconds(timeout)
-        try:
-            future = self._pending = self._pending or self._loop.submit(self._fetch)
-            error = self._wait(future, timeout)
-        except TimeoutError:
-            raise Timeout(f"no event within {timeout:g} s") from None
-        except (CancelledError, ConnectionLost):
-            raise StopIteration from None
-        self._pending = None
-        if isinstance(error, StopAsyncIteration):
+        fetcher = self._fetcher
+        if self._loop.is_closed:
             raise StopIteration
-        return future.result()
+        if not fetcher.arrived:
+            self._wait(fetcher, math.inf if timeout is None else to_seconds(timeout))
+        event = fetcher.arrived[0]
+        if isinstance(event, BaseException):
+            fetcher.arrived.popleft()
+            raise StopIteration if isinstance(event, StopAsyncIteration) else event
+        # A signal handler can raise at the end of any call, so no call may come between the removal and the return.
+        del fetcher.arrived[0]
+        return event
 
-    def _wait(self, future: Future[T], timeout: float | None) -> BaseException | None:
-        """Wait for the future. However short the timeout, let the loop fetch an event that has already arrived."""
+    def _wait(self, fetcher: _Fetcher[T], timeout: float) -> None:
+        """Wait until something has arrived. However short the timeout, let the loop fetch an event that it has."""
+        deadline = time.monotonic() + timeout
         try:
-            return self._loop.wait(future, timeout)
-        except TimeoutError:
-            # The loop works in order, so it has taken the first step of `future` once this has run.
-            self._loop.submit(lambda: None).exception(LOOP_TURN_SECONDS)
-            return future.exception(0)
+            self._loop.schedule(fetcher.start)
+            while not fetcher.arrived and (seconds_left := deadline - time.monotonic()) > 0:
+                self._loop.wait(fetcher.signal, seconds_left)
+            if not fetcher.arrived:
+                self._loop.wait_for_turn()
+        except ConnectionLost:
+            raise StopIteration from None
+        if not fetcher.arrived:
+            raise Timeout(f"no event within {timeout:g} s")

@@ -38,4 +38,6 @@ class SyncStream(BaseStream[T]):
             self._arrived = self._loop.run(wait_for_items, self._stream)
         if not self._arrived:
             raise StopIteration
-        return self._arrived.popleft()
+        item = self._arrived[0]
+        del self._arrived[0]  # Ctrl-C could raise at the end of a call of `popleft`, and so lose the item.
+        return item
