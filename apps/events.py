@@ -17,6 +17,9 @@ HANDLER_SECONDS = 30.0
 
 CATCH_UP_POLL_SECONDS = 0.01
 
+LOSS_POLL_SECONDS = 0.5
+"""How often losses are logged. They are polled, because no event need follow them."""
+
 
 class EventReader:
     """A subscription to the events of all nodes, and its handler."""
@@ -29,6 +32,7 @@ class EventReader:
         self._handler = handler
         self._threads = threads
         self._is_handling = False
+        self._logged_losses = 0
         self.handled_count = 0
         self.last_error: BaseException | None = None
 
@@ -39,14 +43,30 @@ class EventReader:
 
     async def run(self) -> None:
         """Handle events until the subscription is closed and has none left. Raises the error that ends it otherwise."""
-        async for event in self.subscription:
-            if event.missed:
-                log.warning("%s has missed %d events of '%s'", self._handler.name, event.missed, event.topic)
-            if not event.welcome:  # A retained event is old, and would be handled again after each restart.
-                self._is_handling = True
-                await self._handle(event)
-                self._is_handling = False
-                self.handled_count += 1
+        watching = asyncio.create_task(self._watch_losses())
+        try:
+            async for event in self.subscription:
+                if not event.welcome:  # It is older than this copy, and would be handled again after each restart.
+                    self._is_handling = True
+                    await self._handle(event)
+                    self._is_handling = False
+                    self.handled_count += 1
+        finally:
+            watching.cancel()
+            self._log_losses()
+
+    async def _watch_losses(self) -> None:
+        while True:
+            await asyncio.sleep(LOSS_POLL_SECONDS)
+            self._log_losses()
+
+    def _log_losses(self) -> None:
+        count = self.subscription.missed - self._logged_losses
+        if count > 0:
+            self._logged_losses += count
+            estimate = "" if self.subscription.missed_is_exact else " (estimated)"
+            topic = self.subscription.spec.topic
+            log.warning("%s has missed %d events of '%s'%s", self._handler.name, count, topic, estimate)
 
     async def catch_up(self, running: asyncio.Task[object], seconds: float) -> None:
         """Wait up to `seconds` until the task of `run` has no event to handle."""

@@ -303,7 +303,7 @@ class Subscribe(msgspec.Struct, frozen=True):
 
     `since` also requests the last event of every source that published within that many seconds. With `reader`, a
     broker requests the retained events for one of its clients only. A client adds `sent_at`, the Unix time from which
-    `since` counts back, so that a delay on the way to its broker hides no loss. Brokers share no clock, and omit it.
+    `since` counts back, so that a delay on the way to its broker hides no loss.
     """
 
     topic: str
@@ -317,6 +317,12 @@ class Subscribe(msgspec.Struct, frozen=True):
         if not self.since:
             return float("inf")
         return (now if self.sent_at is msgspec.UNSET else min(now, self.sent_at)) - self.since
+
+
+class PeerSubscribe(Subscribe, frozen=True, kw_only=True):
+    """A broker's subscription. `clock` replaces `sent_at`, which a node of 0.9.0 trusts even if the clocks differ."""
+
+    clock: float
 
 
 _Counter = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
@@ -337,10 +343,21 @@ class Tally(msgspec.Struct, frozen=True):
     has_gap: bool = False
 
 
+class Lookback(msgspec.Struct, frozen=True):
+    """What a tally's `published` was `at` the start of a subscription's `since`. None means that it is unknown.
+
+    It is negative if events were published between that time and the tally's epoch.
+    """
+
+    at: _Counter
+    published: Annotated[int, msgspec.Meta(ge=-(1 << 53), le=1 << 53)] | None
+
+
 class Subscribed(Subscribe, frozen=True, kw_only=True):
     """The body of `SUBSCRIBED` for a subscriber that accepts `TALLY`, which counts its events from `tally`."""
 
     tally: Tally
+    lookback: Lookback | None = None
 
 
 class Resolve(msgspec.Struct, frozen=True):

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
-from typing import Any
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from ...config.utilities.node_names import NodeFormatter
+from ...config.utilities.timestamps import format_time
 from ...errors import CoveyError, NoService, NoVerb, Timeout, UsageError
 from ..core.body_arguments import parse_json, read_body
 from ..core.command_types import Command, standalone_command
 from ..core.header_option import header_option, parse_pairs
 from ..core.node_names import NODE
 from ..core.options import settings
-from ..core.output import Block, Stream, binary_field, print_note, to_json, to_plain
+from ..core.output import Block, Stream, binary_field, print_note, print_warning, to_json, to_plain
 from ..core.session import Session, run_in_session, run_query
 from ..tap.sources.brokers import fetch_names
+
+if TYPE_CHECKING:
+    from ...bus.rpc.events.subscription import Event, Subscription
+
+LOSS_POLL_SECONDS = 0.5
+"""How often `covey subscribe` looks for losses that no event follows."""
 
 DURABLE_TIMEOUT_SECONDS = 30.0
 """The first durable event of a cluster has to wait for the queue component to start."""
@@ -201,7 +209,7 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
 
     PATTERN is a topic, `name.*` for all topics below `name`, or `*`. Retained events come first. The command runs until
     Ctrl-C, --count events, or an explicit --timeout (exit code 7). It requires the operator role, or an application
-    whose `topics` cover PATTERN.
+    whose `topics` cover PATTERN. Lost events, as with a slow reader, are counted in a warning on standard error.
     """
     stream = Stream(settings())
 
@@ -210,10 +218,7 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
         import re
         import warnings
 
-        from msgspec.structs import asdict
-
         from ...bus.rpc.events.subscription import wildcard_hint
-        from ..tap.views.view import format_headers
 
         if hint := wildcard_hint(pattern):
             print_note(hint)
@@ -223,25 +228,58 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
         try:
             async with asyncio.timeout(timeout), session.bus.subscribe(pattern, node=node) as events:
                 stream.print_status(f"subscribed to {pattern}; press Ctrl-C to stop")
-                reported = 0
-                async for event in events:
-                    if events.missed > reported:
-                        reported = events.missed
-                        estimate = "" if events.missed_is_exact else " (estimated)"
-                        stream.print_status(f"-- events missed so far: {reported}{estimate} --")
-                    remark = f"  ({event.missed} missed)" if event.missed else "  (retained)" if event.welcome else ""
-                    source = node_names.address(event.source)
-                    text = f"{event.topic}  {source}  {to_json(to_plain(event.body))}{remark}"
-                    line = asdict(event) | binary_field("body", event.body)
-                    if headers := dict(line.pop("headers")):
-                        line["headers"] = headers
-                        text += f"  {format_headers(headers)}"
-                    stream.line(line, text)
-                    printed += 1
-                    if printed == count:
-                        break
+                with closing(_LossWarnings(events)) as losses:
+                    async for event in events:
+                        losses.print_new()
+                        _print_event(stream, event, node_names)
+                        printed += 1
+                        if printed == count:
+                            break
         except TimeoutError:
             raise Timeout(f"stopped after {timeout:g} s; events received: {printed}") from None
         return 0
 
     return run_in_session(follow, endless=True)
+
+
+def _print_event(stream: Stream, event: Event, node_names: NodeFormatter) -> None:
+    from msgspec.structs import asdict
+
+    from ..tap.views.view import format_headers
+
+    remark = f"  ({event.missed} missed)" if event.missed else "  (retained)" if event.welcome else ""
+    text = f"{event.topic}  {node_names.address(event.source)}  {to_json(to_plain(event.body))}{remark}"
+    line = asdict(event) | binary_field("body", event.body)
+    del line["at"]
+    line["published_at"] = format_time(event.published_at)
+    if headers := dict(line.pop("headers")):
+        line["headers"] = headers
+        text += f"  {format_headers(headers)}"
+    stream.line(line, text)
+
+
+class _LossWarnings:
+    """Warns of a subscription's losses: on request, at intervals, and when it is closed."""
+
+    def __init__(self, events: Subscription) -> None:
+        self._events = events
+        self._reported = 0
+        self._poll()
+
+    def print_new(self) -> None:
+        """Print the total if it has grown."""
+        if self._events.missed > self._reported:
+            self._reported = self._events.missed
+            estimate = "" if self._events.missed_is_exact else " (estimated)"
+            print_warning(f"events missed so far: {self._reported}{estimate}")
+
+    def close(self) -> None:
+        """Print the last losses."""
+        self._timer.cancel()
+        self.print_new()
+
+    def _poll(self) -> None:
+        import asyncio
+
+        self.print_new()
+        self._timer = asyncio.get_running_loop().call_later(LOSS_POLL_SECONDS, self._poll)

@@ -323,7 +323,7 @@ lines:
     body: any, members: int, missed: int}
   group.join: *event
   subscribe: {topic: text, body: any, source: text, sequence: int, missed: int, cause: text, welcome: bool,
-    (headers): {<name>: text}, (binary): &binary {<pointer>: hex|utf-8}}
+    published_at: time, (headers): {<name>: text}, (binary): &binary {<pointer>: hex|utf-8}}
   network.traffic --watch: *traffic
   web: {url: text, listen: text, token~: text}
   log.show --follow: *line

@@ -1,13 +1,15 @@
 """A signal can raise in the calling thread after the connection's thread has done what was asked of it."""
 
 import asyncio
+import itertools
+import sys
 import threading
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 
 import covey
 import pytest
 from covey.components.client.blocking.jobs import Job
-from covey.components.client.blocking.loop_thread import LoopThread
+from covey.components.client.blocking.loop_thread import LoopThread, SyncIterator
 
 pytestmark = pytest.mark.cluster
 
@@ -69,6 +71,36 @@ def test_a_lock_that_is_interrupted_on_entry_is_released(bus):
     with interrupted_after(Job, "wait", lambda: lock.held), lock:
         pass
     assert bus.lock_holder("report") is None
+
+
+class Numbers:
+    def __init__(self):
+        self._numbers = itertools.count()
+
+    async def __anext__(self):
+        return next(self._numbers)
+
+
+def test_an_iterator_loses_nothing_wherever_it_is_interrupted():
+    """Python runs signal handlers when a function starts, and when a built-in one returns."""
+    received = []
+    with closing(LoopThread()) as loop:
+        numbers = SyncIterator(loop, Numbers())
+        for step in range(80):
+            steps = itertools.count()
+
+            def interrupt(frame, event, argument, step=step, steps=steps):
+                if event in ("call", "c_return") and next(steps) == step:
+                    raise KeyboardInterrupt
+
+            with suppress(KeyboardInterrupt):
+                sys.setprofile(interrupt)
+                try:
+                    received += [numbers.get(20)]
+                finally:
+                    sys.setprofile(None)
+            received.append(numbers.get(20))
+    assert received == list(range(len(received))) and 80 < len(received) < 160
 
 
 @pytest.mark.parametrize("method", ["run", "run_call", "submit"])

@@ -12,6 +12,8 @@ import logging
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import chain, repeat
 from typing import Any, TypeVar
 
@@ -74,6 +76,11 @@ ABSENT_PEER_RETRY_SECONDS = 10.0
 FOREIGN_WILDCARDS = frozenset({">", "#", "+"})
 """The wildcards of NATS, AMQP and MQTT, which are ordinary characters here."""
 
+UNIX_EPOCH = datetime.fromtimestamp(0, UTC)
+
+_USUAL_FIELDS = (repeat(0), repeat(""), repeat(False), repeat(NO_HEADERS))
+"""The defaults of an event's `missed`, `cause`, `welcome` and `headers`."""
+
 _any_decoder = msgspec.msgpack.Decoder()
 _list_decoder = msgspec.msgpack.Decoder(list[Any])
 
@@ -83,8 +90,8 @@ class Event(msgspec.Struct, frozen=True, gc=False):
 
     `Subscription.missed` also counts the losses that no event follows.
 
-    `welcome` marks a retained event, published before the subscription started or while its node was unreachable.
-    `headers` are the publisher's claim, which nothing has verified.
+    `welcome` marks a retained event, published before the subscription began. `headers` are the publisher's claim,
+    which nothing has verified. `at` is `published_at` in Unix microseconds.
     """
 
     topic: str
@@ -95,6 +102,12 @@ class Event(msgspec.Struct, frozen=True, gc=False):
     cause: str = ""
     welcome: bool = False
     headers: Mapping[str, str] = NO_HEADERS
+    at: int = 0
+
+    @property
+    def published_at(self) -> datetime:
+        """When the event was published, in UTC by its node's clock. A retained or late event keeps that time."""
+        return UNIX_EPOCH + timedelta(microseconds=self.at)
 
     def body_as(self, annotation: type[T]) -> T:
         """Return the body as a type such as `int`, `list[str]` or a model; raises Malformed if it does not fit."""
@@ -132,11 +145,12 @@ class _Message(msgspec.Struct, gc=False):
 
 
 class _Position(msgspec.Struct, gc=False):
-    """The last event of a source and topic: its publisher's run, its number including earlier runs, and the epoch of
-    the tally when it last arrived."""
+    """The last event of a source and topic: its publisher's run, its number including earlier runs, its time, and the
+    epoch of the tally when it last arrived."""
 
     run: int
     sequence: int
+    at: int
     epoch: int
 
     def gap_before(self, envelope: Envelope) -> int | None:
@@ -155,7 +169,11 @@ class _Position(msgspec.Struct, gc=False):
 
 
 class Subscription:
-    """An async iterator over events. Close it with `aclose`, or use it as an async context manager."""
+    """An async iterator over events. Close it with `aclose`, or use it as an async context manager.
+
+    Each event that is published after the subscription began is delivered, or counted in `missed`. It begins with the
+    call of `subscribe`, or, in `async with`, at the latest when the block is entered.
+    """
 
     def __init__(self, owner: Subscriptions, spec: Subscribe) -> None:
         self.spec = spec
@@ -174,7 +192,7 @@ class Subscription:
         self._dropped: dict[tuple[str, str], int] = {}
         self._undelivered: dict[tuple[str, str], int] = {}
         self._discarded = 0  # The total of both kinds.
-        self.losses: defaultdict[str, NodeLosses] = defaultdict(NodeLosses)
+        self.losses: defaultdict[str, NodeLosses] = defaultdict(partial(NodeLosses, time.time()))
         """The losses before the queue, by the number of the node, which is empty for the local one."""
         self._queued_events = self._queued_bytes = 0
         self._readable = asyncio.Event()
@@ -183,6 +201,7 @@ class Subscription:
         self._positions: dict[tuple[str, str], _Position] = {}
         # The positions of publishers that may come back under another name, by topic and run.
         self._positions_by_run: dict[tuple[str, int], _Position] = {}
+        self._is_entering = False
         self._closed = False
         self._error: CoveyError | None = None
         self.started_at = asyncio.get_running_loop().time()
@@ -211,7 +230,8 @@ class Subscription:
             async with asyncio.timeout(CONFIRM_TIMEOUT_SECONDS):
                 await asyncio.shield(self._confirmed)
         except TimeoutError:
-            raise Timeout(f"the broker did not confirm the subscription within {CONFIRM_TIMEOUT_SECONDS:g} s") from None
+            message = f"the broker did not confirm the subscription within {CONFIRM_TIMEOUT_SECONDS:g} s"
+            raise Timeout(message, "this node or the publishing one may be offline; see `covey node ls`") from None
         if self._unconfirmed_peers:  # A node that confirms later also reports what was published meanwhile.
             await wait_for_event(self._peers_confirmed, until=self.started_at + PEERS_CONFIRM_SECONDS)
         # Another node may have rejected the subscription after the local broker confirmed it.
@@ -225,11 +245,13 @@ class Subscription:
             self._owner.remove(self)
 
     async def __aenter__(self) -> Subscription:
+        self._is_entering = True
         try:
             await self.ready()
         except BaseException:
             await self.aclose()
             raise
+        self._is_entering = False
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -317,18 +339,26 @@ class Subscription:
         if position is None or position.run != envelope.run:
             position = self._positions_by_run.pop((envelope.topic, envelope.run), position)
         if len(self._positions) >= MAX_SOURCES:
-            del self._positions[next(iter(self._positions))]
-        missed = envelope.lost if position is None else position.gap_before(envelope)
-        if missed is None:
-            assert position is not None
-            self._positions[key] = _Position(position.run, position.sequence, losses.epoch)
+            self._forget_oldest_position()
+        # A retained event that is newer than the subscription is merely late, like any other that follows an outage.
+        is_retained = envelope.welcome and position is None and envelope.at <= losses.began_at
+        if position is None:
+            missed = 0 if is_retained else envelope.lost
+        elif (gap := position.gap_before(envelope)) is not None:
+            missed = gap
+        else:
+            self._positions[key] = _Position(position.run, position.sequence, position.at, losses.epoch)
             return None
         losses.record_arrival(envelope, missed, position.epoch if position else None)
-        self._positions[key] = _Position(
-            envelope.run, envelope.earlier + envelope.sequence + envelope.count - 1, losses.epoch
-        )
-        size = len(body) + decoded_size(envelope.headers)
-        return _Message(envelope, body, size, missed, is_retained=envelope.welcome and position is None and not missed)
+        last_sequence = envelope.earlier + envelope.sequence + envelope.count - 1
+        self._positions[key] = _Position(envelope.run, last_sequence, envelope.at, losses.epoch)
+        return _Message(envelope, body, len(body) + decoded_size(envelope.headers), missed, is_retained)
+
+    def _forget_oldest_position(self) -> None:
+        """Make room for a position. If the forgotten event is sent again, it must not pass for a new one."""
+        source, topic = next(iter(self._positions))
+        losses = self.losses[source.partition("@")[2]]
+        losses.began_at = max(losses.began_at, self._positions.pop((source, topic)).at)
 
     def _has_capacity(self, count: int, size: int) -> bool:
         return not self._queue or (
@@ -456,8 +486,9 @@ class Subscription:
             self._owner.count_losses(missed=missed)
         # In the usual case every optional field has its default, so the events are built lazily without a loop.
         if not (envelope.causes or envelope.headers or missed or is_retained):
+            sequences = range(first_sequence, first_sequence + len(bodies))
             self._events = map(
-                Event, repeat(topic), bodies, repeat(source), range(first_sequence, first_sequence + len(bodies))
+                Event, repeat(topic), bodies, repeat(source), sequences, *_USUAL_FIELDS, repeat(envelope.at)
             )
             return
         self._events = iter(
@@ -471,6 +502,7 @@ class Subscription:
                     envelope.cause(skipped + index),
                     is_retained,
                     FrozenHeaders(envelope.item_headers(skipped + index)) if envelope.headers else NO_HEADERS,
+                    envelope.at,
                 )
                 for index, body in enumerate(bodies)
             ]
@@ -571,14 +603,14 @@ class Subscriptions:
         self._attach(subscription, subscription.spec)
 
     def _set_peers(self, subscription: Subscription, peers: set[int]) -> None:
-        """Make a subscription to all nodes cover these. A new one reports its events since the subscription began."""
+        """Make a subscription to all nodes cover these."""
         if subscription.peers is None:
             return
         for node in subscription.peers - peers:
             self._remove_peer(subscription, node)
         for node in sorted(peers - subscription.peers):
             subscription._add_peer(node)
-            self._attach(subscription, Subscribe(subscription.spec.topic, node), subscription.started_at)
+            self._attach(subscription, Subscribe(subscription.spec.topic, node))
 
     def _remove_peer(self, subscription: Subscription, node: int) -> None:
         assert subscription.peers is not None
@@ -596,8 +628,8 @@ class Subscriptions:
         if any(subscription.peers is not None for subscription in self._iterate()):
             self._send_control(RESOLVE, codec.encode_item(Resolve(ALL_NODES)))
 
-    def _attach(self, subscription: Subscription, spec: Subscribe, missing_since: float | None = None) -> None:
-        body = codec.encode_item(spec if missing_since is None else _with_gap(spec, missing_since))
+    def _attach(self, subscription: Subscription, spec: Subscribe) -> None:
+        body = codec.encode_item(_with_gap(spec, subscription.started_at))
         self._by_spec.setdefault(spec, []).append(subscription)
         self._subscriber_cache.clear()
         self._send_control(SUBSCRIBE, body)
@@ -668,10 +700,10 @@ class Subscriptions:
         spec = Subscribe(confirmation.topic, confirmation.node)
         now, node = asyncio.get_running_loop().time(), self._node_key(spec.node)
         for subscription in self._by_spec.get(spec, ()):
-            is_late = now - subscription.started_at > PEERS_CONFIRM_SECONDS
+            age = 0.0 if subscription._is_entering else now - subscription.started_at
             losses = subscription.losses[node]
             previous_epoch = losses.epoch
-            losses.confirm(confirmation.tally, is_late)
+            losses.confirm(confirmation, age)
             if previous_epoch not in (0, losses.epoch):
                 subscription._note_restart(node)
         self.confirm(spec)

@@ -164,7 +164,8 @@ class Fanout:
 
     def mark_gap(self, node: int, topic: str, seconds: float) -> None:
         """Record that remote events of the last `seconds` may be missing."""
-        self._gap_starts.setdefault((node, topic), time.monotonic() - seconds)
+        key = (node, topic)
+        self._gap_starts[key] = min(self._gap_starts.get(key, math.inf), time.monotonic() - seconds)
 
     def gap_seconds(self, node: int, topic: str) -> float:
         """Return for how many seconds remote events may have been missed, or 0 for a new subscription."""

@@ -2,21 +2,32 @@
 
 A subscriber compares a tally with what it has received, which reveals losses that no sequence number shows. The tally
 of a local pattern outlives its subscribers, because they may be cut off. That of a remote one follows the other node's.
+
+A subscription takes time to reach the publishing node. That node therefore remembers its latest messages, and tells
+the subscriber what the tally was when the subscription began.
 """
 
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Container
 from dataclasses import dataclass
+from itertools import takewhile
 
-from ...messages import Envelope, Tally, matching_patterns
+from ...messages import Envelope, Lookback, Tally, matching_patterns, topic_matches
 
 MAX_TALLIES = 10_000
 """Tallies beyond which the oldest one without subscribers is dropped."""
 
 MAX_CACHED_TOPICS = 10_000
 """Topics whose tallies are cached."""
+
+MAX_RECENT_MESSAGES = 4096
+"""Messages of this node whose time, topic and number of events are remembered."""
+
+CLOCK_STEP_SECONDS = 0.1
+"""How far the stamps may be ahead of the clock. Beyond that, the clock was set back, and they tell no times."""
 
 Pattern = tuple[int, str]
 """A node (0: this one), and a topic or a wildcard pattern."""
@@ -45,6 +56,8 @@ class Tallies:
         self._counts: dict[Pattern, _Count] = {}  # Least recently subscribed first.
         self._cache: dict[Pattern, list[_Count]] = {}
         self._last_stamp = 0
+        self._started_at = self.stamp()
+        self._recent: deque[tuple[int, str, int]] = deque(maxlen=MAX_RECENT_MESSAGES)
 
     def stamp(self) -> int:
         """Return the time in microseconds. It always increases, so that it orders events and subscriptions."""
@@ -55,6 +68,8 @@ class Tallies:
         """Count a message of events, unless it repeats a retained one."""
         if envelope.welcome:
             return
+        if not node:
+            self._recent.append((envelope.at, envelope.topic, envelope.count))
         key = (node, envelope.topic)
         counts = self._cache.get(key)
         if counts is None:
@@ -75,6 +90,16 @@ class Tallies:
             count.at = now
             self._store(key, count)
         return self._make_tally(key, 0)
+
+    def look_back(self, pattern: str, since: float) -> Lookback:
+        """Return what the tally of a local pattern, which has just begun, would have been at a Unix time."""
+        at = int(max(since, 0) * 1e6)
+        remembered_from = self._recent[0][0] if len(self._recent) == self._recent.maxlen else self._started_at
+        if at < remembered_from or self._last_stamp / 1e6 > time.time() + CLOCK_STEP_SECONDS:
+            return Lookback(at, None)
+        later = takewhile(lambda message: message[0] > at, reversed(self._recent))
+        published_later = sum(count for _, topic, count in later if topic_matches(pattern, topic))
+        return Lookback(at, self._counts[0, pattern].published - published_later)
 
     def report(self, key: Pattern, undelivered: int) -> Tally | None:
         """Return the tally for a subscriber that may still get `undelivered` of its events, if it can be reported."""

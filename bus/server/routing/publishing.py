@@ -64,6 +64,9 @@ class Publishing:
                 check_received_headers(envelope.headers)
             self._counters["events"] += envelope.count
             client.published = True
+            at = self._fanout.tallies.stamp()
+            if 0 < envelope.at < at:  # The client repeats an event that it published earlier.
+                at = envelope.at
             return self._fanout.publish(
                 0,
                 Envelope(
@@ -83,7 +86,7 @@ class Publishing:
                     envelope.causes,
                     run=envelope.run,
                     earlier=self._fanout.retained.count_earlier_runs((0, client.source, topic), envelope.run),
-                    at=envelope.at or self._fanout.tallies.stamp(),
+                    at=at,
                     headers=envelope.headers,
                 ),
                 body,

@@ -4,8 +4,8 @@ The `Fanout` knows who has subscribed to what. A *remote* subscription is one to
 makes it once for all its clients, over its own link to that node, and renews it whenever that link has been down.
 
 A node that is rejoining does not know the grants, so it can neither deliver an application's events nor tell that it
-must not. It *pauses* such a subscription: it renews it later as a client does after a reconnection, which reveals the
-losses.
+must not. It *pauses* such a subscription, whether open or new: it renews it later as a client does after a
+reconnection, which reveals the losses.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ from ...messages import (
     UNSUBSCRIBE,
     Envelope,
     Kind,
+    Lookback,
+    PeerSubscribe,
     Subscribe,
     Subscribed,
     Tally,
@@ -44,6 +46,7 @@ from ...peers.endpoints import (
     broker_message,
     count_malformed,
 )
+from ...peers.session import PEER_TIMEOUT_SECONDS
 from ...transport.traffic import service_of
 from ..events.fanout import MAX_PEER_SUBSCRIPTIONS, Fanout, check_topic, make_acceptance
 from ..grants import Grants
@@ -65,6 +68,17 @@ class _SubscriptionRequest(msgspec.Struct):
     since: float = 0.0
     reader: str = ""
     sent_at: float | msgspec.UnsetType = msgspec.UNSET
+    clock: float = 0.0
+
+
+def _make_confirmation(endpoint: Endpoint, confirmation: Subscribe) -> list[Output]:
+    return broker_message(endpoint, Envelope(Kind.CONTROL, topic=SUBSCRIBED), msgspec.msgpack.encode(confirmation))
+
+
+def _is_waiting_for(endpoint: Endpoint, confirmation: Subscribed) -> bool:
+    """Whether a confirmation has a lookback for this client."""
+    is_reader = isinstance(endpoint, LocalClient) and endpoint.source == confirmation.reader
+    return is_reader and TALLY in endpoint.accepts and confirmation.lookback is not None
 
 
 class Subscriptions:
@@ -197,8 +211,7 @@ class Subscriptions:
                 since = self._fanout.gap_seconds(*key)
                 self._fanout.unsubscribe(client, Subscribe(key[1], key[0]))
                 self._fanout.subscribe(client, Subscribe(key[1]))
-                outputs += self._make_confirmation(client, Subscribe(key[1], key[0]))
-                outputs += self._fanout.initial_events(client, Subscribe(key[1], since=since))
+                outputs += self._confirm_local(client, Subscribe(key[1], key[0], since))
         return outputs
 
     # --- messages from subscribers --------------------------------------------------------------------------
@@ -240,26 +253,34 @@ class Subscriptions:
             self._counters["subscribe_refused"] += 1
             rejection.details = {"topic": spec.topic[: 2 * MAX_NAME_LENGTH], "node": spec.node}
             return self._reject_subscription(endpoint, envelope, rejection)
-        if not node:
-            local_spec = msgspec.structs.replace(spec, node=0)
-            confirmation = self._make_confirmation(endpoint, spec, self._fanout.retained.has_gap(local_spec))
-            if is_repeat and isinstance(endpoint, InboundPeer):  # The first confirmation has not arrived.
-                confirmation += make_acceptance(endpoint, 0, spec.topic)
-            return confirmation + self._fanout.initial_events(endpoint, local_spec)
-        return self._subscribe_remotely(endpoint, spec, is_first)
+        if node:
+            return self._subscribe_remotely(endpoint, spec, is_first)
+        outputs = self._confirm_local(endpoint, spec)
+        if is_repeat and isinstance(endpoint, InboundPeer):  # The first confirmation has not arrived.
+            outputs += make_acceptance(endpoint, 0, spec.topic)
+        return outputs
+
+    def _confirm_local(self, endpoint: Endpoint, spec: Subscribe) -> list[Output]:
+        """Confirm a subscription to this node's events, and return its retained events after the confirmation."""
+        local_spec = msgspec.structs.replace(spec, node=0)
+        confirmation = Subscribe(spec.topic, spec.node)
+        if TALLY in endpoint.accepts:
+            tallies, has_gap = self._fanout.tallies, self._fanout.retained.has_gap(local_spec)
+            tally = msgspec.structs.replace(tallies.begin(0, spec.topic), has_gap=has_gap)
+            lookback = tallies.look_back(spec.topic, spec.gap_start(time.time())) if spec.since > 0 else None
+            confirmation = Subscribed(spec.topic, spec.node, reader=spec.reader, tally=tally, lookback=lookback)
+        return _make_confirmation(endpoint, confirmation) + self._fanout.initial_events(endpoint, local_spec)
 
     def _admit(self, client: LocalClient, spec: Subscribe) -> bool:
         """Return whether a subscription can begin now, or else pause it. Raises Denied, UsageError."""
         refusal = self._grants.subscription_refusal(client, check_topic(spec.topic))
         if refusal is None:
             return True
-        key = (spec.node, spec.topic)
-        # A client takes a refusal for all its subscriptions with that key, so a paused one also protects a new one.
-        is_renewal = spec.since > 0 or key in client.paused
         has_room = len(client.paused) < 2 * MAX_SUBSCRIPTIONS  # A local one has two entries.
-        if not (refusal.details.get("grants_unknown") and is_renewal and has_room):
+        if not (refusal.details.get("grants_unknown") and has_room):
             raise refusal
-        client.paused.setdefault(key, msgspec.structs.replace(spec, sent_at=spec.sent_at or time.time()))
+        since, sent_at = spec.since or PAUSE_MARGIN_SECONDS, spec.sent_at or time.time()
+        client.paused.setdefault((spec.node, spec.topic), msgspec.structs.replace(spec, since=since, sent_at=sent_at))
         return False
 
     def _unsubscribe(self, endpoint: Endpoint, node: int, topic: str) -> list[Output]:
@@ -285,7 +306,10 @@ class Subscriptions:
                 topic, node = request.topic[: 2 * MAX_NAME_LENGTH], node[:MAX_NAME_LENGTH]
                 raise UnknownNode(f"unknown node '{node}'", "`covey node ls` lists the nodes", topic=topic, node=node)
             node = self._directory.node_numbers[node]
-        return Subscribe(request.topic, node, request.since, request.reader, request.sent_at)
+        # A peer's clock shows how long its request was in transit, unless the result proves that the clocks differ.
+        is_clock_plausible = 0 <= time.time() - request.clock <= PEER_TIMEOUT_SECONDS
+        sent_at = request.clock if is_clock_plausible else request.sent_at
+        return Subscribe(request.topic, node, request.since, request.reader, sent_at)
 
     def _reject_subscription(self, endpoint: Endpoint, envelope: Envelope, error: CoveyError) -> list[Output]:
         error_envelope = Envelope(Kind.ERROR, envelope.ids, f"bus@{self._directory.node.number}", topic=SUBSCRIBE)
@@ -298,18 +322,17 @@ class Subscriptions:
         if since and (node, spec.topic) not in self._fanout.confirmed:
             self._fanout.mark_gap(node, spec.topic, since)
         is_link_open = self._link_for(node, spec.topic) in self._open_links
+        request = PeerSubscribe(spec.topic, since=since, clock=now)
         if is_first:  # If the link is down, `link_up` sends it.
-            return self._send_to_link(SUBSCRIBE, node, Subscribe(spec.topic, since=since)) if is_link_open else []
+            return self._send_to_link(SUBSCRIBE, node, request) if is_link_open else []
         if (node, spec.topic) in self._fanout.accepted:
             return make_acceptance(endpoint, node, spec.topic)
         if (node, spec.topic) not in self._fanout.confirmed:
             return []
         # Only the remote broker knows which sources have disconnected, so ask it for the retained events.
-        request = Subscribe(
-            spec.topic, since=since, reader=endpoint.source if isinstance(endpoint, LocalClient) else ""
-        )
+        request = msgspec.structs.replace(request, reader=endpoint.source if isinstance(endpoint, LocalClient) else "")
         self._fanout.tallies.suspend((node, spec.topic), requests=1)
-        return self._make_confirmation(endpoint, spec) + self._send_to_link(SUBSCRIBE, node, request)
+        return self._confirm_remote(endpoint, node, spec.topic) + self._send_to_link(SUBSCRIBE, node, request)
 
     def reject_foreign_subscription(self, peer: InboundPeer, envelope: Envelope, body: Any) -> list[Output]:
         """Refuse the subscription of a peer that is in another cluster."""
@@ -324,13 +347,14 @@ class Subscriptions:
         error = WrongCluster(message, topic=topic)
         return broker_message(peer, Envelope(Kind.ERROR, ids, topic=SUBSCRIBE), codec.encode_error(error))
 
-    def _make_confirmation(self, endpoint: Endpoint, spec: Subscribe, has_gap: bool = False) -> list[Output]:
-        confirmed = Subscribe(spec.topic, spec.node)
-        is_local = spec.node == self._directory.node.number or isinstance(endpoint, InboundPeer)
-        if TALLY in endpoint.accepts:
-            tally = self._fanout.tallies.begin(0 if is_local else spec.node, spec.topic)
-            confirmed = Subscribed(spec.topic, spec.node, tally=msgspec.structs.replace(tally, has_gap=has_gap))
-        return broker_message(endpoint, Envelope(Kind.CONTROL, topic=SUBSCRIBED), msgspec.msgpack.encode(confirmed))
+    def _confirm_remote(
+        self, endpoint: Endpoint, node: int, topic: str, has_gap: bool = False, lookback: Lookback | None = None
+    ) -> list[Output]:
+        """Confirm a subscription that another node has confirmed to this broker."""
+        if TALLY not in endpoint.accepts:
+            return _make_confirmation(endpoint, Subscribe(topic, node))
+        tally = msgspec.structs.replace(self._fanout.tallies.begin(node, topic), has_gap=has_gap)
+        return _make_confirmation(endpoint, Subscribed(topic, node, tally=tally, lookback=lookback))
 
     # --- messages from the nodes that publish ---------------------------------------------------------------
 
@@ -342,14 +366,18 @@ class Subscriptions:
             count_malformed(self._counters, "body")
             return []
         topic, tally = confirmation.topic, confirmation.tally
-        subscribers = self._fanout.exact_subscribers(node, topic)
-        if not subscribers or (node, topic) in self._fanout.confirmed:
+        subscribers: Collection[Endpoint] = self._fanout.exact_subscribers(node, topic)
+        if subscribers and (node, topic) not in self._fanout.confirmed:
+            self._fanout.confirm(node, topic)
+            self._fanout.tallies.follow((node, topic), tally)
+        else:
             self._fanout.tallies.handle_confirmation((node, topic))
-            return []
-        self._fanout.confirm(node, topic)
-        self._fanout.tallies.follow((node, topic), tally)
-        spec = Subscribe(topic, node)
-        return [output for endpoint in subscribers for output in self._make_confirmation(endpoint, spec, tally.has_gap)]
+            # A client that has joined a confirmed subscription gets a second confirmation, for its lookback.
+            subscribers = [each for each in subscribers if _is_waiting_for(each, confirmation)]
+        outputs: list[Output] = []
+        for endpoint in subscribers:
+            outputs += self._confirm_remote(endpoint, node, topic, tally.has_gap, confirmation.lookback)
+        return outputs
 
     def handle_remote_acceptance(self, node: int, body: Any) -> list[Output]:
         """Tell the local subscribers that `node` has accepted their subscription.
@@ -400,7 +428,8 @@ class Subscriptions:
 
     def _renew_subscription(self, node: int, topic: str) -> list[Output]:
         """Repeat a remote subscription, and ask for what it may have missed."""
-        return self._send_to_link(SUBSCRIBE, node, Subscribe(topic, since=self._fanout.gap_seconds(node, topic)))
+        request = PeerSubscribe(topic, clock=time.time(), since=self._fanout.gap_seconds(node, topic))
+        return self._send_to_link(SUBSCRIBE, node, request)
 
     def _link_for(self, node: int, topic: str) -> LinkKey:
         """Return the link that carries a remote topic's events, which is that of the topic's service."""

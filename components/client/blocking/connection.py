@@ -315,8 +315,12 @@ class SyncConnection(SyncForm, BlockingCaller):
         return result
 
     def subscribe(self, topic: str, *, node: int | str | None = None) -> SyncSubscription:
-        """Return an iterator over the events of a topic, or of all topics that match `prefix.*`."""
-        return SyncSubscription(self._loop, self._loop.run(self._bus.subscribe, topic, node=node))
+        """Return an iterator over the events of a topic, or of all topics that match `prefix.*`.
+
+        It returns once the subscription is confirmed, and raises the errors of `Subscription.ready`.
+        """
+        loop, bus = self._current()
+        return SyncSubscription(loop, loop.run(lambda: bus.subscribe(topic, node=node).__aenter__()))
 
     @contextmanager
     def serve(

@@ -36,10 +36,6 @@ class SyncSubscription(_SyncEvents[Event]):
         # Asking the loop costs far more than an event, so each fetch also brings those that follow its own.
         super().__init__(loop, events, partial(take_arrived, events))
 
-    def __enter__(self) -> Self:
-        self._loop.run(self._events.__aenter__)
-        return self
-
     @property
     def backlog(self) -> int:
         """The number of events that have arrived and wait to be read."""

@@ -136,12 +136,24 @@ async def test_a_rejoin_pauses_a_subscription_and_counts_its_losses(
         assert (events.missed, events.missed_is_exact) == (2, True)
 
 
-async def test_a_rejoining_node_refuses_a_new_subscription_and_forgets_a_closed_one(pair: Pair) -> None:
+@pytest.mark.parametrize(("node", "publisher"), NODES)
+async def test_a_new_subscription_waits_until_its_node_has_rejoined(
+    pair: Pair, node: int | str | None, publisher: int
+) -> None:
+    pair.broker.local.set_grants(None)
+    events, forbidden = pair.app.subscribe("shop.*", node=node), pair.app.subscribe("bank.*", node=node)
+    await pair.publish(publisher, 1, 2, 3)
+    await pair.app.call("bus", "ping")
+    pair.broker.local.set_grants(SHOP)
+    assert (await events.get(10)).body == 3
+    await wait_until(lambda: events.missed == 2)
+    with pytest.raises(covey.Denied, match="bank"):
+        await forbidden.get(10)
+
+
+async def test_a_rejoining_node_forgets_a_closed_subscription(pair: Pair) -> None:
     async with pair.app.subscribe("shop.*", node="all"):
         pair.broker.local.set_grants(None)
-        with pytest.raises(covey.Denied) as denial:
-            await pair.app.subscribe("news").ready()
-        assert "until the node has joined" in denial.value.hint
     await pair.app.call("bus", "ping")
     pair.broker.local.set_grants(SHOP)
     assert not any(client.subscriptions for client in pair.broker.router.clients.values())
@@ -221,7 +233,7 @@ async def test_the_blocking_client_raises_denials(pair: Pair, folder: Path) -> N
     def use() -> None:
         with pytest.raises(covey.Denied, match=r"bank\.closed"), covey.connect_sync(folder / "1", name=AS_USER) as bus:
             with pytest.raises(covey.Denied):
-                next(bus.subscribe("bank.*"))
+                bus.subscribe("bank.*")
             bus.publish("bank.flushed", 1)
             with pytest.raises(covey.Denied, match=r"bank\.flushed"):
                 bus.flush()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 import covey
@@ -12,6 +13,8 @@ from covey.bus.messages import Kind
 from covey.bus.rpc.calls import batching
 from covey.bus.rpc.events import subscription
 from covey.bus.rpc.events.subscription import Subscription
+from covey.bus.server.broker import BrokerSettings
+from covey.bus.server.broker_service import run_broker
 from covey.bus.server.events import retained, tallies
 from covey.bus.transport import flow_control
 from support.bus.brokers import Brokers
@@ -65,7 +68,6 @@ async def test_a_full_queue_is_counted_before_anything_is_read(
     monkeypatch.setattr(subscription, "MAX_QUEUED_EVENTS", 10)
     with await asyncio.to_thread(covey.connect_sync, brokers.folder / "1") as bus:
         events = await asyncio.to_thread(bus.subscribe, "job.*")
-        await asyncio.to_thread(events.ready)
         await publish_jobs(brokers.folder / "1", range(100))
         await asyncio.to_thread(bus.call, "bus", "ping")
         assert (events.missed, events.missed_is_exact) == (80, True)
@@ -93,6 +95,86 @@ async def test_events_that_the_subscribers_broker_drops_are_counted(
         reader._send_ack()
         assert 0 < len(await read_all(events, 100)) <= RETAINED
         assert await read_all(narrow, 1) == [] and events.missed_is_exact
+
+
+async def publish_each(bus: covey.Connection, numbers: range) -> None:
+    for number in numbers:
+        await bus.publish("job.done", number)
+        await bus.flush()
+
+
+@pytest.mark.parametrize("node", [1, 2])
+@pytest.mark.parametrize("other_subscriber", [None, "same client", "same node"])
+async def test_events_before_the_confirmation_are_counted(
+    brokers: Brokers, reader: covey.Connection, monkeypatch: pytest.MonkeyPatch, node: int, other_subscriber: str | None
+) -> None:
+    async with covey.connect(brokers.folder / str(node)) as publisher, covey.connect(brokers.folder / "1") as other:
+        await publish_each(publisher, range(-3, 0))
+        if other_subscriber:
+            await (reader if other_subscriber == "same client" else other).subscribe("job.done", node=node).ready()
+        await reader.call("bus", "ping", node=node)
+        delayed = []
+        with monkeypatch.context() as patch:
+            patch.setattr(reader._subscriptions, "_send_control", lambda *message: delayed.append(message))
+            events = reader.subscribe("job.done", node=node)
+        await publish_each(publisher, range(10))
+        reader._send_control(*delayed[0])
+        await events.ready()
+        await publish_each(publisher, range(10, 12))
+        received = await read_all(events, 12)
+        assert received == list(range(0 if other_subscriber == "same client" else 9, 12))
+        await reader.call("bus", "ping", node=node)
+        assert (events.missed, events.missed_is_exact) == (12 - len(received), True)
+
+
+async def test_a_start_that_the_broker_has_forgotten_makes_the_total_an_estimate(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tallies, "MAX_RECENT_MESSAGES", 2)
+    async with run_broker(BrokerSettings(f"{folder}/run")), covey.connect(folder) as bus:
+        await publish_each(bus, range(1))
+        delayed = []
+        with monkeypatch.context() as patch:
+            patch.setattr(bus._subscriptions, "_send_control", lambda *message: delayed.append(message))
+            events = bus.subscribe("job.done")
+        await publish_each(bus, range(1, 10))
+        bus._send_control(*delayed[0])
+        assert (await events.get(10)).body == 9
+        assert (events.missed, events.missed_is_exact) == (1, False)
+
+
+async def test_a_block_owes_no_event_from_before_its_entry(brokers: Brokers, reader: covey.Connection) -> None:
+    before = datetime.now(UTC)
+    for number in range(3):  # The broker gets these after the call of `subscribe`.
+        await reader.publish("job.done", number)
+    async with reader.subscribe("job.done") as events:
+        retained_event = await events.get(10)
+        between = datetime.now(UTC)
+        await publish_each(reader, range(3, 4))
+        new_event = await events.get(10)
+        assert (retained_event.welcome, new_event.welcome, events.missed) == (True, False, 0)
+        assert before <= retained_event.published_at <= between <= new_event.published_at <= datetime.now(UTC)
+
+
+@pytest.mark.slow
+async def test_an_app_handles_or_logs_each_event_of_a_partition(
+    brokers: Brokers, reader: covey.Connection, caplog: pytest.LogCaptureFixture
+) -> None:
+    app, handled = covey.App("reader"), []
+
+    @app.event("job.*")
+    async def handle(number: int, event: covey.Event) -> None:
+        handled.append((number, event.published_at))
+
+    await publish_jobs(brokers.folder / "2", range(-3, 0))
+    async with app.running(brokers.folder / "1"):
+        await reader.call("bus", "cut", out=["127.1.0.2"], into=["127.1.0.2"])
+        await publish_jobs(brokers.folder / "2", range(100))
+        await wait_until(lambda: not brokers.running[1][0].router.fanout.confirmed)
+        healed_at = datetime.now(UTC)
+        await reader.call("bus", "heal")
+        await wait_until(lambda: f"has missed {100 - len(handled)} events of 'job.*'" in caplog.text)
+    assert handled and all(number >= 0 and published_at < healed_at for number, published_at in handled)
 
 
 @pytest.mark.slow

@@ -179,6 +179,28 @@ class Log:
 
 
 @pytest.mark.slow
+async def test_subscribe_into_a_slow_pipe_warns_of_its_losses(folder: Path) -> None:
+    command = [sys.executable, "-m", "covey.cli", "--state", str(folder), "subscribe", "app.x"]
+    pipe, count = asyncio.subprocess.PIPE, 400
+    async with run_broker(BrokerSettings(f"{folder}/run")) as (broker, _), covey.connect(folder) as bus:
+        process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe, limit=200_000)
+        try:
+            await wait_until(lambda: broker.router.fanout.subscribers(0, "app.x"))
+            for number in range(count):
+                await bus.publish("app.x", [number, "x" * 100_000])
+                await bus.flush()
+            received = 1
+            while json.loads(await process.stdout.readline())["body"][0] < count - 1:
+                received += 1
+            assert received < count
+            while await process.stderr.readline() != f"warning: events missed so far: {count - received}\n".encode():
+                assert process.returncode is None
+        finally:
+            process.kill()
+            await process.communicate()
+
+
+@pytest.mark.slow
 async def test_a_followed_log_continues_after_a_restart(folder: Path) -> None:
     command = [sys.executable, "-m", "covey.cli", "--state", str(folder), "log", "show", "-f"]
     process, pipe = None, asyncio.subprocess.PIPE

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any
 
 import msgspec
 import pytest
 from covey import errors
 from covey.bus import codec
-from covey.bus.messages import SUBSCRIBE, UNSUBSCRIBE, Envelope, Kind, Subscribe, Subscribed, Tally
+from covey.bus.messages import SUBSCRIBE, UNSUBSCRIBE, Envelope, Kind, Lookback, Subscribe, Subscribed, Tally
 from covey.bus.rpc.events import subscription
 from covey.bus.rpc.events.subscription import Event, Subscription, Subscriptions
 
@@ -159,7 +160,7 @@ async def test_only_closing_the_last_identical_subscription_unsubscribes(broker:
     first, second = broker.open("app.x"), broker.open("app.x")
     await first.aclose()
     await first.aclose()
-    assert broker.received == [(SUBSCRIBE, Subscribe("app.x"))] * 2
+    assert [(verb, spec.topic, spec.node) for verb, spec in broker.received] == [(SUBSCRIBE, "app.x", 0)] * 2
     await second.aclose()
     assert broker.received[2:] == [(UNSUBSCRIBE, Subscribe("app.x"))]
     other = broker.open("app.y")
@@ -219,6 +220,23 @@ async def test_a_loss_that_both_a_tally_and_a_sequence_number_reveal_counts_once
     broker.publish("app.x", 5, "b")
     assert await read(events, 2) == [("a", 1, 0, False), ("b", 5, 3, False)]
     assert (events.missed, events.missed_is_exact) == (5, True)
+
+
+@pytest.mark.parametrize("skew", [-3600, 0, 3600])
+async def test_only_an_event_from_before_the_subscription_is_welcome_whatever_the_clocks(
+    broker: FakeBroker, skew: int
+) -> None:
+    events = broker.subscriptions.add("app.*", 2)
+    await asyncio.sleep(0.002)
+    now = int((time.time() + skew) * 1e6)
+    tally = Tally("app.*", 2, now, 0, now)
+    broker.subscriptions.handle_confirmation(Subscribed("app.*", 2, tally=tally, lookback=Lookback(now - 2000, -1)))
+    for topic, at in (("app.old", now - 600_000_000), ("app.new", now - 1000)):
+        envelope = Envelope(Kind.EVENT, source="x@2", topic=topic, sequence=1, welcome=True, at=at)
+        broker.subscriptions.deliver(envelope, codec.encode_item(topic))
+    broker.subscriptions.handle_tallies([tally])
+    assert await read(events, 2) == [("app.old", 1, 0, True), ("app.new", 1, 0, False)]
+    assert events.missed == 0
 
 
 async def test_each_event_has_its_trace_id(broker: FakeBroker) -> None:
