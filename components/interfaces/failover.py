@@ -610,7 +610,7 @@ def describe_way_out(services: Sequence[Service], state_dir: str, *, is_on_etcd:
         "bring a registry server back, which after maintenance takes `covey node online` or `covey registry online`. "
         "If the others will not return, make sure that they are off, and on one remaining server run "
         f"`systemctl stop covey`, `covey registry force {shlex.quote(state_dir or 'STATE_DIR')}` and "
-        "`systemctl start covey`. That loses the writes that only they had"
+        "`systemctl start covey`, and then `covey cluster resume`. That loses the writes that only they had"
     )
     if not state_dir:
         text += ". If no server remains, recover from a backup with `covey registry restore`"
