@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, TypedDict
 
 import click
 
-from ...components.client.operations.hazards import guarding
+from ...components.client.operations.hazards import UNSAFE_HINT, IfSafe, guarding
 from ...components.client.operations.node_numbers import number_by_name
 from ...components.client.operations.waiting import poll_until
-from ...errors import CoveyError, InvalidFile, MoveFailed
+from ...errors import BadArguments, CoveyError, InvalidFile, MoveFailed, Refused
 from ..core.output import Block, Table, print_note
 from ..core.session import Session, run_query
 
@@ -26,7 +26,7 @@ class Report(TypedDict):
     moves: list[MoveOutcome]
 
 
-def run_balance(file: str, apply: bool, at: datetime.datetime | None, if_safe: bool = False) -> int:
+def run_balance(file: str, apply: bool, at: datetime.datetime | None, if_safe: IfSafe) -> int:
     """Print the planned moves, and run them if `apply` is set."""
     from ...components.dcm.move.balance_file import load_balance
 
@@ -34,17 +34,12 @@ def run_balance(file: str, apply: bool, at: datetime.datetime | None, if_safe: b
 
     async def request(session: Session) -> Report:
         moves = await _plan_moves(session, balance_file, at or datetime.datetime.now())  # noqa: DTZ005  (schedules use local time)
-        if not apply:
+        if not (apply and moves):
             return {"moves": moves}
         here = session.bus.node.cluster_name
         leaving = [move.number for move in moves if move.source == here]
-        unknown = [
-            f"the effects on the services of {move.source} are unknown here, so move {move.name} from that cluster"
-            for move in moves
-            if if_safe and move.source != here
-        ]
-        async with guarding(session, if_safe, "services", leaving, unknown):
-            return {"moves": await _run_moves(session, moves)}
+        async with guarding(session, if_safe, "node", leaving):
+            return {"moves": await _run_moves(session, moves, if_safe)}
 
     return run_query(request, _render, timeout=600 if apply else 30, code=_exit_code)
 
@@ -74,7 +69,7 @@ async def _plan_moves(session: Session, balance_file: BalanceFile, now: datetime
     return [MoveOutcome(**asdict(move)) for move in plan.moves]
 
 
-async def _run_moves(session: Session, moves: list[MoveOutcome]) -> list[MoveOutcome]:
+async def _run_moves(session: Session, moves: list[MoveOutcome], if_safe: IfSafe) -> list[MoveOutcome]:
     """Run the moves in order, stopping at the first failure, and return their outcomes."""
     import asyncio
 
@@ -83,19 +78,35 @@ async def _run_moves(session: Session, moves: list[MoveOutcome]) -> list[MoveOut
     from ...components.interfaces.nodes import ErrorSummary
 
     now = asyncio.get_running_loop().time
+    here = session.bus.node.cluster_name
     outcomes = [replace(move, state="not tried") for move in moves]
     for index, move in enumerate(moves):
         start = now()
         print_note(f"{move.name}: {move.source} to {move.to}: {move.reason}")
         try:
-            await session.dcm().node_send(number=move.number, to=move.to)
+            await _start_move(session, move, checks_services=if_safe is not False and move.source != here)
             async with session.extending_timeout_for_stops(move.number):
                 await _wait_for_move(session, move)
         except CoveyError as error:
+            if index == 0 and error.details.get("is_hazard"):  # Nothing was changed.
+                raise Refused(error.message, UNSAFE_HINT) from None
             outcomes[index] = replace(move, state="failed", error=ErrorSummary.from_error(error))
             break
         outcomes[index] = replace(move, state="done", ms=round((now() - start) * 1000, 1))
     return outcomes
+
+
+async def _start_move(session: Session, move: MoveOutcome, *, checks_services: bool) -> None:
+    """Start a move. With `checks_services`, the node first checks those of its cluster, which cannot be seen here."""
+    options = {"if_safe": True} if checks_services else {}
+    try:
+        await session.dcm().node_send(number=move.number, to=move.to, **options)
+    except BadArguments:
+        if not checks_services:
+            raise
+        # A node of 0.9.0 does not know `if_safe`.
+        message = f"this is not safe: until {move.name} is upgraded, its services in {move.source} are unknown here"
+        raise Refused(message, is_hazard=True) from None
 
 
 async def _wait_for_move(session: Session, move: MoveOutcome) -> None:

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...components.client.operations.hazards import check_safety, guarding
+from ...components.client.operations.hazards import IfSafe, check_safety, guarding
 from ...components.client.operations.operation import NOT_IN_CLUSTER_HINT
 from ...components.client.operations.waiting import poll_until
 from ...errors import CoveyError
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import input_name, read_text
-from ..core.hazards import count_down, if_safe_option
+from ..core.hazards import if_safe_option
 from ..core.imports import permanent_imports
 from ..core.options import Converter
 from ..core.output import Block, Fields, Table
@@ -149,12 +149,15 @@ def define(name: str, if_absent: bool, wait: bool | None) -> int:
 @if_safe_option
 @yes_option
 @ignored_wait_option
-def undefine(name: str, force: bool, if_safe: bool, yes: bool) -> int:
+def undefine(name: str, force: bool, if_safe: IfSafe, yes: bool) -> int:
     """Delete this cluster, including its registry and every node's local data for it.
 
     Run this on a registry server; that node is removed last. Without --force, the other nodes must be offline, with
     their daemons running. An unreachable node keeps its data until you run `covey node forget` on it. If the offline
     servers leave no quorum, so does a node that is in another cluster.
+
+    It is refused if a service would outlive the cluster, as a paused one does. Stopping the others is its purpose, so
+    only an explicit --if-safe refuses that.
     """
 
     async def read_members(session: Session) -> dict[str, str]:
@@ -174,8 +177,8 @@ def undefine(name: str, force: bool, if_safe: bool, yes: bool) -> int:
         numbers = await _node_numbers(session)
         hazards = await _find_abandoned_services(session, numbers)
         check_safety(hazards, if_safe)
-        await count_down(hazards)
-        async with guarding(session, if_safe, "services", numbers), session.extending_timeout_for_stops(*numbers):
+        session.warnings += hazards
+        async with guarding(session, bool(if_safe), "services", numbers), session.extending_timeout_for_stops(*numbers):
             undefined = await session.dcm().cluster_undefine(which=name, force=force)
         session.warnings += undefined.warnings or ()
         return undefined
@@ -245,21 +248,21 @@ def online(wait: bool | None) -> int:
 @command.subcommand("offline", examples=["covey cluster offline --wait"])
 @if_safe_option
 @wait_option
-def offline(if_safe: bool, wait: bool | None) -> int:
+def offline(if_safe: IfSafe, wait: bool | None) -> int:
     """Stop the failover services where they run, and then take all nodes offline.
 
     The services start again about 10 s after the quorum has returned. Paused services and the daemons keep running.
     Without a quorum, the services are not stopped first, and a warning says so.
 
     Prints each node's result. Exits with code 1 if the request or the stop of a service failed on any node. It is safe
-    to repeat, on any node.
+    to repeat, on any node. The outage is its purpose, so only an explicit --if-safe refuses it.
     """
     from msgspec import UNSET
     from msgspec.structs import replace
 
     async def request(session: Session) -> list[NodeOutcome]:
         numbers = await _node_numbers(session)
-        guard = guarding(session, if_safe, "services", numbers, reports_stops=True)
+        guard = guarding(session, bool(if_safe), "services", numbers, reports_stops=True)
         async with guard, session.extending_timeout_for_stops(*numbers):
             results = await session.dcm().cluster_offline()
             session.warnings += [warning for result in results for warning in result.warnings or ()]
@@ -303,7 +306,7 @@ def _node_results_exit_code(data: list[NodeOutcome]) -> int:
     help="Evaluate the schedule at this local time, e.g. '2026-11-23 20:00'.",
 )
 @if_safe_option
-def balance(file: str, plan: bool, at: Any, if_safe: bool) -> int:
+def balance(file: str, plan: bool, at: Any, if_safe: IfSafe) -> int:
     """Move nodes between clusters according to the rules and schedule in FILE.
 
     A pool is a list of nodes that are defined in several clusters. FILE sets the minimum number of them that each
@@ -312,6 +315,7 @@ def balance(file: str, plan: bool, at: Any, if_safe: bool) -> int:
 
     Run this in a cluster in which all pool nodes are defined; they may currently be online elsewhere. --apply moves one
     node at a time and stops at the first failure (exit code 1) without undoing earlier moves. It is safe to repeat.
+    A move that would leave a service nowhere to run is refused, in whichever cluster that is.
     """
     return run_balance(file, not plan, at, if_safe)
 
@@ -335,7 +339,7 @@ def apply(
     undefine: bool,
     if_version: int | None,
     wait: bool,
-    if_safe: bool,
+    if_safe: IfSafe,
     if_reversible: bool,
     yes: bool,
 ) -> int:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...components.client.operations.hazards import IDLE_STATES, predict_labels, relabelling
+from ...components.client.operations.hazards import IDLE_STATES, IfSafe, predict_labels, relabelling
 from ...errors import CoveyError, Denied, InvalidFile, NotOnline, Refused
 from ..core.command_types import standalone_command
 from ..core.hazards import if_safe_option
@@ -26,7 +26,7 @@ CONTROLLERS = "covey.controllers"
 @click.option("--plan", is_flag=True, help="Show the changes and when they take effect, without applying them.")
 @force_option
 @if_safe_option
-def command(plan: bool, force: bool, if_safe: bool) -> int:
+def command(plan: bool, force: bool, if_safe: IfSafe) -> int:
     """Reload this node's configuration file and find installed, upgraded and removed plugins.
 
     Changes to roles, plugin settings and the files they refer to take effect immediately. The affected plugins are
@@ -35,7 +35,7 @@ def command(plan: bool, force: bool, if_safe: bool) -> int:
     So are the declarations and conditions that no longer fit a controller's classes.
 
     Changed labels are stored in the cluster. A node that is offline or has no quorum warns, and stores them later.
-    Failover services that no longer select the node leave it. A warning comes first if one would have nowhere to run.
+    Failover services that no longer select the node leave it. It is refused if one would have nowhere to run.
 
     Nothing is applied if the file is invalid (exit code 10), or if an action is still running or a change needs a
     restart (exit code 5). All other settings need a restart, except `log.level`.
@@ -71,8 +71,8 @@ def command(plan: bool, force: bool, if_safe: bool) -> int:
         # systemd may ask for a reload as soon as the node has started.
         await session.bus.wait_for_service("dcm")
         labels = None if plan else await _read_new_labels(session)
-        announcing = nullcontext() if labels is None else relabelling(session, if_safe, labels)
-        async with announcing, session.extending_timeout_for_stops(None):
+        guard = nullcontext() if labels is None else relabelling(session, if_safe, labels)
+        async with guard, session.extending_timeout_for_stops(None):
             result = await session.dcm().reload(plan=plan, force=force)
         session.warnings += result.warnings or ()
         if plan and result.labels is not msgspec.UNSET:

@@ -12,9 +12,9 @@ from .output import print_note, print_warning
 COUNTDOWN_SECONDS = 10.0
 
 if_safe_option = click.option(
-    "--if-safe",
-    is_flag=True,
-    help="Refuse (exit code 5) if this would cost the quorum, leave a service nowhere to run or make commits wait.",
+    "--if-safe/--allow-outage",
+    default=None,
+    help="Refuse (default; exit code 5) or accept a lost quorum, a service with nowhere to run, or commits that wait.",
 )
 
 

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -23,7 +23,6 @@ from ...errors import (
     Unreachable,
     WrongCluster,
 )
-from .hazards import COUNTDOWN_SECONDS, count_down
 from .imports import permanent_imports
 from .options import Settings, settings
 from .output import Block, Envelope, print_note, print_result, print_warning
@@ -69,10 +68,10 @@ class Session(Operation):
     def report_warning(self, text: str) -> None:
         print_warning(text)
 
-    async def announce(self, hazards: Sequence[str]) -> None:
-        self.restart_timeout(self.timeout + COUNTDOWN_SECONDS)
-        await count_down(hazards)
-        self.warnings += hazards if self.settings.output in ("json", "yaml") else ()
+    def warn_before_acting(self, text: str) -> None:
+        print_warning(text)
+        if self.settings.output in ("json", "yaml"):
+            self.warnings.append(text)
 
     def envelope(self, schema: str) -> Envelope:
         """Return the output envelope for this session."""

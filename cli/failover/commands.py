@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
-from ...components.client.operations.hazards import announcing_pending_fencings, guarding
+from ...components.client.operations.hazards import IfSafe, guarding, warn_of_pending_fencings
 from ...components.client.operations.operation import Operation
 from ...errors import NoQuorum, NoService, NotOnline, Timeout
 from ..cluster.confirmation import create_change, run_confirmed
@@ -124,7 +124,7 @@ def _wait_option(until: str) -> Callable[[Callable[..., int]], Callable[..., int
 @click.argument("file")
 @if_safe_option
 @yes_option
-def define(file: str, if_safe: bool, yes: bool) -> int:
+def define(file: str, if_safe: IfSafe, yes: bool) -> int:
     """Define or update the services in a YAML file, or with `-` in standard input.
 
     Each service is probed on all nodes and then started on one. Changing the resources of a running service restarts
@@ -138,7 +138,7 @@ def define(file: str, if_safe: bool, yes: bool) -> int:
         session.warnings += result.warnings or ()
         return result
 
-    definition = create_change(send, [], lambda _: "", yes, if_safe=if_safe)
+    definition = create_change(send, [], lambda _: "", yes, if_safe=if_safe is not False)
 
     async def apply(session: Session) -> list[DefinedService]:
         from msgspec.structs import asdict
@@ -326,16 +326,16 @@ def promote(name: str, to: str, accept_data_loss: bool, wait: bool) -> int:
     return _run_waiting(lambda failover: failover.promote(name=name, to=to, wait=wait), f"{name} runs on {to}")
 
 
-@command.subcommand("standby", examples=["covey failover standby n2 --if-safe"])
+@command.subcommand("standby", examples=["covey failover standby n2"])
 @click.argument("node")
 @_wait_option("its services have moved")
 @if_safe_option
-def standby(node: str, wait: bool, if_safe: bool) -> int:
+def standby(node: str, wait: bool, if_safe: IfSafe) -> int:
     """Move all services off a node, and keep them away until `unstandby`.
 
-    The node stays online and keeps its vote in the registry. A service that no other node can run is stopped, after a
-    warning. It is refused if a replicated service would have to rely on an instance that is known to have a fault, and
-    fails if a stop does, even if the node is then fenced, or if a service that was to move does not start.
+    The node stays online and keeps its vote in the registry. It is refused if no other node can run one of its
+    services, or if a replicated service would have to rely on an instance that is known to have a fault. It fails if a
+    stop does, even if the node is then fenced, or if a service that was to move does not start.
     """
 
     async def request(session: Session) -> list[Service]:
@@ -352,8 +352,8 @@ def unstandby(node: str) -> int:
     """Let a node run services again. Only those with `failback` move back to it."""
 
     async def request(session: Session) -> list[Service]:
-        async with announcing_pending_fencings(session):
-            return await _call(session, lambda failover: failover.unstandby(name=node))
+        await warn_of_pending_fencings(session)
+        return await _call(session, lambda failover: failover.unstandby(name=node))
 
     return run_query(request, _table)
 
@@ -399,9 +399,9 @@ def resume(name: str | None, force: bool, wait: bool) -> int:
     """
 
     async def request(session: Session) -> list[Service]:
-        async with announcing_pending_fencings(session):
-            goal = f"{name or 'each service'} runs"
-            return await _call_and_wait(session, lambda each: each.resume(name=name, force=force, wait=wait), goal)
+        await warn_of_pending_fencings(session)
+        goal = f"{name or 'each service'} runs"
+        return await _call_and_wait(session, lambda each: each.resume(name=name, force=force, wait=wait), goal)
 
     return run_query(request, _table, timeout=WAIT_TIMEOUT_SECONDS)
 
@@ -422,7 +422,7 @@ def clear(name: str | None, force: bool) -> int:
 @click.option("--test", is_flag=True, help="Only ask each of its devices for the status. Exits with 1 if one fails.")
 @if_safe_option
 @yes_option
-def fence(node: str, test: bool, if_safe: bool, yes: bool) -> int:
+def fence(node: str, test: bool, if_safe: IfSafe, yes: bool) -> int:
     """Turn a node off with its fence devices, and let the others take its services over.
 
     Refused if the node runs a paused service, or the registry needs it for a majority. On a terminal, it asks first.

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import shlex
 import sys
-from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...components.client.operations.hazards import guarding
+from ...components.client.operations.hazards import IfSafe, Loss, guarding, let_force_accept
 from ...components.client.operations.node_numbers import node_number
 from ...components.client.operations.waiting import poll_until
 from ...config.utilities.display_units import format_duration
@@ -181,9 +180,9 @@ def install(file: Path, unit: Path | None) -> int:
 
 @command.subcommand("restart", examples=["covey node restart", "covey node restart covey-n1.service --force"])
 @click.argument("unit", default="covey.service")
-@click.option("--force", is_flag=True, help="Accept an outage of the registry, with all failover services paused.")
+@click.option("--force", is_flag=True, help="Like --allow-outage, unless --if-safe is given.")
 @if_safe_option
-def restart(unit: str, force: bool, if_safe: bool) -> int:
+def restart(unit: str, force: bool, if_safe: IfSafe) -> int:
     """Restart this host's daemon without interrupting its failover services.
 
     UNIT is the systemd unit that runs the node, by default covey.service. Its node file gives the state directory.
@@ -194,7 +193,8 @@ def restart(unit: str, force: bool, if_safe: bool) -> int:
     returns when the node has rejoined and its services are managed again.
 
     The restart is postponed, with exit code 5, if the node file is invalid, a service is starting or stopping, or the
-    registry has no quorum or would lose it. --force overrides only the last: programs may then lose their locks.
+    registry has no quorum or would lose it. --allow-outage overrides only the last: all failover services are then
+    paused, and programs may lose their locks.
     """
     import asyncio
     from contextlib import AsyncExitStack
@@ -205,6 +205,7 @@ def restart(unit: str, force: bool, if_safe: bool) -> int:
     from .running_unit import check_unit, restart_unit
 
     timeout = settings().timeout_or(RESTART_TIMEOUT_SECONDS)
+    accepts_outage = let_force_accept(if_safe, force) is False
 
     async def run() -> dict[str, Any]:
         async with AsyncExitStack() as stack:
@@ -216,7 +217,7 @@ def restart(unit: str, force: bool, if_safe: bool) -> int:
                 raise postpone(CoveyError("the daemon does not respond", f"see `journalctl -u {unit}`")) from None
             except CoveyError as error:
                 raise postpone(error) from None
-            procedure = Restart(Session(bus, settings(), timeout), force=force and not if_safe)
+            procedure = Restart(Session(bus, settings(), timeout), force=accepts_outage)
             restarted = await procedure.run(lambda: restart_unit(unit))
             return {"unit": unit} | fields_of(restarted)
 
@@ -377,7 +378,7 @@ def define(
 @if_safe_option
 @ignored_wait_option
 def modify(
-    node: str, name: str | None, addresses: tuple[str, ...], port: int | None, force: bool, if_safe: bool
+    node: str, name: str | None, addresses: tuple[str, ...], port: int | None, force: bool, if_safe: IfSafe
 ) -> int:
     """Change a node's name, addresses or port in the cluster.
 
@@ -391,10 +392,17 @@ def modify(
 
     async def request(session: Session) -> NodeDefinition:
         number = await node_number(session, node)
-        async with guarding(session, if_safe, "services", [number] if name else []) if force else nullcontext():
-            return await session.dcm().node_modify(
-                number=number, name=name, addresses=list(addresses) or None, port=port, force=force
-            )
+        modify_node = partial(
+            session.dcm().node_modify, number=number, name=name, addresses=list(addresses) or None, port=port
+        )
+        if addresses or port:  # A wrong one cuts the node off.
+            loss: Loss = "node"
+        elif name and force:  # Without `force`, the daemon refuses a rename that would stop a service.
+            loss = "services"
+        else:
+            return await modify_node(force=force)
+        async with guarding(session, let_force_accept(if_safe, force), loss, [number]):
+            return await modify_node(force=force)
 
     return run_query(request, _render_definition)
 
@@ -414,7 +422,7 @@ def _render_defined(node: DefinedNode) -> list[Block]:
 @click.option("--force", is_flag=True, help="Move even if the source loses quorum, or cannot be told of the stops.")
 @click.option("--wait/--no-wait", default=True, help="Wait for the move to finish (default: wait).")
 @if_safe_option
-def move(node: str | None, to: str, force: bool, wait: bool, if_safe: bool) -> int:
+def move(node: str | None, to: str, force: bool, wait: bool, if_safe: IfSafe) -> int:
     """Move a node to another cluster in which it is defined, without restarting it.
 
     NODE defaults to the local node. It leaves gracefully and joins the target, and moves back if it is not online there
@@ -430,8 +438,9 @@ def move(node: str | None, to: str, force: bool, wait: bool, if_safe: bool) -> i
     async def request(session: Session) -> MoveSummary:
         number = await node_number(session, node) if node is not None else None
         is_remote = number not in (None, session.bus.node.number)
-        async with guarding(session, if_safe, "node" if force or if_safe else "services", [number]):
-            started = await session.dcm().node_move(to=to, force=force, wait=False, number=number)
+        is_forced = force or if_safe is False
+        async with guarding(session, let_force_accept(if_safe, force), "node", [number], waits=not is_remote):
+            started = await session.dcm().node_move(to=to, force=is_forced, wait=False, number=number)
             session.warnings += started.left or ()
             if is_remote:
                 print_note(f"move started; check the result with `covey node ls` on a node of {to}")
@@ -500,22 +509,22 @@ def online(node: str | None, wait: bool | None) -> int:
     return run_query(request, _render_fields, timeout=TIMEOUT_SECONDS)
 
 
-@command.subcommand("offline", examples=["covey node offline n3 --if-safe", "covey node offline n3 --wait"])
+@command.subcommand("offline", examples=["covey node offline n3"])
 @click.argument("node", type=NODE, required=False)
 @if_safe_option
-@wait_option
-def offline(node: str | None, if_safe: bool, wait: bool | None) -> int:
+@click.option("--wait/--no-wait", default=True, help="Wait until the node has left (default: wait).")
+def offline(node: str | None, if_safe: IfSafe, wait: bool) -> int:
     """Take a node offline, leaving its daemon running.
 
     Components stop in reverse startup order. The node stays offline across restarts until `covey node online`. NODE
     defaults to the local node.
 
-    It first warns if the quorum would be lost, a failover service could run nowhere, or commits would wait. On a
-    terminal, it then goes ahead after 10 s. With --if-safe it refuses instead, and otherwise always waits.
+    It is refused if the quorum would be lost, a failover service could run nowhere, or commits would wait. If the
+    quorum is lost already, only an explicit --if-safe refuses.
     """
     from ...components.client.operations.node_states import TIMEOUT_SECONDS, take_offline
 
-    request = partial(take_offline, node=node, if_safe=if_safe, wait=should_wait(wait))
+    request = partial(take_offline, node=node, if_safe=if_safe, wait=wait)
     return run_query(request, _render_fields, timeout=TIMEOUT_SECONDS)
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...components.client.operations.hazards import IfSafe
 from ...components.client.operations.node_numbers import node_number
 from ...components.client.operations.waiting import poll_until
 from ..core.command_types import standalone_command
@@ -27,14 +28,14 @@ REPLACE_TIMEOUT_SECONDS = 120.0
 @if_safe_option
 @yes_option
 @ignored_wait_option
-def undefine(node: str, if_safe: bool, yes: bool) -> int:
+def undefine(node: str, if_safe: IfSafe, yes: bool) -> int:
     """Remove a node from the cluster and erase its local data for this cluster.
 
     An online node is first taken offline gracefully. An unreachable node erases its data when it reconnects. For a
     registry server, run `covey registry undefine-server` first; the last one cannot be removed.
 
-    Settings that name the node stay valid, and a warning lists them. With --if-safe, the command is also refused if a
-    service may stay active on the node, as a paused one does.
+    Settings that name the node stay valid, and a warning lists them. The command is refused if a service may stay
+    active on the node, as a paused one does.
     """
     from ...components.client.operations.node_states import TIMEOUT_SECONDS, undefine_node
 

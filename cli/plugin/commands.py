@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...components.client.operations.hazards import guarding
+from ...components.client.operations.hazards import IfSafe, check_safety, guarding
 from ...components.client.operations.node_numbers import node_number
 from ...errors import CoveyError, NoService
 from ..core.command_types import CommandGroup
@@ -101,7 +101,7 @@ def why(name: str, node: str | None) -> int:
 @click.argument("name")
 @force_option
 @if_safe_option
-def restart(name: str, force: bool, if_safe: bool) -> int:
+def restart(name: str, force: bool, if_safe: IfSafe) -> int:
     """Restart a controller or component on this node, loading the code that is installed now.
 
     Running actions get 10 seconds to finish; after that the restart is refused (exit code 5). Exits with code 1 if the
@@ -151,15 +151,19 @@ def log_level(name: str, level: Level | None) -> int:
 @click.option("--reason", required=True, metavar="TEXT", help="Reason, shown by `covey plugin ls`.")
 @force_option
 @if_safe_option
-def block(name: str, reason: str, force: bool, if_safe: bool) -> int:
+def block(name: str, reason: str, force: bool, if_safe: IfSafe) -> int:
     """Stop a controller or component on this node and keep it stopped across restarts.
 
     A controller's resources remain listed with their last known values, and its running actions get 10 seconds to
     finish; after that the command is refused (exit code 5). Components that depend on a blocked one stop too. Undo with
     `covey plugin unblock NAME`.
+
+    It is refused for a controller that a failover service uses on this node, which could then not even be stopped.
     """
 
     async def request(session: Session) -> PluginRow:
+        if if_safe is not False:
+            check_safety(await _find_services_that_need(session, name), if_safe)
         async with _guarding(session, name, if_safe), session.extending_timeout_for_stops(None):
             return await session.dcm().plugin_block(name=name, reason=reason, force=force)
 
@@ -178,8 +182,18 @@ def unblock(name: str, force: bool) -> int:
     )
 
 
-def _guarding(session: Session, name: str, if_safe: bool) -> AbstractAsyncContextManager[None]:
+def _guarding(session: Session, name: str, if_safe: IfSafe) -> AbstractAsyncContextManager[None]:
     return guarding(session, if_safe, "services", [None]) if name == "failover" else nullcontext()
+
+
+async def _find_services_that_need(session: Session, controller: str) -> list[str]:
+    """Describe the failover services on this node that would fail without a controller."""
+    from ...components.client.dependents import find_dependents
+
+    if not (await session.dcm().cluster_status()).quorate:  # No service is managed.
+        return []
+    services = await find_dependents(session, session.bus.node.name, [], [controller])
+    return [f"{service.name} runs on this node and needs {controller}, so move it first" for service in services]
 
 
 async def _find_actor(session: Session, controller: str) -> Maybe[ActorStatus]:

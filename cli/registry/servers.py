@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
-from ...components.client.operations.hazards import announcing_pending_fencings, guarding
+from ...components.client.operations.hazards import IfSafe, guarding, let_force_accept, warn_of_pending_fencings
 from ...components.client.operations.node_numbers import node_number
 from ...components.client.operations.waiting import poll_until
 from ..core.command_types import standalone_command
@@ -78,7 +78,7 @@ def define_server(nodes: tuple[str, ...], wait: bool | None) -> int:
         nodes,
         lambda dcm, number: dcm.registry_define_server(number=number),
         VOTING if should_wait(wait) else None,
-        announcing_pending_fencings,
+        starts_server=True,
     )
 
 
@@ -122,27 +122,28 @@ def online(node: str, wait: bool | None) -> int:
         (node,),
         lambda dcm, number: dcm.registry_online(number=number),
         VOTING if should_wait(wait) else None,
-        announcing_pending_fencings,
+        starts_server=True,
     )
 
 
 @standalone_command("offline", examples=["covey registry offline 3"])
 @click.argument("node", type=NODE, metavar="N")
-@click.option("--force", is_flag=True, help="Stop the server even if the registry loses quorum.")
+@click.option("--force", is_flag=True, help="Like --allow-outage, unless --if-safe is given.")
 @if_safe_option
-@wait_option
-def offline(node: str, force: bool, if_safe: bool, wait: bool | None) -> int:
+@click.option("--wait/--no-wait", default=True, help="Wait until the server has stopped (default: wait).")
+def offline(node: str, force: bool, if_safe: IfSafe, wait: bool) -> int:
     """Stop a node's registry server until `covey registry online`.
 
-    N is a node number or name. The node stays online, and the server still counts towards the quorum size. Without
-    --force, fails if the registry would lose quorum: that blocks all writes, and stops the failover services.
+    N is a node number or name. The node stays online, and the server still counts towards the quorum size. It is
+    refused if the registry would lose quorum: that blocks all writes, and stops the failover services.
     """
-    forced = {"forced": True} if force else {}
+    if_safe = let_force_accept(if_safe, force)
+    forced = {"forced": True} if if_safe is False else {}
     return _change_servers(
         (node,),
         lambda dcm, number: dcm.registry_offline(number=number, **forced),
-        STOPPED if should_wait(if_safe or wait) else None,
-        lambda session: guarding(session, if_safe, "server", [node]) if force or if_safe else nullcontext(),
+        STOPPED if wait else None,
+        lambda session: guarding(session, if_safe, "server", [node], waits=wait),
     )
 
 
@@ -152,6 +153,8 @@ def _change_servers(
     goal: Goal | None,
     guard: Callable[[Session], AbstractAsyncContextManager[object]] = nullcontext,
     review: Callable[[Session, RegistryStatus], None] | None = None,
+    *,
+    starts_server: bool = False,
 ) -> int:
     """Change one server after another, and wait for each to reach `goal` if there is one.
 
@@ -160,6 +163,8 @@ def _change_servers(
 
     async def request(session: Session) -> dict[str, list[ServerStatus]]:
         numbers = [await node_number(session, node) for node in nodes]
+        if starts_server:
+            await warn_of_pending_fencings(session)
         async with guard(session):
             for node, number in zip(nodes, numbers, strict=True):
                 await change(session.dcm(), number)

@@ -1,4 +1,4 @@
-"""Announces the hazards of an operation before it acts, or with `if_safe` refuses it.
+"""Finds the hazards of an operation before it acts, and refuses the operation unless they are accepted.
 
 A *hazard* is a lasting outage that is not the operation's purpose: the registry loses its quorum, a failover service
 has nowhere to run, or the commits of a replicated service wait.
@@ -23,6 +23,11 @@ if TYPE_CHECKING:
 Loss = Literal["node", "server", "services", "standby"]
 """What an operation takes from a node: everything, its registry server, its part in failover, or only its services."""
 
+IfSafe = bool | None
+"""True refuses every hazard, and False accepts every hazard.
+
+None, the default, refuses too, with the exception of a recovery: a quorum that is lost already cannot be lost again.
+"""
 
 PREDICT_TIMEOUT_SECONDS = 7.5
 """After this the effects count as unknown, since an operation must also work in a cluster that does not."""
@@ -32,9 +37,13 @@ PENDING_TIMEOUT_SECONDS = 2.0
 
 MAX_NODES_ASKED = 5
 
+ELECTION_SECONDS = 3.0
+"""How long a running node must lack the quorum before that counts as lost, rather than as an election or a join."""
 
-LOCK_TTL_SECONDS = 10.0
+LOCK_TTL_SECONDS = 3.0
 """A node that has left cannot release the lock, so the next operation waits this long."""
+
+UNSAFE_HINT = "nothing was changed; see `covey cluster status`, or accept it with --allow-outage (if_safe=False)"
 
 IDLE_STATES = ("undefined", "offline", "failed")
 """The states of a node in which it runs neither the registry nor failover."""
@@ -57,7 +66,8 @@ def describe_effects(effects: Iterable[Effect]) -> list[str]:
 async def predict_lost_quorum(operation: Operation, status: ClusterStatus, name: str, timeout: float) -> str:
     """Return why the registry would be unavailable without a node, or "".
 
-    The other servers are asked for their states, since `status` shows a leaving node as online until it has left.
+    The other servers are asked for their states, since `status` shows a node that leaves or moves as online until it
+    has left.
     """
     import asyncio
 
@@ -68,8 +78,10 @@ async def predict_lost_quorum(operation: Operation, status: ClusterStatus, name:
     async def describe_absence(node: NodeStatus) -> str:
         if node.state != "online" or not voters[node.name]:
             return node.name
+        dcm = operation.dcm(node=node.number, timeout=timeout)
         try:
-            state = (await operation.dcm(node=node.number, timeout=timeout).node_show()).state
+            is_moving = (await dcm.node_moving()).state != "idle"
+            state = "moving" if is_moving else (await dcm.node_show()).state
         except CoveyError as error:
             return f"{node.name} ({error.message})"
         return "" if state == "online" else f"{node.name} ({state})"
@@ -85,18 +97,22 @@ async def predict_lost_quorum(operation: Operation, status: ClusterStatus, name:
     return f"the registry would lose its quorum without {name}, because {cause}"
 
 
-def check_safety(hazards: Sequence[str], if_safe: bool) -> None:
-    """Raise Refused if there are hazards and `if_safe` is set."""
-    if hazards and if_safe:
-        raise Refused(f"this is not safe: {'; '.join(hazards)}", "nothing was changed; see `covey cluster status`")
+def let_force_accept(if_safe: IfSafe, force: bool) -> IfSafe:
+    """Return the choice of an operation whose `force` accepts an outage. An explicit choice comes first."""
+    return False if force and if_safe is None else if_safe
 
 
-@asynccontextmanager
-async def announcing_pending_fencings(operation: Operation) -> AsyncIterator[None]:
-    """Warn of pending fencings before a block that brings back a node, a registry server or a service.
+def check_safety(hazards: Sequence[str], if_safe: IfSafe) -> None:
+    """Raise Refused if there are hazards, unless they are accepted."""
+    if hazards and if_safe is not False:
+        raise Refused(f"this is not safe: {'; '.join(hazards)}", UNSAFE_HINT)
+
+
+async def warn_of_pending_fencings(operation: Operation) -> None:
+    """Warn of pending fencings before a step that brings back a node, a registry server or a service.
 
     Failover postpones fencing a node while, for example, the registry needs that node for its majority, or the node
-    runs a paused service. The block may remove that obstacle, and so get the node's host turned off.
+    runs a paused service. The step may remove that obstacle, and so get the node's host turned off.
     """
     import asyncio
 
@@ -121,16 +137,15 @@ async def announcing_pending_fencings(operation: Operation) -> AsyncIterator[Non
             raise problem
     except CoveyError as error:  # A node must be able to return to a cluster that does not work.
         operation.report_warning(f"it is unknown whether a fencing waits: {error.message}; see `covey failover ls`")
-    hazards = [f"{name} is blocked, and {text}; this command may end that wait" for name, text in pending.items()]
-    await _announce_or_refuse(operation, hazards, if_safe=False)
-    yield
+    for name, text in pending.items():
+        operation.warn_before_acting(f"{name} is blocked, and {text}; this command may end that wait")
 
 
-async def _announce_or_refuse(operation: Operation, hazards: list[str], if_safe: bool) -> None:
-    """Announce the hazards. With `if_safe`, raise Refused instead if there are any."""
+def _refuse_or_warn(operation: Operation, hazards: Sequence[str], if_safe: IfSafe) -> None:
     check_safety(hazards, if_safe)
-    await operation.announce(hazards)
-    operation.restart_timeout(operation.timeout)  # On a terminal, the announcement has spent time on a countdown.
+    for hazard in hazards:
+        operation.warn_before_acting(hazard)
+    operation.restart_timeout(operation.timeout)  # The wait for the lock and the prediction do not count.
 
 
 async def _has_failover_services(operation: Operation, timeout: float) -> bool:
@@ -142,16 +157,19 @@ async def _has_failover_services(operation: Operation, timeout: float) -> bool:
 @asynccontextmanager
 async def guarding(
     operation: Operation,
-    if_safe: bool,
+    if_safe: IfSafe,
     loss: Loss,
     nodes: Collection[int | str | None],
     known: Sequence[str] = (),
     *,
     reports_stops: bool = False,
+    waits: bool = True,
 ) -> AsyncIterator[None]:
-    """Announce the hazards of a block that takes something from nodes, given by number or name. None is the local one.
+    """Check the hazards of a block that takes something from nodes, given by number or name. None is the local one.
 
-    `known` are further hazards, which the caller has found.
+    `known` are further hazards, which the caller has found. Unless the block `waits` for its effect, the next
+    operation has to wait until the lock expires.
+
     Afterwards, raise Failed if the stop of a service has failed on one of the nodes meanwhile, unless the block
     `reports_stops` itself.
     """
@@ -159,19 +177,26 @@ async def guarding(
     wanted = {str(operation.bus.node.number if node is None else node) for node in nodes}
     numbers = {node.name: node.number for node in status.nodes if not wanted.isdisjoint((node.name, str(node.number)))}
     is_local = operation.bus.node.number in numbers.values()
+    if if_safe is None and not status.quorate:
+        status = await _wait_out_election(operation, None) or status
     async with AsyncExitStack() as stack:
         hazards: list[str] = []
         effects: list[Effect] = []
-        if if_safe and status.quorate:
-            await _take_turn(operation, stack, can_release=not (is_local and loss == "node"))
-            status = await operation.dcm().cluster_status()
+        if if_safe is not False and status.quorate:
+            leaves_cluster = is_local and loss == "node"
+            await _take_turn(operation, stack, can_release=waits and not leaves_cluster)
+            status = await _wait_out_election(operation, None) or await operation.dcm().cluster_status()
+            if_safe = True  # If the quorum has gone since the lock was granted, this is no step of a recovery.
+        is_running = not (is_local and status.node_state in IDLE_STATES)
         if status.quorate:
             hazards, effects = await _predict(operation, status, loss, list(numbers))
-        elif if_safe and not (is_local and status.node_state in IDLE_STATES):
+        elif if_safe and is_running:
             hazards = ["this node has no quorum, so the effects are unknown"]
-        elif loss == "node" and is_local and status.node_state not in IDLE_STATES:
-            hazards = await _predict_without_quorum(operation)
-        await _announce_or_refuse(operation, [*known, *hazards], if_safe)
+        elif is_local and is_running and loss == "node":
+            operation.warnings += await _predict_without_quorum(operation)
+        elif if_safe is None and not is_local:
+            hazards = await _find_quorum_elsewhere(operation, numbers)
+        _refuse_or_warn(operation, [*known, *hazards], if_safe)
         failures: list[str] = []
         owners = set() if reports_stops else {effect.node for effect in effects}
         for name in numbers.keys() & owners:
@@ -182,13 +207,16 @@ async def guarding(
 
 
 @asynccontextmanager
-async def relabelling(operation: Operation, if_safe: bool, labels: dict[str, str]) -> AsyncIterator[None]:
-    """Announce the hazards of a block that gives the local node these labels, and warn of its other effects."""
+async def relabelling(operation: Operation, if_safe: IfSafe, labels: dict[str, str]) -> AsyncIterator[None]:
+    """Check the hazards of a block that gives the local node these labels, and warn of its other effects."""
+    has_quorum = bool(await _wait_out_election(operation, None))
+    if if_safe is None and not has_quorum:  # No service runs here that could lose its node.
+        if_safe = False
     async with AsyncExitStack() as stack:
-        if if_safe and (await operation.dcm().cluster_status()).quorate:
+        if if_safe is not False and has_quorum:
             await _take_turn(operation, stack, can_release=True)
         hazards, others = await predict_labels(operation, labels)
-        await _announce_or_refuse(operation, hazards, if_safe)
+        _refuse_or_warn(operation, hazards, if_safe)
         yield
     operation.warnings += others
 
@@ -206,6 +234,29 @@ async def predict_labels(operation: Operation, labels: dict[str, str]) -> tuple[
         operation, others, lambda each: each.predict_labels(name=name, labels=labels)
     )
     return hazards, describe_effects(each for each in effects if not each.is_hazard)
+
+
+async def _wait_out_election(operation: Operation, node: int | None) -> ClusterStatus | None:
+    """Return a node's status once it has the quorum, or None if it is idle, does not respond or stays without one."""
+    from ....config.utilities.polling import Poll
+
+    with suppress(CoveyError):
+        async for _ in Poll(0.2, timeout=min(ELECTION_SECONDS, operation.remaining_seconds / 3)):
+            status = await operation.dcm(node=node, timeout=PENDING_TIMEOUT_SECONDS).cluster_status()
+            if status.quorate:
+                return status
+            if status.node_state in IDLE_STATES:
+                break
+    return None
+
+
+async def _find_quorum_elsewhere(operation: Operation, numbers: dict[str, int]) -> list[str]:
+    """Return a hazard for each of these nodes that has the quorum, which the local one lacks, as when it is offline."""
+    return [
+        f"this node has no quorum, so the effects are unknown here, and {name} has one, so run the command there"
+        for name, number in numbers.items()
+        if await _wait_out_election(operation, number)
+    ]
 
 
 async def _take_turn(operation: Operation, stack: AsyncExitStack, *, can_release: bool) -> None:
@@ -238,7 +289,7 @@ async def _predict(
 
 
 async def _predict_without_quorum(operation: Operation) -> list[str]:
-    """Return the hazards of stopping the local node while it has no quorum, and so cannot release its locks."""
+    """Return the warnings for stopping the local node while it has no quorum, and so cannot release its locks."""
     with suppress(CoveyError):  # Without a local copy of the registry the check fails, so assume that services exist.
         if not await _has_failover_services(operation, min(PENDING_TIMEOUT_SECONDS, operation.remaining_seconds / 3)):
             return []

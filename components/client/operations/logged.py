@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
 from ....bus.rpc.client import Client
@@ -41,10 +41,6 @@ class LoggedOperation(Operation):
 
     def report_warning(self, text: str) -> None:
         log.warning("%s", text)
-
-    async def announce(self, hazards: Sequence[str]) -> None:
-        for hazard in hazards:
-            self.report_warning(hazard)
 
 
 @asynccontextmanager

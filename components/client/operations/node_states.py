@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ....errors import CoveyError, NotFound, NotOnline, from_wire
 from ...interfaces.nodes import NodeDefinition, NodeDetails, NodeState, UndefinedNode
-from .hazards import announcing_pending_fencings, guarding
+from .hazards import IfSafe, guarding, warn_of_pending_fencings
 from .node_numbers import node_number
 from .operation import Operation
 from .waiting import poll_until
@@ -19,27 +19,29 @@ async def bring_online(operation: Operation, node: str | None, *, wait: bool) ->
     First warn of any pending fencing, which the node's return may allow to proceed.
     """
     number = await _find_number(operation, node)
-    async with announcing_pending_fencings(operation):
-        accepted = await operation.dcm().node_online(number=number)
-        if not wait:
-            return accepted
-        # The node's components may still be stopping, if it has only just gone offline.
-        async with operation.extending_timeout_for_stops(number):
-            return await wait_for_state(operation, accepted, "online")
+    await warn_of_pending_fencings(operation)
+    accepted = await operation.dcm().node_online(number=number)
+    if not wait:
+        return accepted
+    # The node's components may still be stopping, if it has only just gone offline.
+    async with operation.extending_timeout_for_stops(number):
+        return await wait_for_state(operation, accepted, "online")
 
 
-async def take_offline(operation: Operation, node: str | None, *, if_safe: bool, wait: bool) -> NodeState | NodeDetails:
-    """Make a node leave its cluster. `if_safe` implies `wait`, since its lock must be held until the node has left."""
+async def take_offline(
+    operation: Operation, node: str | None, *, if_safe: IfSafe, wait: bool
+) -> NodeState | NodeDetails:
+    """Make a node leave its cluster. With `wait`, return only once it has left."""
     number = await _find_number(operation, node)
-    async with guarding(operation, if_safe, "node", [number]):
+    async with guarding(operation, if_safe, "node", [number], waits=wait):
         accepted = await operation.dcm().node_offline(number=number)
-        if not (wait or if_safe):
+        if not wait:
             return accepted
         async with operation.extending_timeout_for_stops(number):
             return await wait_for_state(operation, accepted, "offline")
 
 
-async def undefine_node(operation: Operation, node: str, *, if_safe: bool) -> UndefinedNode:
+async def undefine_node(operation: Operation, node: str, *, if_safe: IfSafe) -> UndefinedNode:
     """Remove a node from the cluster."""
     number = await node_number(operation, node)
     hazards, warnings = await _read_uses(operation, number)
@@ -64,6 +66,8 @@ async def wait_for_state(operation: Operation, node: NodeDefinition | NodeState,
 
     async def request() -> NodeDetails:
         details = await operation.dcm().node_show(number=node.number)
+        if state == "offline" and details.health == "unknown":  # Without a quorum, only the node itself knows.
+            return await operation.dcm(node=node.number).node_show()
         if state == "online" and details.phase == "failed":  # It will not come online by itself.
             message = f"node {node.name} failed to go online: {details.reason}"
             raise from_wire(details.code or NotOnline.code, message, "see `covey node verdict`")

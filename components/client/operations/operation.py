@@ -97,9 +97,13 @@ class Operation(ABC):
     def report_warning(self, text: str) -> None:
         """Report a warning at once."""
 
-    @abstractmethod
+    def warn_before_acting(self, text: str) -> None:
+        """Report a consequence of the next step at once, because that step may cut the user off."""
+        self.report_warning(text)
+
     async def announce(self, hazards: Sequence[str]) -> None:
-        """Report the hazards that the operation is about to cause. This may give the user time to cancel."""
+        for hazard in hazards:
+            self.warn_before_acting(hazard)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:

@@ -42,7 +42,7 @@ NO_RETURN_HINT = "see `covey cluster status`; services that were paused for the 
 FORCE_EFFECT = (
     "pauses all failover services and accepts an outage of the registry, in which programs can lose their locks"
 )
-OUTAGE_HINT = f"`covey node restart --force`, without --if-safe, {FORCE_EFFECT}"
+OUTAGE_HINT = f"`covey node restart --allow-outage` {FORCE_EFFECT}"
 
 
 def postpone(error: CoveyError) -> RestartPostponed:
@@ -151,7 +151,7 @@ class Restart:
             raise Refused(outage, self._outage_hint)
         if outage and not self._has_warned:
             self._has_warned = True
-            await self._operation.announce([f"{outage}; all failover services are paused meanwhile"])
+            self._operation.warn_before_acting(f"{outage}; all failover services are paused meanwhile")
         if self._lock is not None:
             self._lock.check()
         failover = call_maintenance(self._bus, node=self._node, timeout=CALL_TIMEOUT_SECONDS)

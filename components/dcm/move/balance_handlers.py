@@ -12,11 +12,16 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.services.service import Request, verb
-from ....errors import CoveyError
+from ....errors import CoveyError, NoService, Refused
+from ...interfaces.maintenance import call_maintenance
 from ...interfaces.nodes import MoveSummary, NodePlacement, Whereabouts
 from ..definitions import NodeDefinition, require_node
 from ..lifecycle.rpc_context import RpcContext
+from ..settings import PEER_TIMEOUT_SECONDS
 from .driver import Mover
+
+PREDICT_TIMEOUT_SECONDS = PEER_TIMEOUT_SECONDS - 1
+"""Leaves time to respond to the member that has asked for the move."""
 
 
 class BalanceHandlers:
@@ -38,12 +43,31 @@ class BalanceHandlers:
         return self._whereabouts()
 
     @verb(Role.LOOK, anywhere=True)
-    async def called(self, request: Request, *, cluster_id: str, to: str) -> MoveSummary:
-        """Start moving to a cluster at the request of a member of one of this node's clusters."""
+    async def called(self, request: Request, *, cluster_id: str, to: str, if_safe: bool = False) -> MoveSummary:
+        """Start moving to a cluster at the request of a member of one of this node's clusters.
+
+        With `if_safe`, raise Refused if a failover service of the current cluster needs this node.
+        """
         await self._rpc.require_peer(request, cluster_id)
         async with self._rpc.audited(request, "called", to=to, by=request.key[:16] or None, cluster=cluster_id):
             target, _ = self._rpc.find_cluster(to)
+            if if_safe:
+                await self._require_no_hazard()
             return await self._mover.move_to(target, force=False, wait=False)
+
+    async def _require_no_hazard(self) -> None:
+        """The error names no service, because the caller may have no role in the current cluster."""
+        replica = self._local_node.require_replica()
+        name = replica.node.name
+        failover = call_maintenance(self._local_node.bus, timeout=PREDICT_TIMEOUT_SECONDS)
+        try:
+            effects = await failover.predict(absent=[name])
+        except NoService:  # This node takes no part in failover.
+            return
+        if any(effect.is_hazard for effect in effects):
+            raise Refused(
+                f"this is not safe: a failover service of {replica.cluster.name} needs {name}", is_hazard=True
+            )
 
     def _whereabouts(self) -> Whereabouts:
         local_node, machine = self._local_node, self._daemon.machine
@@ -80,11 +104,16 @@ class BalanceHandlers:
         return NodePlacement(node.number, node.name, **msgspec.structs.asdict(response))
 
     @verb(Role.ADMIN)
-    async def node_send(self, request: Request, *, number: int, to: str) -> MoveSummary:
-        """Start moving a node from its current cluster to another of its clusters."""
+    async def node_send(self, request: Request, *, number: int, to: str, if_safe: bool = False) -> MoveSummary:
+        """Start moving a node from its current cluster to another of its clusters. See `called` for `if_safe`."""
         async with self._rpc.audited(request, "node_send", number=number, to=to):
             replica = self._local_node.require_replica()
             node = require_node(replica.nodes.nodes, number)
             if number == replica.node.number:
+                if if_safe:
+                    await self._require_no_hazard()
                 return await self._mover.move_to(self._rpc.find_cluster(to)[0], force=False, wait=False)
-            return await self._rpc.call_join_port(node, lambda dcm: dcm.called(cluster_id=replica.cluster.id, to=to))
+            options = {"if_safe": True} if if_safe else {}  # A node of 0.9.0 does not know it.
+            return await self._rpc.call_join_port(
+                node, lambda dcm: dcm.called(cluster_id=replica.cluster.id, to=to, **options)
+            )
