@@ -72,7 +72,7 @@ def new_host_with_the_owners_name_waits_for_the_lease(flags: Flags) -> None:
     first, second = flags.cluster
     flags.wait_absent(first, "n2")
     first.wait("n2 to be removed", lambda status: status["view"]["members"] == [1])
-    assert first.covey("node", "undefine", "n2", "--yes").code == 0
+    assert first.covey("node", "undefine", "n2", "--yes", "--allow-outage").code == 0
 
     # The old host's resources are out of the new one's sight.
     flags.power_off(second)

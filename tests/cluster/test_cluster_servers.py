@@ -315,7 +315,7 @@ def test_a_server_can_be_taken_offline_and_online(three_servers: Cluster) -> Non
     first = three_servers[1]
     assert first.covey("registry", "offline", "3", "--wait", "-o", "json").code == 0
     second = first.covey("registry", "offline", "2", "-o", "json")
-    assert second.code == 5 and "would accept writes" in second.error["message"]
+    assert second.code == 5 and "would lose its quorum" in second.error["message"]
     assert three_servers[3].call("registry", "get", key="/cluster/definition")["value"]["name"] == "lab", (
         "it is a client now"
     )

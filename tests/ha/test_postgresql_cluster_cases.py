@@ -208,7 +208,7 @@ def test_a_move_is_refused_if_no_server_could_start_again(case: Cases) -> None:
         db.configure(TYPO)
         db.assert_refused(f"failover move db --to {db.standby}", "wrok_mem")
         db.assert_refused("failover restart db", "wrok_mem")
-        db.assert_refused(f"node offline {db.owner} --if-safe", "wrok_mem")
+        db.assert_refused(f"node offline {db.owner}", "wrok_mem")
         assert "wrok_mem" in db.try_covey("doctor")[1]
 
 

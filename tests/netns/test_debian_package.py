@@ -137,7 +137,7 @@ def test_the_manual_works_with_a_virtual_environment(wheels: Path, tmp_path: Pat
         hosts[0].run(check)
         wait_for_cluster(hosts[0])
         hosts[0].run(*manual("Restart a node", "upgrade.md"))
-        hosts[0].run("covey registry undefine-server db3 && covey node undefine db3 --yes --if-safe")
+        hosts[0].run("covey registry undefine-server db3 && covey node undefine db3 --yes")
         assert sorted(node["name"] for node in query(hosts[0], "node ls")) == ["db1", "db2"]
         hosts[0].run(manual("Remove covey")[2])
 

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import json
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from covey.bus.messages import NodeInfo
+from covey.components.client.operations import hazards
 from support.status import cluster_status, node_definition, node_status, registry_keys
 
 NODES = [node_status(1), node_status(2, "offline", name="db"), node_status(3, name="db")]
 
 
 @pytest.fixture
-def nodes(bus: Any) -> Any:
+def nodes(bus: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
+    monkeypatch.setattr(hazards, "_take_turn", AsyncMock())  # The fake bus has no locks.
+    bus.responses["dcm", "node_uses"] = {"hazards": [], "warnings": []}
     bus.responses["dcm", "node_ls"] = NODES
     bus.responses["dcm", "cluster_status"] = cluster_status(NODES)
     bus.responses["registry", "ls"] = registry_keys()

@@ -57,15 +57,16 @@ def test_servers_are_defined_one_after_the_other_and_waited_for(covey, bus) -> N
         (["define-server", "2"], "registry_define_server", {"number": 2}),
         (["undefine-server", "2"], "registry_undefine_server", {"number": 2}),
         (["online", "2"], "registry_online", {"number": 2}),
-        (["offline", "2"], "registry_offline", {"number": 2}),
-        (["offline", "2", "--force"], "registry_offline", {"number": 2, "forced": True}),
+        (["offline", "2", "--no-wait"], "registry_offline", {"number": 2}),
+        (["offline", "2", "--no-wait", "--force"], "registry_offline", {"number": 2, "forced": True}),
+        (["offline", "2", "--no-wait", "--allow-outage"], "registry_offline", {"number": 2, "forced": True}),
     ],
 )
 def test_command_sends_its_request_and_lists_the_servers(
     words: list[str], verb: str, arguments: dict[str, Any], covey, bus
 ) -> None:
     bus.responses["dcm", verb] = CHANGED
-    bus.responses["dcm", "cluster_status"] = cluster_status(quorate=False)
+    bus.responses["dcm", "cluster_status"] = cluster_status(quorate=False, node_state="offline")
     bus.responses["registry", "status"] = registry_status("primary", "learner", lag=3)
     result = covey("registry", *words)
     assert result.exit_code == 0, result.output
@@ -80,6 +81,7 @@ def test_command_sends_its_request_and_lists_the_servers(
 
 def test_a_refusal_and_a_timeout_are_reported_with_their_reasons(covey, bus, monkeypatch) -> None:
     bus.responses["dcm", "registry_offline"] = Refused("only 1 of 3 would answer", "bring the others back first")
+    bus.responses["dcm", "cluster_status"] = cluster_status(quorate=False, node_state="offline")
     refused = covey("registry", "offline", "2", "-o", "json")
     assert refused.exit_code == 5
     assert json.loads(refused.stdout)["error"]["hint"] == "bring the others back first"

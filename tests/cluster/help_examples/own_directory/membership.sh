@@ -2,12 +2,12 @@
 covey lab up --nodes 3 --servers 1 --isolation inline --detach
 covey node modify n3 --name web3
 covey node modify web3 --name n3
-covey node offline n3 --wait
+covey node offline n3
 covey node online n3 --wait
 covey node modify n3 --name web1
 exits 5 covey node replace web1 --yes
 covey node modify web1 --name n3
-covey node offline n3 --wait
+covey node offline n3
 covey node undefine n3 --yes
 covey node readmit n3
 rm -r site/*

@@ -16,6 +16,7 @@ from support.failover.hosted_flags import start_flags
 from support.failover.ledger import ledger
 from support.failover.pumps import SERVICE, pumps, wait_for_state
 from support.nodes.hosted_commands import three_servers, with_commands
+from support.nodes.two_clusters import define_to, found_cluster
 
 __all__ = ["clock", "cluster", "ledger", "pumps", "start_flags"]  # fixtures
 
@@ -27,7 +28,7 @@ def apply(node, text):
 
 
 def refusal(node, *words):
-    refused = node.covey(*words, "--if-safe", "-o", "json")
+    refused = node.covey(*words, "-o", "json")
     assert refused.code == 5, refused
     return refused.error["message"]
 
@@ -50,17 +51,22 @@ def test_hazards_are_refused_or_announced_and_a_lost_quorum_is_explained(pumps, 
     first, second, third = three_servers(cluster, "pumps")
     apply(first, f"{SERVICE}    nodes: [n1, n2]\n")
     assert wait_for_state(first, "running") == "n1"
-    failover(first, "standby", "n2", "--if-safe")
+    failover(first, "standby", "n2")
     nowhere = "water on n1 will stop: no node can run it now"
     (tmp_path / "c.yaml").write_text(f"{SERVICE}    nodes: [n2]\n")
     for words in ("failover standby n1", "plugin block failover --reason x", f"cluster apply {tmp_path}/c.yaml"):
         assert nowhere in refusal(first, *words.split())
-    assert first.covey("node", "offline", "n3", "--if-safe").code == 0
+    assert nowhere in refusal(first, "cluster", "offline", "--if-safe")
+    assert nowhere in refusal(first, "node", "modify", "n1", "--port", "9", "--force", "--if-safe")
+    assert "water runs on this node and needs pumps" in refusal(first, "plugin", "block", "pumps", "--reason", "x")
+    assert first.covey("node", "offline", "n3").code == 0
+    assert "n2 has one, so run the command there" in refusal(third, "node", "offline", "n2")
+    assert "it already lacks n3" in refusal(first, "registry", "offline", "n2", "--force", "--if-safe")
     message = refusal(second, "node", "offline")
     assert "without n2, because it already lacks n3; water on n1 will stop: it needs the quorum" in message
     assert pumps.journal == ["Start n1"]
 
-    warned = second.covey("node", "offline", "--wait", "-o", "json")
+    warned = first.covey("node", "offline", "n2", "--allow-outage", "-o", "json")
     assert warned.code == 0 and "water on n1 will stop" in str(json.loads(warned.out)["warnings"])
     (alert,) = until(first, lambda: [each for each in first.call("resources", "health_alerts_local") if each["last"]])
     values = alert["last"][-1]["values"]
@@ -72,8 +78,25 @@ def test_hazards_are_refused_or_announced_and_a_lost_quorum_is_explained(pumps, 
         assert shown.code == 6 and "it has stopped here" in shown.out
         assert "may be outdated" in shown.err and "covey registry force" in shown.err
     assert third.covey("node", "offline", "--if-safe").code == 0, "it is offline already"
-    assert "until its lease ends" not in third.covey("node", "offline").err
-    assert "until its lease ends" in first.covey("node", "offline").err
+    assert "the effects are unknown" in refusal(first, "node", "offline", "--if-safe")
+    recovery_step = first.covey("node", "offline")
+    assert recovery_step.code == 0 and "until its lease ends" in recovery_step.err
+
+
+def test_a_balance_takes_a_node_from_another_cluster_only_if_that_is_safe(pumps, cluster, tmp_path: Path) -> None:
+    first, founder, visitor = with_commands(cluster(3, controllers={"pumps": {}}))
+    found_cluster(founder)
+    define_to(founder, visitor)
+    apply(first, f"{SERVICE}    nodes: [n3]\n")
+    assert wait_for_state(first, "running") == "n3"
+    (tmp_path / "pools.yaml").write_text("covey: 1\npools: {p: {nodes: [n3], clusters: {test: 0, night: 1}}}\n")
+    balance = ("cluster", "balance", str(tmp_path / "pools.yaml"), "--apply")
+    assert "water on n3 will stop" in refusal(first, *balance)
+    assert refusal(founder, *balance) == "this is not safe: a failover service of test needs n3"
+    assert pumps.running == {"n3"}
+    first.call("failover", "stop", name="water", timeout=60)
+    assert founder.covey(*balance).code == 0
+    assert visitor.call("dcm", "cluster_status")["name"] == "night"
 
 
 def test_a_node_whose_copy_the_commits_need_is_kept(ledger, cluster) -> None:
@@ -164,7 +187,7 @@ def test_standby_fails_if_the_service_does_not_start_elsewhere(start_flags) -> N
     flags.wait(first, "running", "n1")
     flags.wait_standby(first, "n2")
     (flags.folder / "refuse-start.n2.a").touch()
-    failed = first.covey("failover", "standby", "n1", "--if-safe")
+    failed = first.covey("failover", "standby", "n1")
     assert failed.code == 1 and "n1 is in standby, but web is" in failed.err and "it is stuck" in failed.err
 
 
@@ -201,7 +224,7 @@ def test_a_requirement_that_cannot_be_read_is_a_hazard(start_flags, monkeypatch)
         patch.setattr(requirements, "call_resources", fail)
         message = refusal(first, "failover", "define", path)
     assert "web on n1 may stop: no node can run it now, and Flag link could not be read on n1" in message
-    failover(first, "define", path, "--if-safe")
+    failover(first, "define", path)
 
 
 @pytest.mark.parametrize("noun", ["registry", "node"])
