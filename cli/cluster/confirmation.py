@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...components.client.operations.hazards import describe_action
-from ..core.hazards import count_down
+from ...components.client.operations.hazards import IfSafe, describe_action
 from ..core.options import settings
 from ..core.output import Table, align_table, print_note, print_warning
 from ..core.waiting import confirm
@@ -40,7 +39,7 @@ def create_change(
     format_question: Callable[[Applied], str],
     yes: bool,
     if_version: int | None = None,
-    if_safe: bool = False,
+    if_safe: IfSafe = None,
     if_reversible: bool | None = None,
     *,
     plan: bool = False,
@@ -50,18 +49,16 @@ def create_change(
     `kinds_to_confirm` are the kinds of changes that need the user's confirmation, such as "deletion".
     `format_question` takes the plan and returns the text of the prompt, or "" if there is nothing to ask.
 
-    On a terminal, the user gets time to cancel a change that would cause a lasting outage (a hazard). There, the user
-    is also asked before a failover service is interrupted, unless the output is JSON or YAML.
+    On a terminal, the user is also asked before a failover service is interrupted, unless the output is JSON or YAML.
 
     Unless `if_reversible` is given, an irreversible step is shown by a `plan`, or left to the user at a prompt.
     """
     from ...components.client.operations.settings_change import SettingsChange
 
-    change = SettingsChange(send, kinds_to_confirm, format_question, yes, if_version, if_safe)
+    change = SettingsChange(send, kinds_to_confirm, format_question, yes, if_version, if_safe is not False)
     will_prompt = sys.stdin.isatty() and not yes
     change.if_reversible = if_reversible is not False
     change.shows_irreversible = if_reversible is None and (plan or will_prompt)
-    change.announces_hazards = sys.stdin.isatty()
     change.confirms_interruptions = sys.stdin.isatty() and settings().output not in ("json", "yaml")
     return change
 
@@ -87,16 +84,10 @@ def run_confirmed(change: SettingsChange, command: Callable[[], int]) -> int:
 
 def ask(change: SettingsChange, planned: Applied, further_question: str = "") -> None:
     """Ask about a plan, if there is anything to ask. After that, the change commits this plan or nothing."""
-    import asyncio
-
-    question, hazards = change.review(planned, further_question)
-    if question:
+    if question := change.review(planned, further_question):
         if planned.effects and sys.stdin.isatty():
             print_note("\n".join(align_table(effects_table(planned.effects))))
         confirm(question, yes=False)
-        change.confirm(planned)
-    elif hazards:
-        asyncio.run(count_down(hazards))
         change.confirm(planned)
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...components.client.operations.hazards import IfSafe
 from ..core.command_types import standalone_command
 from ..core.hazards import if_safe_option
 from ..core.output import Block, Table
@@ -115,7 +116,7 @@ def rollback(
     undefine: bool,
     if_version: int | None,
     wait: bool,
-    if_safe: bool,
+    if_safe: IfSafe,
     if_reversible: bool | None,
     yes: bool,
 ) -> int:

@@ -138,7 +138,7 @@ def define(file: str, if_safe: IfSafe, yes: bool) -> int:
         session.warnings += result.warnings or ()
         return result
 
-    definition = create_change(send, [], lambda _: "", yes, if_safe=if_safe is not False)
+    definition = create_change(send, [], lambda _: "", yes, if_safe=if_safe)
 
     async def apply(session: Session) -> list[DefinedService]:
         from msgspec.structs import asdict

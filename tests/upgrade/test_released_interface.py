@@ -30,11 +30,28 @@ RESTRICTED = {
     ),
 }
 
+SAFER_DEFAULTS = {
+    *(f"covey cluster {name}: lost --wait" for name in ("apply", "rollback", "rollout retry")),
+    *(f"covey {noun} offline: lost {option}" for noun in ("node", "registry") for option in ("--wait", "--no-wait")),
+    *(f"covey registry {name}: lost --hold" for name in ("accept-rollback", "adopt", "restore")),
+    *(
+        f"covey.{prefix}{change}"
+        for prefix in ("", "Sync")
+        for change in (
+            "Cluster.apply: lost if_reversible=False",
+            "Cluster.rollback: lost if_reversible=False",
+            "Nodes.offline: lost if_safe=True",
+            "Nodes.restart: lost if_safe=False",
+        )
+    ),
+}
+"""These options still exist, and only their defaults have changed."""
+
 
 def test_the_interface_of_the_previous_release_is_kept() -> None:
     released = yaml.load((FIXTURES / PREVIOUS / "interface.yaml").read_bytes(), yaml.CSafeLoader)
     assert len(released) > 500
-    assert set(breaks(released, current())) == REMOVED | RESTRICTED
+    assert set(breaks(released, current())) == REMOVED | RESTRICTED | SAFER_DEFAULTS
 
 
 def test_removals_and_new_requirements_are_breaks_but_additions_are_not() -> None:

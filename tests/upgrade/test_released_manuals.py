@@ -27,7 +27,14 @@ class Correction(NamedTuple):
     reason: str
 
 
-CORRECTIONS: list[Correction] = []
+CORRECTIONS: list[Correction] = [
+    Correction(
+        "docs/operate/clusters.md",
+        "--if-safe --at '2026-11-23 12:00' || test $? = 5",
+        "--if-safe --at '2026-11-23 12:00'",
+        "The node now checks the services of the cluster that it leaves, so a safe move back is not refused.",
+    ),
+]
 
 
 def git(*arguments: str) -> bytes:

@@ -144,7 +144,7 @@ class Cluster:
         async with operating(self._bus, timeout, _default_timeout(undefine, wait=wait)) as operation:
             if undefine:
                 planned = await removing.plan(operation)
-                await _review_plan(operation, change, planned, removal_question(planned))
+                _review_plan(operation, change, planned, removal_question(planned))
             applied = await _commit_with_review(operation, change, commit)
             operation.log_warnings()  # Log the commit's warnings now, since the rollout may make them outdated.
             applied = await follow_rollout(operation, applied, wait, removing.finish)
@@ -159,21 +159,17 @@ async def _commit_with_review(
         return await commit(operation)
     except Unconfirmed as unconfirmed:
         planned = unconfirmed.planned
-    await _review_plan(operation, change, planned)
+    _review_plan(operation, change, planned)
     change.confirm(planned)
     return await commit(operation)
 
 
-async def _review_plan(
+def _review_plan(
     operation: Operation, change: SettingsChange, planned: Applied, further_question: str = ""
 ) -> None:
-    """Raise Refused if a plan is unsafe or needs a confirmation. Otherwise announce its hazards."""
-    question, hazards = change.review(planned, further_question)
-    if question:
+    """Raise Refused if a plan is unsafe or needs a confirmation."""
+    if question := change.review(planned, further_question):
         raise refuse_unconfirmed(question)
-    if hazards:
-        await operation.announce(hazards)
-        change.confirm(planned)  # Otherwise the commit would stop to have the same hazards announced again.
     operation.warnings.clear()  # The commit repeats the plan's warnings.
 
 

@@ -101,10 +101,6 @@ class Operation(ABC):
         """Report a consequence of the next step at once, because that step may cut the user off."""
         self.report_warning(text)
 
-    async def announce(self, hazards: Sequence[str]) -> None:
-        for hazard in hazards:
-            self.warn_before_acting(hazard)
-
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Enforce the deadline on a block; raises Timeout."""

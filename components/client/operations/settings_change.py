@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -32,13 +32,6 @@ class Unconfirmed(Exception):
         self.warnings = warnings
 
 
-class Review(NamedTuple):
-    """What must precede a commit: a `question` to answer, or else `hazards` to announce. Both may be empty."""
-
-    question: str
-    hazards: list[str]
-
-
 @dataclass
 class SettingsChange:
     """An apply or a rollback."""
@@ -51,15 +44,14 @@ class SettingsChange:
     yes: bool
     """Everything but an irreversible step is confirmed in advance."""
     if_version: int | None = None
-    if_safe: bool = False
+    if_safe: bool = True
+    """A plan that has a hazard is refused."""
     if_reversible: bool = True
     """The node refuses each plan that has an irreversible step, including the one that it would commit."""
     shows_irreversible: bool = False
     """Despite `if_reversible`, `plan` returns such steps for a person to see, and `confirm` allows them."""
     confirms_interruptions: bool = True
     """Interrupting a service needs a confirmation too."""
-    announces_hazards: bool = True
-    """Hazards are announced before the commit, and not only reported with its result."""
     undefine: Sequence[tuple[str, str, str]] = ()
     """The resources to remove, each as its class, key and node."""
     repeats_removals: bool = False
@@ -106,8 +98,8 @@ class SettingsChange:
             operation.warnings += _warn_of_interruptions(result)
         return result
 
-    def review(self, planned: Applied, further_question: str = "") -> Review:
-        """Return the question to ask before a plan is committed or, if there is none, the hazards to announce.
+    def review(self, planned: Applied, further_question: str = "") -> str:
+        """Return the question to ask before a plan is committed, or "".
 
         The question is about the plan's changes and interruptions, and includes the caller's `further_question`. There
         is none if the user has confirmed everything in advance (`yes`).
@@ -121,11 +113,8 @@ class SettingsChange:
         if must_confirm_interruption:
             names = dict.fromkeys(effect.service for effect in planned.effects or () if effect.interrupts)
             questions.append(f"Interrupt {', '.join(names)}?")
-        hazards = describe_effects(effect for effect in planned.effects or () if effect.is_hazard)
-        check_safety(hazards, self.if_safe)
-        if any(questions) and not self.yes:
-            return Review(question=" ".join(filter(None, questions)), hazards=[])
-        return Review(question="", hazards=hazards)
+        check_safety(describe_effects(effect for effect in planned.effects or () if effect.is_hazard), self.if_safe)
+        return "" if self.yes else " ".join(filter(None, questions))
 
     def confirm(self, planned: Applied) -> None:
         """Make `commit` apply this plan or nothing."""
@@ -141,7 +130,7 @@ class SettingsChange:
         questions = [] if self.yes else list(self.questions)
         if self.confirms_interruptions and not self.yes:
             questions.append("interruption")
-        if self.if_safe or self.announces_hazards:
+        if self.if_safe:
             questions.append("hazard")
         return questions
 
@@ -154,7 +143,7 @@ class SettingsChange:
 
 
 def _warn_of_interruptions(result: Applied) -> list[str]:
-    interruptions = [effect for effect in result.effects or () if effect.interrupts]
+    interruptions = [effect for effect in result.effects or () if effect.interrupts or effect.is_hazard]
     warnings = describe_effects(interruptions[:MAX_WARNED_EFFECTS])
     if more := len(interruptions) - len(warnings):
         warnings.append(f"there are {more} more interruptions")

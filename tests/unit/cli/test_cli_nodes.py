@@ -148,6 +148,7 @@ MOVING = {"state": "moving", "from": "A", "to": "B", "ms": 8.0, "steps": STEPS, 
 
 
 def test_move_waits_and_prints_each_step(covey, nodes) -> None:
+    nodes.responses["dcm", "cluster_status"] = cluster_status(NODES[:1])
     states = iter([MOVING, {**MOVING, "state": "idle", "ms": 250.0}])
     nodes.responses["dcm", "node_move"] = MOVING
     nodes.responses["dcm", "node_moving"] = lambda: next(states)
@@ -161,6 +162,7 @@ def test_move_waits_and_prints_each_step(covey, nodes) -> None:
 
 
 def test_failed_move_is_an_error(covey, nodes) -> None:
+    nodes.responses["dcm", "cluster_status"] = cluster_status(NODES[:1])
     nodes.responses["dcm", "node_move"] = MOVING
     error = {"code": "dcm.move_failed", "message": "the node was not online there within 30 s", "hint": "look"}
     nodes.responses["dcm", "node_moving"] = {**MOVING, "state": "idle", "error": error}
