@@ -164,9 +164,7 @@ async def _commit_with_review(
     return await commit(operation)
 
 
-def _review_plan(
-    operation: Operation, change: SettingsChange, planned: Applied, further_question: str = ""
-) -> None:
+def _review_plan(operation: Operation, change: SettingsChange, planned: Applied, further_question: str = "") -> None:
     """Raise Refused if a plan is unsafe or needs a confirmation."""
     if question := change.review(planned, further_question):
         raise refuse_unconfirmed(question)

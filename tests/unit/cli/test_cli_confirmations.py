@@ -91,7 +91,7 @@ def test_a_script_is_warned_of_an_interruption_and_is_not_asked(covey: Any, bus:
     bus.responses["dcm", "cluster_apply"] = stopping
     outcome = covey("cluster", "apply", file, "--no-wait")
     assert (outcome.exit_code, outcome.stderr) == (0, "warning: web on n1 will stop\n")
-    assert [arguments["ask"] for arguments in applies(bus)] == [[]]
+    assert [arguments["ask"] for arguments in applies(bus)] == [["hazard"]]
 
 
 @pytest.mark.usefixtures("terminal")
