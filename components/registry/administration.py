@@ -65,6 +65,7 @@ __all__ = [
     "read_stored",
     "safeguard_store",
     "stored_clusters",
+    "uses_etcd",
     "write",
     "write_new",
 ]
@@ -112,6 +113,11 @@ def check_install(section: Section, cluster_id: str) -> None:
         from .etcd.seeding import check
 
         asyncio.run(check(options, cluster_id))
+
+
+def uses_etcd(section: Section) -> bool:
+    """Return whether `section` selects etcd instead of the embedded engine."""
+    return parse_options(section) is not None
 
 
 def stored_clusters(section: Section) -> list[StoredCluster]:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Sequence
 
 import msgspec
 
 from ....config.cluster import Server
+
+_LOCALHOST = re.compile(r"(^|\.)(ip6-loopback|(ip6-)?localhost[46]?)(\.|$)")
 
 
 class LocalHost(msgspec.Struct, frozen=True):
@@ -17,20 +20,29 @@ class LocalHost(msgspec.Struct, frozen=True):
     addresses: tuple[str, ...]
     port: int
 
+    @property
+    def is_on_loopback(self) -> bool:
+        """Whether this node has only loopback addresses, so that its whole cluster is on this host."""
+        return all(ipaddress.ip_interface(address).is_loopback for address in self.addresses)
+
+    def is_ambiguous(self, server: Server) -> bool:
+        """Return whether an entry is a name such as `localhost`, which each host of a network would take for itself."""
+        return bool(_LOCALHOST.search(server.host)) and not self.is_on_loopback
+
     def is_server(self, server: Server, resolved: Sequence[str]) -> bool:
         """Return whether an entry, which resolved to these addresses, means this node.
 
         Debian maps the host's own name to 127.0.1.1, and a container may not resolve it at all. Neither counts for a
         node on loopback addresses, which shares the host with other nodes.
         """
-        if server.port != self.port:
+        if server.port != self.port or self.is_ambiguous(server):
             return False
         own_ips = {ipaddress.ip_interface(address).ip for address in self.addresses}
         resolved_ips = {ipaddress.ip_interface(address).ip for address in resolved}
         if own_ips & resolved_ips:
             return True
         # An entry that is a literal address means exactly that address, so the rules for names do not apply.
-        if server.host in resolved or all(address.is_loopback for address in own_ips):
+        if server.host in resolved or self.is_on_loopback:
             return False
         if any(address.is_loopback for address in resolved_ips):
             return True
@@ -40,7 +52,7 @@ class LocalHost(msgspec.Struct, frozen=True):
         """Return those addresses of this node's own entry at which another node could be listening."""
         own_ips = [ipaddress.ip_interface(address).ip for address in self.addresses]
         local = {*map(str, own_ips), *interface_ips}
-        shares_host = all(address.is_loopback for address in own_ips)
+        shares_host = self.is_on_loopback
         return [
             address
             for address in resolved

@@ -155,6 +155,8 @@ class Enroller:
             self._definer.audit_rejection_nowait(f"enrol_{response.reason}", hello.key, sender)
         elif not response.status.holds and (peer := f"{hello.key} {sender}") not in self._greeted:
             self._greeted.append(peer)
+            if hello.key != self._local_node.key:
+                self._surveyor.note_greeting()
             # A server may have just started, so begin the next round now.
             self._wakeup.set()
         return response

@@ -7,7 +7,7 @@ Invariants (INV-40 to INV-44 in docs/internals/invariants.md):
 
 1. A cluster is bootstrapped only by the first server in sorted order, after every other one has responded in this
    round, holds no cluster state and consents to this instance. No entry may lead to several hosts, no member may have
-   announced itself, and etcd must not have the cluster.
+   announced itself, and etcd must not have the cluster. The only server on a network must have heard from some node.
 2. A node records the cluster's id before it applies. From then on it neither bootstraps nor consents.
 3. A node that has a definition never applies, so enrolment cannot undo a move or bring it online.
 4. A listed node makes itself a registry server once per definition, so a removal by an administrator lasts.
@@ -32,6 +32,9 @@ MAX_RECENT_REASONS = 16
 
 UNRESOLVED = "cannot be resolved"
 """The problem of an entry that might yet turn out to be this node."""
+
+LOCALHOST = "would mean another host on each node; in `cluster.servers`, list the server by its own name or address"
+"""The problem of an entry such as `localhost`."""
 
 
 class LocalSnapshot(msgspec.Struct, frozen=True):
@@ -107,7 +110,8 @@ class Surveyed(msgspec.Struct, frozen=True):
     """The result of `Survey`: `probes` of the listed servers in file order, and of the members that were `heard`.
 
     `listened` is false while a member's announcement may still be on its way. `stored` is why etcd forbids a bootstrap;
-    if it has the cluster but no server is connected, the data is `abandoned`.
+    if it has the cluster but no server is connected, the data is `abandoned`. A node is `alone` while nothing shows
+    that announcements could reach it.
     """
 
     probes: tuple[ServerProbe, ...]
@@ -115,6 +119,7 @@ class Surveyed(msgspec.Struct, frozen=True):
     listened: bool = True
     stored: str = ""
     abandoned: bool = False
+    alone: bool = False
 
 
 class Finished(msgspec.Struct, frozen=True):
@@ -312,6 +317,11 @@ class Applicant:
             return self._wait(f"{first.server} to bootstrap {local.name}")
         if missing := self._servers_without_consent(others):
             return self._wait(f"{', '.join(missing)} to reach all servers; each must have the same `cluster.servers`")
+        if survey.alone:
+            return self._wait(
+                f"another node, in case {local.name} exists already; if it is new, start one or run "
+                f"`covey cluster define {local.name}`"
+            )
         if not survey.listened:
             return self._wait(f"announcements, in case {local.name} exists already", HELLO_RESEND_SECONDS)
         return [Bootstrap()]

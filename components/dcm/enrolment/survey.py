@@ -9,7 +9,7 @@ from ....bus.threads import run_detached
 from ....config.cluster import ClusterSection, Server
 from ....config.host.host_addresses import interface_ips
 from ....errors import CoveyError
-from ...registry.administration import stored_clusters
+from ...registry.administration import stored_clusters, uses_etcd
 from ..membership.stored_clusters import advice, describe, was_served_by
 from ..network.resolver import lookup_host
 from ..node.state import LocalNode
@@ -17,7 +17,7 @@ from ..settings import BOOTSTRAP_LISTEN_SECONDS, HELLO_GRACE_SECONDS, MAX_HELLO_
 from .datagrams import Contact, HelloListener, contact_server
 from .heard import HeardMembers
 from .local_state import LocalState
-from .machine import UNRESOLVED, ServerProbe, Surveyed, merge_probes
+from .machine import LOCALHOST, UNRESOLVED, ServerProbe, Surveyed, merge_probes
 
 Responses = dict[Server, Contact | str]
 """The contact or the problem at each address."""
@@ -33,6 +33,12 @@ class Surveyor:
         self._now = asyncio.get_running_loop().time
         self.contacts: dict[str, Contact] = {}
         self.heard = HeardMembers()
+        self._first_greeted_at: float | None = None
+
+    def note_greeting(self) -> None:
+        """Take note that another node has reached this one, and has proved the secret."""
+        if self._first_greeted_at is None:
+            self._first_greeted_at = self._now()
 
     async def survey(self, section: ClusterSection, instance: str) -> Surveyed:
         """Ask all addresses at once. Raises SecretFileError unless this node is a member, which needs no secret."""
@@ -48,23 +54,40 @@ class Surveyor:
             by_address = [_to_probe(server, host, responses[Server(host, server.port)], instance) for host in hosts]
             if own:
                 by_address.append(ServerProbe(str(server), own=True))
-            probes += merge_probes(by_address or [ServerProbe(str(server), problem=UNRESOLVED)])
+            problem = LOCALHOST if self._state.local_host().is_ambiguous(server) else UNRESOLVED
+            probes += merge_probes(by_address or [ServerProbe(str(server), problem=problem)])
         if defined:
             return Surveyed(tuple(probes))
         # etcd matters only to a bootstrap, so it is not contacted when none is possible.
         may_bootstrap = any(probe.own for probe in probes) and not any(p.status and p.status.holds for p in probes)
         stored, abandoned = await self._check_etcd(section.name) if may_bootstrap else ("", False)
+        seconds_listening = self._listener.seconds_listening()
+        needs_witness = self._needs_witness(section)
+        if needs_witness and self._first_greeted_at is not None:
+            seconds_listening = min(seconds_listening, self._now() - self._first_greeted_at)
         return Surveyed(
             tuple(probes),
             self._heard_probes(responses, instance),
-            listened=self._listener.seconds_listening() >= BOOTSTRAP_LISTEN_SECONDS,
+            listened=seconds_listening >= BOOTSTRAP_LISTEN_SECONDS,
             stored=stored,
             abandoned=abandoned,
+            alone=needs_witness and self._first_greeted_at is None,
         )
+
+    def _needs_witness(self, section: ClusterSection) -> bool:
+        """Return whether only a greeting from another node can show that this server's network works.
+
+        Without one, a wiped server that is cut off from the members could not tell its start from the first.
+        """
+        is_only_server = len(section.servers) == 1
+        etcd_knows_cluster = uses_etcd(self._local_node.settings.sections.get("registry"))
+        return is_only_server and not etcd_knows_cluster and not self._state.local_host().is_on_loopback
 
     async def _locate(self, server: Server) -> tuple[bool, list[str]]:
         """Return whether an entry leads to this node, and the addresses at which it may lead to another."""
         hosts, local_host = await lookup_host(server.host), self._state.local_host()
+        if local_host.is_ambiguous(server):
+            return False, []
         if not local_host.is_server(server, hosts):
             return False, hosts[:MAX_HELLO_ADDRESSES]
         return True, local_host.foreign_addresses(hosts, await asyncio.to_thread(interface_ips))[:MAX_HELLO_ADDRESSES]

@@ -30,6 +30,9 @@ APPLICATION = Application("c" * 32, OTHER_KEY, KEY, NONCE, "new-id", "new", ("12
         ("10.0.0.1/24", "db1", 7400, ["10.0.0.1"], True),
         ("10.0.0.1/24", "alias", 7400, ["fd00::1", "10.0.0.1"], True),
         ("10.0.0.1/24", "db1", 7400, ["127.0.1.1"], True),
+        ("10.0.0.1/24", "localhost", 7400, ["127.0.0.1"], False),
+        ("10.0.0.1/24", "localhost.localdomain", 7400, ["127.0.0.1"], False),
+        ("127.0.0.1/8", "localhost", 7400, ["127.0.0.1"], True),
         ("10.0.0.1/24", "db1.example.org", 7400, [], True),
         ("10.0.0.1/24", "db1", 7400, ["10.0.0.7"], False),  # another host has that name
         ("10.0.0.1/24", "db1", 7500, ["10.0.0.1"], False),

@@ -44,14 +44,16 @@ async def port() -> AsyncIterator[int]:
     reserved.release()
 
 
-async def decide(port: int, names: dict[str, list[str]], monkeypatch: pytest.MonkeyPatch) -> tuple[Any, str]:
+async def decide(
+    port: int, names: dict[str, list[str]], monkeypatch: pytest.MonkeyPatch, own: str = OWN
+) -> tuple[Any, str]:
     """Return the action of a node without state whose file lists these names, and what it waits for."""
     monkeypatch.setattr(survey, "lookup_host", lambda name: asyncio.sleep(0, names[name]))
     local_node: Any = SimpleNamespace(port=port, key=KEY, curve=True, settings=SimpleNamespace(sections={}))
     state: Any = SimpleNamespace(
         snapshot=lambda _: LOCAL,
         load_secrets=lambda: ["secret"],
-        local_host=lambda: LocalHost("a", (f"{OWN}/16",), port),
+        local_host=lambda: LocalHost("a", (f"{own}/16",), port),
     )
     listener: Any = SimpleNamespace(seconds_listening=lambda: 60.0)
     section = ClusterSection(name="prod", servers=tuple(names), enrol=False)
@@ -81,6 +83,17 @@ async def test_hosts_with_addresses_on_which_they_do_not_listen_bootstrap(
 ) -> None:
     action, reason = await decide(port, {"a": ["127.0.0.1", OWN], "b": [SILENT, EMPTY]}, monkeypatch)
     assert action == machine.Bootstrap(), reason
+
+
+@pytest.mark.parametrize(
+    ("name", "address", "expected"),
+    [("localhost", "127.0.0.1", "localhost:7400 would mean another host"), ("db1", "10.0.0.1", "cluster define prod")],
+)
+async def test_a_host_on_a_network_does_not_bootstrap_by_itself(
+    name: str, address: str, expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    action, reason = await decide(7400, {name: [address]}, monkeypatch, own="10.0.0.1")
+    assert isinstance(action, machine.Sleep) and expected in reason
 
 
 def test_the_loopback_address_of_a_hosts_own_name_is_not_foreign() -> None:
