@@ -1,4 +1,4 @@
-"""Format attribute values by the class of each row's own node, since versions can differ during an upgrade."""
+"""Format attribute values. Where versions of a class differ, as during an upgrade, a column has the newest's unit."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ...config.fields.unit_conversion import conversion_factor
 from ...config.utilities.display_units import format_quantity
 from ...errors import CoveyError
 from ..core.output import format_cell
@@ -23,12 +24,15 @@ class Declarations:
 
     def __init__(self) -> None:
         self._variants: dict[str, dict[str, Attribute]] = {}
+        self._column_units: dict[str, str] = {}
 
     async def fetch(self, session: Session, cls: str, rows: Sequence[Row]) -> None:
         """Fetch each variant of the class that the rows use, unless the output is raw."""
         if session.settings.output in ("json", "yaml"):
             return
         resources = session.resources()
+        for row in sorted(rows, key=lambda row: row.class_version or 0):
+            self._column_units |= row.units or {}
         for variant, row in {_variant(row): row for row in rows}.items():
             with suppress(CoveyError):
                 # A row has a version only if the class differs between the nodes.
@@ -42,7 +46,7 @@ class Declarations:
     def format_attribute(self, row: Row, name: str, last: bool = False) -> Any:
         """Format an attribute of a row, which may be unknown. With `last`, a null one comes with its last value."""
         declared = self._variants.get(_variant(row), {}).get(name)
-        formatter = partial(_format_value, row, name, declared)
+        formatter = partial(_format_value, row, name, declared, self._column_units.get(name))
         if declared and declared.kind == "persistent" and not _was_discarded(row, declared):
             return formatter(row.attributes.get(name))
         return value_text(row, name, formatter, last=last, dynamic=declared is not None)
@@ -58,10 +62,16 @@ def _was_discarded(row: Row, attribute: Attribute) -> bool:
     return is_null and not attribute.optional
 
 
-def _format_value(row: Row, name: str, declared: Attribute | None, value: Any) -> Any:
+def _format_value(row: Row, name: str, declared: Attribute | None, column_unit: str | None, value: Any) -> Any:
     """Format a value. Where the class differs between nodes or is unavailable, a number carries its unit."""
     unit = declared.unit if declared else (row.units or {}).get(name)
-    text = format_quantity(value, unit, declared.type if declared else None)
+    kind = declared.type if declared else None
+    if column_unit and kind != "duration" and type(value) in (int, float):
+        if not unit:
+            return f"{format_cell(value)} (no unit)"
+        if factor := conversion_factor(unit, column_unit):
+            value, unit = value * factor, column_unit
+    text = format_quantity(value, unit, kind)
     if (row.class_version or not declared) and unit and isinstance(text, int | float):
         return f"{format_cell(text)} {unit}"
     return text

@@ -109,6 +109,7 @@ class Predicate:
     """A compiled expression. `names` lists the fields it reads, including any `X@prev`.
 
     `features` has the functions that it calls, such as `now()`, and `null` if it compares something with that.
+    `implied_units` has each operand that lends its unit to a plain number, with that unit.
     """
 
     text: str
@@ -116,6 +117,7 @@ class Predicate:
     evaluate: Evaluate
     features: frozenset[str] = frozenset()
     clock: Callable[[], datetime] = _system_time
+    implied_units: frozenset[tuple[str, str]] = frozenset()
 
     def __call__(self, values: Values, unreadable: bool | None = False, now: datetime | None = None) -> bool | None:
         """Evaluate the expression. None means unknown. `unreadable` and `now` are the results of those functions."""
@@ -144,7 +146,8 @@ def compile_predicate(
     typed = _narrow(compiler.compile(node), "truth")
     if typed.kind != "truth" or typed.many:
         raise compiler.error(node, f"{typed.label} is not a boolean", f"compare it: {_example_comparison(typed, text)}")
-    return Predicate(text, frozenset(compiler.names), typed.evaluate, frozenset(compiler.features), clock)
+    names, features = frozenset(compiler.names), frozenset(compiler.features)
+    return Predicate(text, names, typed.evaluate, features, clock, frozenset(compiler.implied_units))
 
 
 @dataclass
@@ -169,6 +172,7 @@ class _Compiler:
         self.previous = previous
         self.names: set[str] = set()
         self.features: set[str] = set()
+        self.implied_units: set[tuple[str, str]] = set()
 
     def compile(self, node: Node) -> _Typed:
         match node:
@@ -346,6 +350,9 @@ class _Compiler:
 
     def _unify_units(self, node: tree.Binary, left: _Typed, right: _Typed) -> str | None:
         """Convert both operands to one unit, and return it. A constant is converted in preference to a field."""
+        for plain, other in ((left, right), (right, left)):
+            if plain.unit is None and other.unit is not None:
+                self.implied_units.add((other.label, other.unit))
         if left.unit is None or right.unit is None or left.unit == right.unit:
             return right.unit if left.unit is None else left.unit
         if right.constant is None and left.constant is not None:

@@ -107,6 +107,8 @@ def _normalize_item(value: Any, field: Field, reported: bool) -> Any:
         return _normalize_any(value)
     if field.type in STRUCTURED:
         return _normalize_structure(value, field, reported)
+    if reported and field.type in NUMERIC and not field.unit and _has_unit(value):
+        raise _type_error(value, field.type, "it has a unit; declare the `unit` to convert it to")
     normalized = _NORMALIZERS[field.type](_to_builtin_scalar(value, field.type), field.type)
     if field.enum and normalized not in field.enum:
         match = closest_match(normalized, field.enum) if isinstance(normalized, str) else None
@@ -117,6 +119,11 @@ def _normalize_item(value: Any, field: Field, reported: bool) -> Any:
         if not is_ascending(field, minimum, normalized, maximum):
             raise ValueError(f"{quantity_text(normalized, field)} is out of range: it must be {limits_text(field)}")
     return normalized
+
+
+def _has_unit(value: Any) -> bool:
+    match = _NUMBER_PATTERN.fullmatch(value) if isinstance(value, str) else None
+    return bool(match and match[2])
 
 
 def _to_builtin_scalar(value: Any, type_name: str) -> Any:

@@ -116,7 +116,10 @@ def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster]
     assert "not evaluable on node n2: there is no attribute 'Used'" in one.covey("condition", "show", "full").out
     assert {code for code in codes(one) if code != "doctor.disk"} == {"doctor.condition", "doctor.class_versions"}
     listing = one.covey("resource", "ls", "Tank", "--fresh")
-    assert "2 s" in listing.out and "2000 ms" in listing.out and "in s on node n1 and in ms on node n2" in listing.err
+    assert listing.out.count("2000 ms") == len(listing.out.splitlines()) - 1
+    assert "in s on node n1 and in ms on node n2" in listing.err
+    assert "a plain number is ambiguous" in one.covey("resource", "ls", "Tank", "-s", "Delay > 5").err
+    assert one.covey("resource", "ls", "Tank", "-s", "Delay > 5s && Settling > 1", "-o", "json").data == []
     selected = one.covey("resource", "ls", "Tank", "-s", "Usage > 90", "--node", "2", "-o", "json").data
     assert [(row["class_version"], row["units"]) for row in selected] == [
         (2, {"Size": "By", "Settling": "ms", "Delay": "ms"})

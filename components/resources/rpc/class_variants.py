@@ -143,6 +143,7 @@ class ClassVariants:
         errors = [entry for entry in compiled.values() if isinstance(entry, BadExpression)]
         if len(errors) == len(compiled):
             raise errors[0]
+        _reject_ambiguous_numbers(entry for entry in compiled.values() if isinstance(entry, Predicate))
         return compiled
 
     async def annotate_rows(self, cls: str, rows: Collection[Row]) -> list[str]:
@@ -186,6 +187,17 @@ class ClassVariants:
             except CoveyError as error:
                 last_error = error
         raise last_error
+
+
+def _reject_ambiguous_numbers(predicates: Iterable[Predicate]) -> None:
+    """Raise BadExpression if the variants of a class would read a plain number of an expression in different units."""
+    first_units: dict[str, str] = {}
+    for operand, unit in sorted({implied for predicate in predicates for implied in predicate.implied_units}):
+        if first_units.setdefault(operand, unit) != unit:
+            raise BadExpression(
+                f"the unit of {operand} differs between the nodes, so a plain number is ambiguous",
+                f"write the number with a unit, such as {unit}, or select on one node",
+            )
 
 
 def _unit_changes(variants: Iterable[Variant], names: NodeNames) -> list[str]:

@@ -15,6 +15,9 @@ from ...schema.values import from_text
 QUANTITY = re.compile(r"([-+]?(?:[0-9]{1,40}(?:\.[0-9]*+)?|\.[0-9]++)(?:[eE][-+]?[0-9]{1,3})?) *([A-Za-zµ%/]*+)")
 """A number and its unit, if any."""
 
+_BASE_UNITS = ("", "%", "B", "s")
+"""The units that an attribute without a unit accepts. Dropping another, as in `1.3MB`, would change the value."""
+
 _UNKNOWN_VALUE = re.compile(r"|U|(?i:[-+]?(?:nan|inf|infinity)%?)")
 
 
@@ -41,6 +44,8 @@ def _from_quantity(quantity: re.Match[str], field: Field) -> Any:
     """Convert the unit. A number with a unit is a measurement, so it is rounded to fit an integer type."""
     number, unit = Decimal(quantity[1]), quantity[2]
     target_unit = "s" if field.type == "duration" else field.unit
+    if not target_unit and unit not in _BASE_UNITS:
+        return quantity[0]
     factor = conversion_factor(unit, target_unit) if unit and target_unit else 1
     if factor is None:
         return quantity[0]

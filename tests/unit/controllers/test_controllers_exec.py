@@ -221,6 +221,12 @@ def test_map_takes_the_key_in_every_format(write: Write, output_format: str, sou
     assert read_raid(write(HEAD + f"    exec: {{command: [cat, out], {section}}}\n"), 'a."b') == {"Used": 5, "Code": 5}
 
 
+def test_a_scaled_value_is_refused_by_an_attribute_without_a_unit(write: Write) -> None:
+    section = "    exec: {resources: [{Name: a}], format: nagios, command: [echo, 'OK | Used=1.3MB Code=1.3MB']}\n"
+    with pytest.raises(AssertionError, match="declare the `unit`"):
+        check_controller(Exec, {"files": [str(write(HEAD + section))]})
+
+
 def test_a_large_output_is_read_up_to_the_cap(write: Write) -> None:
     write("".join(f'u{{n="{number}"}} {number}\n' for number in range(10_000)), "out")
     section = "resources: [{Name: a}], format: openmetrics, map: {Used: 'u{n=\"9999\"}'}"

@@ -30,7 +30,7 @@ from ....sections.service import read_stored
 from ..model.actors import assign_to_actors
 from ..model.declaration import SECTION, Declaration, declared_key
 from ..model.selectors import LabelsByNode, bind_selectors, decode_selector
-from ..model.units import UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
+from ..model.units import NO_UNIT, UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
 from ..store.removals import read_removals
 from .parsing import Entries, as_declarations, problem_at
 from .validation import needs_admin, warn_about_octal_numbers
@@ -248,15 +248,19 @@ class Review:
         current = {path: field for (path, _), field in self._quantities(entry).items()}
         for path, text in sorted(self._quantities(explicit).keys() - self._quantities(entry).keys()):
             number, old_unit = text.split(" ", 1)
-            subject = f"the unit of {path} has changed from {old_unit} to {unit_of(current[path])}"
-            advice = f"write '{text}' or '{number} {unit_of(current[path])}'"
+            if new_unit := unit_of(current[path]):
+                subject = f"the unit of {path} has changed from {old_unit} to {new_unit}"
+                advice = f"write '{text}' or '{number} {new_unit}'"
+            else:
+                subject = f"{path} no longer has the unit {old_unit}"
+                advice = f"check what the number means now, and write it as in '{number} {NO_UNIT}'"
             if (path, text) in known or self._file.is_rollback:
                 self._warnings.append(f"resources/{name}: {subject}, and {number} still means {text}; {advice}")
             else:
                 self.problems.append(problem_at((name, "values"), f"{subject}, so {number} is ambiguous", advice))
 
     def _quantities(self, entry: Mapping[str, Any]) -> dict[tuple[str, str], Field]:
-        """Return the field of each value that has a unit, by the value's path and text. The newest version wins."""
+        """Return the field of each quantity, by the value's path and text. The newest version wins."""
         found: dict[tuple[str, str], Field] = {}
 
         def note(path: str, value: Any, field: Field) -> None:

@@ -7,12 +7,13 @@ record never changes, so it also holds for the versions in the history.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
 
 from .....config.loading.yaml_scalars import resolve
-from .....controllers.schema.classes import ClassDescription, Field
+from .....controllers.schema.classes import NUMERIC, ClassDescription, Field
 from .....controllers.schema.values import from_text
 
 UNITS_PREFIX = "/declared-units/"
@@ -21,11 +22,17 @@ UNITS_PREFIX = "/declared-units/"
 Units = dict[str, str]
 """Units by the path of a value, such as `Timeout`, `Target.Size` or `Quotas.*`, with the names as declared."""
 
+UNITLESS_UNTIL = "{}@unitless"
+"""A further key of `Units` for a path whose unit a new version has added. Its value is the last version without it."""
+
+NO_UNIT = "plain"
+"""Follows a number to say that it is meant for a version of the class that has dropped the unit."""
+
 Visit = Callable[[str, Any, Field], Any]
 
 
 def replace_quantities(description: ClassDescription, values: Mapping[str, Any], visit: Visit) -> dict[str, Any]:
-    """Replace each value that has a unit by `visit(path, value, field)`.
+    """Replace each number or duration by `visit(path, value, field)`.
 
     This descends into lists and mappings. Sensitive values, and those that the class does not know, stay as they are.
     """
@@ -35,7 +42,7 @@ def replace_quantities(description: ClassDescription, values: Mapping[str, Any],
             return value
         # A list of quantities may be written as one text, such as "5s, 10s".
         is_list_as_text = field.many and isinstance(value, str) and value[:1].isdigit()
-        if is_list_as_text and unit_of(field):
+        if is_list_as_text and _is_quantity(field):
             value = [item.strip() for item in value.split(",")]
         if field.many and isinstance(value, list):
             item_field = msgspec.structs.replace(field, many=False)
@@ -43,7 +50,7 @@ def replace_quantities(description: ClassDescription, values: Mapping[str, Any],
         if field.parts and isinstance(value, Mapping):
             part = "{0}.{1}" if field.fields else "{0}.*"  # The values of a mapping without fixed fields share a path.
             return {name: replace(part.format(path, name), value[name], field.field(name)) for name in value}
-        if unit_of(field) and not field.many:
+        if _is_quantity(field) and not field.many:
             return visit(path, value, field)
         return value
 
@@ -58,9 +65,14 @@ def unit_of(field: Field) -> str:
     return "s" if field.type == "duration" else field.unit
 
 
+def _is_quantity(field: Field) -> bool:
+    """Return whether a field has a unit, or could have had one in another version of its class."""
+    return field.type in (*NUMERIC, "duration")
+
+
 def _has_quantity(field: Field) -> bool:
-    """Return whether a field, or any part of it, has a unit."""
-    return bool(unit_of(field)) or any(map(_has_quantity, field.parts))
+    """Return whether a field, or any part of it, is a quantity."""
+    return _is_quantity(field) or any(map(_has_quantity, field.parts))
 
 
 def is_plain_number(value: Any) -> bool:
@@ -73,29 +85,38 @@ def is_plain_number(value: Any) -> bool:
 def units_in_use(descriptions: Iterable[ClassDescription], all_values: Collection[Mapping[str, Any]]) -> Units:
     """Return the unit of each plain number, according to the oldest version of the class that has one."""
     units: Units = {}
+    unitless_versions: dict[str, int] = {}
 
-    def note(path: str, value: Any, field: Field) -> None:
-        if is_plain_number(value):
-            units.setdefault(path, unit_of(field))
+    def note(version: int, path: str, value: Any, field: Field) -> None:
+        if path in units or not is_plain_number(value):
+            return
+        if not unit_of(field):
+            unitless_versions[path] = version
+            return
+        units[path] = unit_of(field)
+        if unitless_versions.get(path, version) < version:
+            units[UNITLESS_UNTIL.format(path)] = str(unitless_versions[path])
 
     for description in sorted(descriptions, key=lambda description: description.version):
         quantities = [each for each in description.attributes if _has_quantity(each)]
         names = {name for each in quantities for name in (each.name, *each.renamed_from)}
         for values in all_values:
             if not names.isdisjoint(values):
-                replace_quantities(description, values, note)
+                replace_quantities(description, values, partial(note, description.version))
     return units
 
 
 def with_units(description: ClassDescription, values: Mapping[str, Any], units: Units) -> dict[str, Any]:
     """Return the values with the recorded unit added to each plain number that this version would misread.
 
-    If the recorded unit is `s` and the class now has `ms`, 5 becomes "5 s".
+    If the recorded unit is `s` and the class now has `ms`, 5 becomes "5 s". A version that has dropped the unit
+    then finds the value invalid, and one that predates the unit takes the number as it is.
     """
 
     def spell_out(path: str, value: Any, field: Field) -> Any:
         recorded = units.get(path, unit_of(field))
-        if recorded != unit_of(field) and is_plain_number(value):
+        predates_unit = description.version <= int(units.get(UNITLESS_UNTIL.format(path), -1))
+        if recorded != unit_of(field) and is_plain_number(value) and not predates_unit:
             return f"{value} {recorded}"
         return value
 
@@ -113,7 +134,7 @@ def parse_quantities(description: ClassDescription, values: Mapping[str, Any]) -
         number, _, unit = value.partition(" ")
         try:
             # The field's own unit may have characters that `from_text` does not accept.
-            return from_text(number if unit and unit == field.unit else value, field)
+            return from_text(number if unit == (field.unit or NO_UNIT) else value, field)
         except ValueError:
             return value
 

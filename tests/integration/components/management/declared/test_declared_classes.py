@@ -217,6 +217,18 @@ def test_a_number_keeps_its_unit_across_a_plugin_upgrade(node: HostedNode, world
     assert timeouts() == (30_000, 2000)
 
 
+def test_a_number_is_not_enforced_once_its_unit_is_dropped(node: HostedNode, world: Any) -> None:
+    apply(node, role(Timeout=30))
+    world.timeout["unit"] = ""
+    world.roles["n1"]["ann"]["Timeout"] = 30_000
+    upgrade_plugin(node)
+    assert (world.roles["n1"]["ann"]["Timeout"], states(node)) == (30_000, {"ann": "invalid"})
+    with pytest.raises(InvalidFile, match="no longer has the unit s, so 60 is ambiguous"):
+        apply(node, role(Timeout=60))
+    apply(node, role(Timeout="60 plain"))
+    assert (world.roles["n1"]["ann"]["Timeout"], states(node)) == (60, {})
+
+
 def test_a_node_records_the_unit_of_a_released_declaration(node: HostedNode, world: Any) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Review, "complete", lambda *_: None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from unittest.mock import AsyncMock, Mock
 
 from covey.components.management.declared.model.declaration import Declaration, RolloutPolicy
+from covey.components.management.declared.model.units import units_in_use, with_units
 from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
 from covey.components.management.declared.node.class_decisions.comparison import assess
 from covey.components.management.declared.node.class_decisions.due_changes import plan
@@ -16,18 +17,25 @@ from covey.controllers.schema.classes import Attribute, ClassDescription
 DECLARATIONS = {"ann": Declaration(cls="Role", values={"Name": "ann", "Timeout": 40}, rollout=RolloutPolicy())}
 
 
-def with_unit(unit: str) -> ClassDescription:
+def with_unit(unit: str, version: int = 1) -> ClassDescription:
     attributes = (
         Attribute(name="Name", type="string", kind="persistent"),
         Attribute(name="Timeout", type="uint32", kind="persistent", writable=True, unit=unit),
     )
-    return ClassDescription(name="Role", version=1, controller="roles", key=("Name",), attributes=attributes)
+    return ClassDescription(name="Role", version=version, controller="roles", key=("Name",), attributes=attributes)
 
 
 async def test_a_controller_reads_its_declarations_in_the_new_unit() -> None:
     view = ControllerView(Mock(), Mock(fetch=AsyncMock(return_value={"Timeout": "s"})))
     view.update(DECLARATIONS)
     assert [item.values["Timeout"] for item in (await view.listing(with_unit("ms"), "")).items] == [40_000]
+
+
+def test_only_a_version_from_before_the_unit_takes_a_number_without_it() -> None:
+    before, added, dropped = with_unit("", 1), with_unit("s", 2), with_unit("", 3)
+    values = {"Timeout": 40}
+    units = units_in_use([added, before], [values])
+    assert [with_units(each, values, units)["Timeout"] for each in (before, added, dropped)] == [40, 40, "40 s"]
 
 
 def test_found_values_are_set_back_in_the_new_unit() -> None:
