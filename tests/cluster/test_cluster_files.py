@@ -102,7 +102,7 @@ def test_a_template_follows_its_inputs_and_keeps_its_secret(tmp_path: Path) -> N
         wait_for("n1 hunter-two n1\n")
         assert len(cluster[1].call("resources", "declared")["corrected"]) == 1, "only the edit is drift"
 
-        assert apply(cluster, declare("broken {{ password }}\n")).code == 0
+        assert apply(cluster, declare("broken {{ password }}\n"), "--no-wait").code == 0
         cluster[1].wait("the failure", lambda status: "rejected" in str(status), ask=("resources", "declared"))
         diff = cluster[1].covey("resource", "run", "File", str(paths[0]), "Diff", "-o", "json")
         assert "+<redacted>" in json.dumps(diff.data) and paths[0].read_text() == "n1 hunter-two n1\n"

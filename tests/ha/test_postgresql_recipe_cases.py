@@ -94,7 +94,7 @@ def test_the_service_is_upgraded_to_a_new_major_version(case: Cases) -> None:
 
             # An operator who goes on by hand gets no empty database either.
             db.hosts["n1"].run(f"cd /etc/covey; sed 's|{old}|{new}|' cluster.yaml > new.yaml")
-            db.cluster.run_covey("n1", "cluster apply /etc/covey/new.yaml")
+            db.cluster.run_covey("n1", "cluster apply /etc/covey/new.yaml --no-wait")
             db.wait(lambda: "holds an empty database" in db.cluster.explain("n2"), "the refusal")
             assert "holds an empty database" in db.try_covey("doctor")[1]
             assert not any(map(db.hosts.has_address, NAMES))

@@ -24,7 +24,7 @@ from support.nodes.debian_hosts import DebianHost
 from support.nodes.web_clients import Observations, web_clients
 
 EXAMPLE = ROOT / "examples/nginx"
-APPLY = "covey cluster apply nginx/cluster.yaml --wait"
+APPLY = "covey cluster apply nginx/cluster.yaml"
 SITE = "etc/nginx/sites-enabled/shop"
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(bool(unavailable()), reason=unavailable())]
@@ -126,7 +126,7 @@ def test_the_upstreams_follow_a_stopped_node_which_then_catches_up(hosts: Hosts,
     assert [finding for finding in query(first, "doctor") if finding["severity"] == "error"] == []
 
 
-def apply_resources(host: DebianHost, resources: dict[str, Any], options: str = "--wait") -> tuple[int, str]:
+def apply_resources(host: DebianHost, resources: dict[str, Any], options: str = "") -> tuple[int, str]:
     (host.files / "root/more.yaml").write_text(json.dumps({"covey": 1, "resources": resources}))
     return host.attempt(f"covey cluster apply more.yaml {options}")
 

@@ -66,7 +66,7 @@ def hosts() -> Iterator[Hosts]:
         booted[0].run(manual("Start the nodes")[2])
         wait_for_cluster(booted[0])
         (booted[0].files / "root/cluster.yaml").write_text(CLUSTER_FILE)
-        print(booted[0].run("covey cluster apply cluster.yaml --wait"))
+        print(booted[0].run("covey cluster apply cluster.yaml"))
         yield booted
 
 

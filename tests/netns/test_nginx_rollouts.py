@@ -56,7 +56,7 @@ rm /etc/nginx/sites-enabled/default
 systemctl restart nginx
 """
 
-APPLY = "covey cluster apply cluster.yaml --wait"
+APPLY = "covey cluster apply cluster.yaml"
 
 
 class Shop:

@@ -180,7 +180,7 @@ class GroupRound(Round):
 
     def _apply(self, content: dict[str, Any]) -> None:
         self._write(content)
-        self.cluster.run_covey(self.standby, "cluster apply /etc/covey/edited.yaml")
+        self.cluster.run_covey(self.standby, "cluster apply /etc/covey/edited.yaml --no-wait")
 
 
 GROUP_WEIGHTS: dict[Fault, int] = {
