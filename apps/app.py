@@ -13,6 +13,7 @@ import covey
 
 from .asgi import running_in_server
 from .copy import Copy, Handlers
+from .job_handler import JobHandler, add_put
 from .jobs import QueuePlan
 from .process import run_until_signal
 from .schedule import make_schedule
@@ -30,8 +31,8 @@ class App:
     the lifespan can already use. If one process runs the app twice at once, they belong to the later run. Reading
     `app.bus` outside that run's event loop, as in a plain function, raises UsageError.
 
-    The decorators return the function unchanged. A plain function runs on a thread, and may block. A parameter `bus`
-    gets a `Connection` in an async function, and a `SyncConnection` in a plain one.
+    Calling a decorated function just runs it. The app runs a plain function on a thread, so it may block. A parameter
+    `bus` gets a `Connection` in an async function, and a `SyncConnection` in a plain one.
     """
 
     bus: covey.Connection
@@ -67,7 +68,10 @@ class App:
             raise AttributeError(f"`app.{name}` exists only while the app runs, and not in an isolated job")
 
     def method(self, function: Function) -> Function:
-        """Serve a function as the method of its name. It needs the operator role, or that of `covey.verb`."""
+        """Serve a function as the method of its name. It needs the operator role, or that of `covey.verb`.
+
+        Once started, it runs to its end even if its caller gives up, unless it is a generator or a long poll.
+        """
         if not (callable(function) and hasattr(function, "__name__")):
             hint = "write @app.method without arguments: the method has the name of its function"
             raise covey.UsageError(f"expected a function, not {function!r}", hint)
@@ -105,8 +109,11 @@ class App:
         timezone: str | tzinfo | None = None,
         every: float | timedelta | str | None = None,
         **options: Any,
-    ) -> Callable[[Function], Function]:
+    ) -> Callable[[Function], JobHandler[Function]]:
         """Run the jobs of a queue. The function's parameters and `options` are those of `Queue.work`.
+
+        `FUNCTION.put(bus, body)` then adds a job, as `Queue.put` does and with its options. It raises BadArguments if
+        the body does not fit the function's annotation.
 
         With `cron` or `every`, the app also adds a job without a body for each slot, once in the cluster. `cron` is in
         UTC unless `timezone` is another zone's name or `ZoneInfo`. `every` is seconds, a `timedelta` or a text: "5m".
@@ -114,11 +121,11 @@ class App:
         _require_name(queue, '@app.job("QUEUE")')
         schedule = make_schedule(cron, timezone, every)
 
-        def register(function: Function) -> Function:
+        def register(function: Function) -> JobHandler[Function]:
             plan = self._plan(queue)
             plan.add(None, function, options)
             plan.schedule = schedule
-            return function
+            return add_put(function, queue, is_scheduled=schedule is not None)
 
         return register
 

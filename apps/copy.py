@@ -2,7 +2,7 @@
 
 The parts start in this order, and stop in the reverse one, so that each can use those before it to the end:
 
-1. the connections,
+1. the connections, the ownership of the queues, and their subscriptions, because any later part may publish,
 2. the lifespan,
 3. the subscriptions to plain events, which a stream may relay for as long as the service drains,
 4. the service,
@@ -27,7 +27,7 @@ import covey
 
 from .events import EventReader
 from .handler import BodyHandler, Connections, Function, make_method, needs_blocking_connection, run_on_own_thread
-from .jobs import QueuePlan, check_can_work, working
+from .jobs import QueuePlan, working
 from .listing import list_subscriptions
 from .process import enable_loggers
 from .scheduler import Scheduler
@@ -144,20 +144,21 @@ class Copy:
         events = [(topic, BodyHandler(self.connections.bind(each), "event")) for topic, each in self.handlers.events]
         routes = {name: plan.make_routes(self.connections) for name, plan in self.handlers.queues.items()}
 
-        await self._enter_lifespan()
         workers_bus = own_bus = bus
         if routes:
             workers_bus, own_bus = await self._connect_for_queues(state, bus.binding.option)
-        # A method may publish as soon as it is served, so the subscriptions come first.
+        for name in sorted(routes):  # In this order, one of two apps that start at once gets all its queues.
+            await self._when_node_allows(partial(own_bus.queue(name).reserve, self.name))
         for plan in self.handlers.queues.values():
             for topic in plan.topics:  # A worker renews the subscriptions of its own connection.
                 await self._when_node_allows(partial(workers_bus.queue(plan.name).subscribe, topic))
+        await self._enter_lifespan()
         for topic, handler in events:
             self.readers.append(await self._when_node_allows(partial(self._subscribe, topic, handler, threads)))
         reading: list[asyncio.Task[object]] = []
         self._stack.push_async_callback(self._stop_reading, reading)
         if methods:
-            offloaded = covey.Offloaded(methods, run_on_own_thread, one_thread=False)
+            offloaded = covey.Offloaded(methods, run_on_own_thread, one_thread=False, cancels_async=False)
             await self._enter(self._stack, partial(bus.serve, self.name, offloaded, shared="cluster"))
 
         schedulers = [Scheduler(own_bus, plan) for plan in self.handlers.queues.values() if None in plan.functions]
@@ -169,10 +170,10 @@ class Copy:
             self._add_consumer().push_async_callback(reader.catch_up, reading[-1], STOP_SECONDS)
         for name, plan in self.handlers.queues.items():
             on_stuck = partial(self._fail_as_stuck, f"slots for the queue '{name}'")
+            options = plan.options | {"owner": self.name}
             await self._enter(
-                self._add_consumer(), partial(working, workers_bus.queue(name), routes[name], plan.options, on_stuck)
+                self._add_consumer(), partial(working, workers_bus.queue(name), routes[name], options, on_stuck)
             )
-            await self._when_node_allows(partial(check_can_work, own_bus, name))
         for scheduler in schedulers:
             self._stack.push_async_callback(_cancel, self._spawn(scheduler.run()))
         if routes:
@@ -211,7 +212,7 @@ class Copy:
         """Return a connection for the workers, and one for the app's own checks and polls.
 
         The workers have middleware that calls must not pay for. The polls are not the program's messages, so they pass
-        none. Nor do they wait for the queue's component, which in a new cluster only the first worker starts.
+        none. Nor do they wait for the node.
         """
         connect = partial(covey.connect, state, cluster=cluster)
         connecting = connect(middleware=[*self._middleware, UnhandledJobs()], wait_for_ready=True)

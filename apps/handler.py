@@ -21,12 +21,16 @@ class Connections(NamedTuple):
 
     def bind(self, function: Function) -> Function:
         """Return the function with its parameter `bus` bound, if it has one."""
-        takes_bus = "bus" in covey.HandlerSignature(function).parameters
-        return partial(function, bus=self.choose(function)) if takes_bus else function
+        return bind_bus(function, self.choose(function))
 
     def choose(self, function: Function) -> covey.Connection | covey.SyncConnection | None:
         """Return the connection for a function's parameter `bus`."""
         return self.blocking if needs_blocking_connection(function) else self.asyncio
+
+
+def bind_bus(function: Function, bus: object) -> Function:
+    """Return the function with its parameter `bus` bound to a value, if it has one."""
+    return partial(function, bus=bus) if "bus" in covey.HandlerSignature(function).parameters else function
 
 
 def needs_blocking_connection(function: Function) -> bool:
@@ -44,7 +48,7 @@ def needs_blocking_connection(function: Function) -> bool:
 
 
 def make_method(function: Function, connections: Connections, threads: covey.HandlerThreads) -> Function:
-    """Return what `serve` gets for a function. An async one is not wrapped, so the app adds no cost to its calls."""
+    """Return what `serve` gets for a function. A plain one becomes an async one, which runs it on a thread."""
     signature = covey.HandlerSignature(function)
     if signature.is_async or signature.is_generator:  # `serve` passes a plain generator to `run_on_own_thread`.
         return connections.bind(function)
@@ -109,6 +113,14 @@ class BodyHandler:
         """The function's name, for messages."""
         function = self._function.func if isinstance(self._function, partial) else self._function
         return getattr(function, "__qualname__", repr(function))
+
+    def check_body(self, body: Any) -> None:
+        """Raise BadArguments unless the function takes this body."""
+        if body is None and (self._is_empty or self._validate is None):
+            return
+        if self._validate is None:
+            raise covey.BadArguments(f"{self.name} takes no body")
+        self._validate(body)
 
     def call(self, body: Any, context: object) -> Any:
         """Validate the body, and call the function on this thread. Raises BadArguments if the body is invalid."""

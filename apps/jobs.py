@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 from functools import partial
@@ -12,7 +11,6 @@ from typing import Any, NamedTuple
 import covey
 
 from .handler import BodyHandler, Connections, Function
-from .listing import QUEUE_SERVICE
 from .schedule import SLOT_ID_PREFIX, Schedule, slot_id_prefix
 from .unhandled import make_unhandled_error
 
@@ -86,7 +84,7 @@ class QueuePlan:
             if _covers(other, pattern) or _covers(pattern, other):
                 subject = f"'{other}'" if other else "its jobs"
                 raise covey.UsageError(f"the queue '{self.name}' already has a handler for {subject}", "use another")
-        known = inspect.signature(covey.Queue.work).parameters.keys() - {"self", "handler", "on_stuck"}
+        known = inspect.signature(covey.Queue.work).parameters.keys() - {"self", "handler", "on_stuck", "owner"}
         options = options | {name: covey.to_seconds(options[name]) for name in DURATION_OPTIONS if name in options}
         for name, value in options.items():
             if name not in known:
@@ -122,14 +120,6 @@ async def working(
     with closing(covey.HandlerThreads("job", (options.get("concurrency") or 1) if has_plain else 0)) as threads:
         async with queue.work(partial(_handle_job_on_loop, routes, threads), **options):
             yield
-
-
-async def check_can_work(bus: covey.Connection, queue: str) -> None:
-    """Raise the error that a worker of the queue would get now, by acting as one that leaves at once.
-
-    That `work` has started proves nothing: during an outage, it goes on trying in the background.
-    """
-    await bus.call(QUEUE_SERVICE, "exchange", queue=queue, worker=os.urandom(12).hex(), sequence=1, leaving=True)
 
 
 def handle_job(routes: Routes, body: Any, job: covey.RunningJob) -> Any:

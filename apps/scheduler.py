@@ -8,8 +8,9 @@ When slots have passed, a copy adds the job of the latest one, which usually exi
 outage. A copy that starts learns of an outage from the job that has been waiting since its beginning. So a copy
 that stops makes a last check, in case its worker has just taken that job.
 
-A copy also removes its app's jobs for other future slots. While a deployment has copies with two schedules, they remove
-each other's jobs. But each adds its job again when the slot has come, so a schedule lasts as long as its last copy.
+A copy also removes the jobs for other future slots, including those of the app's former name. While a deployment has
+copies with two schedules, they remove each other's jobs. But each adds its job again when the slot has come, so a
+schedule lasts as long as its last copy.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ import covey
 
 from .jobs import QueuePlan, attempts_within
 from .listing import QUEUE_SERVICE, ListedJob, list_jobs
-from .schedule import Schedule, slot_id_prefix
+from .schedule import SLOT_ID_PREFIX, Schedule, slot_id_prefix
 
 log = logging.getLogger(__name__)
 
@@ -119,9 +120,9 @@ class Scheduler:
         return f"{self._id_prefix}{slot:.3f}"
 
     def _unstarted_slots(self, jobs: list[ListedJob]) -> list[ListedJob]:
-        """Return this app's scheduled jobs that no worker has taken yet, the earliest first."""
-        own = (job for job in jobs if job.id.startswith(self._id_prefix))
-        return sorted((job for job in own if job.attempt == 0 and job.error is None), key=_slot_of)
+        """Return the scheduled jobs that no worker has taken yet, the earliest first."""
+        slots = (job for job in jobs if job.id.startswith(SLOT_ID_PREFIX))
+        return sorted((job for job in slots if job.attempt == 0 and job.error is None), key=_slot_of)
 
     async def _list_waiting_runs(self) -> list[ListedJob]:
         return self._unstarted_slots((await list_jobs(self._bus, self._plan.name, "ready")).jobs)

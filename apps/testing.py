@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import covey
 
@@ -145,5 +146,7 @@ def clear_node(bus: covey.SyncConnection) -> None:
             bus.queue(queue["name"]).unsubscribe(topic)
         while bus.call(QUEUE_SERVICE, "remove", queue=queue["name"])["remaining"]:
             pass
+    with suppress(covey.NoService):
+        bus.call(QUEUE_SERVICE, "forget")
     bus.registry.delete_prefix("/app/")
     bus.call("bus", "drop_retained")

@@ -862,10 +862,11 @@ class Client:
             self._subscriptions.confirm(spec, error)
         elif self.on_rejected:
             self.on_rejected(error)
+        elif error.details.get("grants_unknown") or isinstance(error, ConnectionLost):
+            log.warning("the node is not online, so it dropped the plain %s; queues are not affected", envelope.topic)
         else:
             log.warning("%s was refused: %s", envelope.topic, error)
-            # A program that has its grant must not fail later because its node was rejoining.
-            if isinstance(error, Denied) and not error.details.get("grants_unknown"):
+            if isinstance(error, Denied):
                 self._denial = self._denial or error
 
     def _handle_control(self, envelope: Envelope, body: bytes | memoryview) -> None:

@@ -183,7 +183,9 @@ def publish(topic: str, value: str | None, as_json: bool, durable: bool, event_i
             await session.bus.publish(topic, body)
         with polling(session.bus):
             await ping(session, "bus")  # A rejection would arrive before this response.
-        if rejections:
+        if rejections and durable:
+            session.warnings.append(f"the event is stored, but its plain copy was dropped: {rejections[0]}")
+        elif rejections:
             raise rejections[0]
         return {"topic": topic}
 

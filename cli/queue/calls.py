@@ -205,7 +205,7 @@ async def remove_subscriptions(session: Session, queue: str, topic: str | None) 
 
 
 async def publish_durably(session: Session, topic: str, body: Any, given_id: str | None) -> None:
-    """Publish a durable event, retrying during an outage. Warn if no queue has subscribed to it."""
+    """Publish a durable event, retrying during an outage. Warn if its topic's subscriptions have ended."""
     event_id = secrets.token_hex(12) if given_id is None else given_id
     session.timeout_hint = f"the event may be stored; it is safe to repeat this with --id {shlex.quote(event_id)}"
     try:
@@ -217,7 +217,7 @@ async def publish_durably(session: Session, topic: str, body: Any, given_id: str
     with suppress(CoveyError):  # The event is stored, so the command has succeeded.
         patterns = [pattern for queue in await list_queues(session) for pattern in queue.topics or ()]
         if not any(topic_matches(pattern, topic) for pattern in patterns):
-            session.warnings.append("no queue has subscribed to this topic, so the event was not stored")
+            session.warnings.append("no queue is subscribed to this topic any more, so the event was not stored")
 
 
 async def retry_jobs(session: Session, queue: str, job_id: str | None, failing: bool) -> Changed:

@@ -11,7 +11,7 @@ import msgspec
 
 from ...bus import models, unset_fields
 from ...bus.annotations import evaluate_annotation, explaining_unresolved
-from ...bus.codec import DECODE_ERRORS, encode_item
+from ...bus.codec import DECODE_ERRORS, encode_with_secrets
 from ...bus.pydantic_types import has_models, read_default
 from ...bus.rpc.services.service import annotated_function, unbound_parameters
 from ...errors import BadArguments
@@ -37,7 +37,7 @@ class HandlerSignature:
     def body_validator(self, name: str) -> Callable[[Any], Any]:
         """Return a function that turns plain data into a parameter's type as `work` does, or raises BadArguments."""
         decoder = BodyDecoder(self.annotation(name))
-        return lambda body: decoder.decode(encode_item(body), f"`{name}`")
+        return lambda body: decoder.decode(encode_with_secrets(body), f"`{name}`")
 
 
 class BodyDecoder:

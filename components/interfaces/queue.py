@@ -72,10 +72,14 @@ class NewJob(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class JobDefaults(msgspec.Struct, frozen=True):
-    """A worker's options for the jobs whose producer has omitted them. None leaves a job's option as it is."""
+    """A worker's options for the jobs whose producer has omitted them. None leaves a job's option as it is.
+
+    `owner` names the worker's program. It travels here because a node of 0.9.0 ignores it, unlike a new argument.
+    """
 
     attempts: Attempts | None = None
     timeout: TimeoutSeconds | None = None
+    owner: Maybe[Annotated[str, Meta(max_length=MAX_NAME_LENGTH)]] = msgspec.UNSET
 
 
 NewJobs = Annotated[list[NewJob], Meta(max_length=MAX_JOBS_PER_CALL)]
@@ -101,9 +105,13 @@ NewEvents = Annotated[list[NewEvent], Meta(max_length=MAX_JOBS_PER_CALL)]
 
 
 class Published(Added, frozen=True):
-    """The event is the job `id` in each of the `queues`. `created` is false if none of them lacked it."""
+    """The event is the job `id` in each of the `queues`. `created` is false if none of them lacked it.
+
+    `no_subscriber` is set if no queue has ever subscribed to the topic. A publisher of 0.9.0 would not expect an error.
+    """
 
     queues: list[str]
+    no_subscriber: Maybe[bool] = msgspec.UNSET
 
 
 class Claim(Result, frozen=True):
@@ -278,6 +286,9 @@ class QueueMethods(Protocol):
     async def unsubscribe(self, *, queue: str, topic: str | None = ...) -> list[str]:
         """End one subscription of the queue, or else all, and return those that it had. Its jobs stay."""
 
+    async def forget(self) -> None:
+        """Forget the ended subscriptions and the owners of queues."""
+
     async def publish(
         self, *, topic: str, id: str, body: msgspec.Raw = ..., job_headers: dict[str, str] = ...
     ) -> Published:
@@ -312,6 +323,9 @@ class QueueMethods(Protocol):
         does not count it until its next call.
 
         A claim that was lost with the worker's lease is valid again, unless another worker has the job or has ended it.
+
+        With `defaults.owner`, this raises Refused if the queue has another owner. The details are that `owner`, and an
+        `expiry` that changes while it is alive. An owner keeps the queue until its last worker leaves or falls silent.
         """
 
     async def wait_ready(self, *, queue: str, wait: float, worker: str | None = ...) -> bool:

@@ -60,13 +60,16 @@ def test_a_chain_of_plain_and_async_handlers_is_waited_for(apps: Apps, repetitio
     @app.event("chat.*")
     def chat(line: str, event: covey.Event, bus: covey.SyncConnection) -> None:
         time.sleep(0.02)
-        bus.queue("mail").put(f"{event.topic}: {line}")
+        mail.put(bus, f"{event.topic}: {line}")
 
     @app.job("mail")
     async def mail(text: str, job: covey.RunningJob) -> None:
         seen.append((text, job.attempts > 100))
 
     apps.start(app)
+    with pytest.raises(covey.NoSubscriber):  # The subscription of the earlier repetition is forgotten.
+        apps.bus.publish("later", 1, durable=True)
+    apps.bus.queue("later").subscribe("later")
     assert apps.bus.call("shop", "order", item="tea") == os.getuid()
     apps.wait_until_idle()
     assert seen == [("order.placed", Order("tea")), ("chat.line: paid 3", True)]
@@ -271,6 +274,7 @@ async def test_a_plain_method_stores_events_and_jobs_after_its_caller_has_given_
         started.set()
         with suppress(covey.Timeout), bus.subscribe("nothing") as nothing:
             nothing.get()  # This ends when the caller gives up.
+        assert covey.cancelled(wait=TIMEOUT_SECONDS)
         bus.publish("order.placed", "event", durable=True, id="a")
         bus.queue("mail").put("job", id="a")
         with suppress(covey.TooLarge):
@@ -313,6 +317,7 @@ def test_a_cancelled_plain_job_can_neither_put_nor_publish(apps: Apps) -> None:
 
 
 def test_a_blocking_connection_passes_give_up_after_on(apps: Apps) -> None:
+    apps.bus.queue("q").subscribe("t")
     for store in (apps.bus.queue("q").put, partial(apps.bus.publish, "t", 1, durable=True)):
         store(give_up_after="1m")
         with pytest.raises(covey.UsageError, match="positive duration"):
@@ -723,16 +728,15 @@ async def test_a_missed_slot_is_logged_also_if_its_job_was_lost(
     assert f"skipped those from {skipped} on" in caplog.text
 
 
-def test_apps_that_share_a_queue_run_only_their_own_slots(apps: Apps) -> None:
-    runs: list[str] = []
-    daily = covey.App("daily")
-    daily.job("ticks", cron="@yearly")(lambda: runs.append("daily"))
-    apps.start(daily)
+def test_a_renamed_app_replaces_the_slot_of_its_former_name(apps: Apps) -> None:
+    former = covey.App("former")
+    former.job("ticks", cron="@yearly")(lambda: None)
+    apps.start(former)
     [planned] = block_until(lambda: jobs(apps.bus, "ticks"))
-    apps.start(scheduled(runs, every=0.2))
-    block_until(lambda: len(runs) >= 8)
-    assert "daily" not in runs
-    assert planned in jobs(apps.bus, "ticks", "delayed")
+    apps.stop()
+    apps.start(scheduled([], cron="@yearly"))
+    [job] = jobs(apps.bus, "ticks")
+    assert job["id"] != planned["id"]
 
 
 async def test_a_changed_schedule_leaves_nothing_behind(apps: Apps) -> None:

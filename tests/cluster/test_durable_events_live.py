@@ -44,7 +44,10 @@ def test_a_blocking_publish_is_durable_within_a_burst(cluster: Callable[..., Clu
 def test_the_commands_subscribe_publish_and_unsubscribe(cluster: Callable[..., Cluster]) -> None:
     node = cluster(1)[1]
     publish = ("publish", "order.placed", "book", "--durable", "--id", "7")
-    assert "no queue has subscribed" in node.covey(*publish).err
+    with covey.connect_sync(node.state) as bus, bus.subscribe("order.placed") as events:
+        refused = node.covey(*publish)
+        assert (refused.code, "no queue has ever subscribed" in refused.err) == (4, True)
+        assert events.get(TIMEOUT_SECONDS).body == "book"
     node.covey("queue", "subscribe", "audit", "order.*", "-o", "json")
     for _ in range(2):
         assert node.covey(*publish, "--header", "tenant=a").err == ""

@@ -128,8 +128,8 @@ def fail(tag: str) -> None:
 
 def test_the_outbox_publishes_an_order_once_although_its_relay_crashes(node: Node, tmp_path: Path) -> None:
     code = read_recipe("orders.py")
-    publish = "        bus.publish(topic, json.loads(body), durable=True, id=id)\n"
-    crashing = "import os\n" + code.replace(publish, f"{publish}        os._exit(3)\n")
+    publish = "            bus.publish(topic, json.loads(body), durable=True, id=id)\n"
+    crashing = "import os\n" + code.replace(publish, f"{publish}            os._exit(3)\n")
     with covey.connect_sync(node.state) as bus:
         bus.queue("audit").subscribe("order.*")
         with running(crashing, COVEY_RUN, node, tmp_path, "is ready") as process:
@@ -140,8 +140,10 @@ def test_the_outbox_publishes_an_order_once_although_its_relay_crashes(node: Nod
             running(code, COVEY_RUN, node, tmp_path, "is ready"),
             closing(sqlite3.connect(tmp_path / "orders.db")) as db,
         ):
+            with db:  # A row without a subscriber stays, and holds up no later one.
+                db.execute("insert into outbox values ('1', 'typo', '1')")
             bus.call("orders", "order", item="jam", node="any")
-            block_until(lambda: db.execute("select count(*) from outbox").fetchall() == [(0,)])
+            block_until(lambda: db.execute("select topic from outbox").fetchall() == [("typo",)])
         ids = [job["id"] for job in bus.call("covey-queue", "jobs", queue="audit")["jobs"]]
         bodies = [bus.call("covey-queue", "job", queue="audit", id=id)["body"] for id in ids]
         assert bodies == [{"item": "tea"}, {"item": "jam"}]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 from typing import Any
+from unittest.mock import Mock, call
 from zoneinfo import ZoneInfo
 
 import covey
@@ -62,6 +63,29 @@ def test_conflicting_handlers_are_refused() -> None:
     for decorate in conflicts:
         with pytest.raises(covey.UsageError):
             decorate(handler)
+
+
+def test_put_checks_the_body_and_its_queue() -> None:
+    class Mailer:
+        def send(self, text: str) -> None: ...
+
+    app = covey.App("a")
+    bus = Mock()
+    send = app.job("mail")(Mailer().send)
+    tick = app.job("ticks", every=1)(lambda job: None)
+    ambiguous = app.job("a")(app.job("b")(lambda body: None))
+    send.put(bus, "text", delay=1)
+    tick.put(bus)
+    for put, arguments, error, message in [
+        (send.put, (bus, 1), covey.BadArguments, "Expected `str`"),
+        (send.put, (bus,), covey.BadArguments, "Expected `str`"),
+        (send.put, ("text",), covey.UsageError, "expected a connection"),
+        (tick.put, (bus, 1), covey.BadArguments, "takes no body"),
+        (ambiguous.put, (bus, 1), covey.UsageError, "several queues"),
+    ]:
+        with pytest.raises(error, match=message):
+            put(*arguments)
+    assert bus.queue.mock_calls == [call("mail"), call().put("text", delay=1), call("ticks"), call().put(None)]
 
 
 def test_a_method_takes_no_name() -> None:

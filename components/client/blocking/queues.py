@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from datetime import datetime
 
 from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS
 from ....bus.rpc.services.execution import thread_execution
@@ -43,6 +44,7 @@ class SyncQueue(SyncPart):
 
     count = make_blocking(Queue.count)
     purge = make_blocking(Queue.purge)
+    reserve = make_blocking(Queue.reserve)
     subscribe = make_blocking(Queue.subscribe)
     unsubscribe = make_blocking(Queue.unsubscribe)
 
@@ -55,7 +57,7 @@ class SyncQueue(SyncPart):
         body: object = None,
         *,
         id: str | None = None,
-        delay: DurationLike = 0.0,
+        delay: DurationLike | datetime = 0.0,
         attempts: int = OMITTED_ATTEMPTS,
         timeout: DurationLike | None = None,
         give_up_after: DurationLike | None = None,
@@ -83,6 +85,7 @@ class SyncQueue(SyncPart):
         isolate: bool = False,
         attempts: int | None = None,
         timeout: DurationLike | None = None,
+        owner: str | None = None,
         on_stuck: Callable[[], object] | None = None,
         on_overdue: Callable[[], object] | None = None,
     ) -> AbstractContextManager[None]:
@@ -97,6 +100,7 @@ class SyncQueue(SyncPart):
                 isolate=isolate,
                 attempts=attempts,
                 timeout=timeout,
+                owner=owner,
                 on_stuck=on_stuck,
                 on_overdue=on_overdue,
             ),

@@ -8,6 +8,7 @@ import os
 import warnings
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any, TypeVar, cast
 
@@ -37,6 +38,7 @@ from ...interfaces.queue import (
 from ..queue_start import are_queues_unused, start_queues
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage
 from .handler import JobHandler
+from .ownership import reserve_queue
 from .producer import PUT_SECONDS, Producer
 from .subscriptions import Subscriptions
 from .worker import Worker
@@ -150,20 +152,20 @@ class Queue:
         body: object = None,
         *,
         id: str | None = None,
-        delay: DurationLike = 0.0,
+        delay: DurationLike | datetime = 0.0,
         attempts: int = OMITTED_ATTEMPTS,
         timeout: DurationLike | None = None,
         give_up_after: DurationLike | None = None,
     ) -> Job:
         """Add a job, and return once it is durable. If the queue still has a job with this `id`, return that instead.
 
-        The job waits for `delay` seconds, and is started up to `attempts` times, for `timeout` seconds each. If
-        you omit `attempts` or `timeout`, a worker's option of that name replaces the default.
+        The job waits for `delay`, a duration or an aware `datetime`. It is started up to `attempts` times, for
+        `timeout` seconds each. If you omit one of these two, a worker's option of that name replaces the default.
 
         Raises QueueFull, TooLarge or Denied, or the error of an outage that lasts for `give_up_after`, by default 20 s.
         The job may then exist: to try again safely, pass the error's `details["id"]` as `id`.
         """
-        delay = to_seconds(delay)
+        delay = _seconds_until(delay) if isinstance(delay, datetime) else to_seconds(delay)
         options = _given_options(None if attempts is OMITTED_ATTEMPTS else attempts, timeout)
         if isinstance(delay, (int, float)) and delay < 0:  # The time that it was computed from has passed.
             delay = 0.0
@@ -226,6 +228,20 @@ class Queue:
         """End the subscription to exactly this topic or pattern, if there is one. The queue keeps its jobs."""
         await Subscriptions(self._bus, self.name).remove(topic)
 
+    async def reserve(self, owner: str) -> None:
+        """Make `owner` the queue's owner for 15 s, as `work` does for as long as it runs.
+
+        Raises Refused within a few seconds if another owner runs, and waits up to 15 s for one that was killed.
+        Also raises Denied, or the error of an outage of 10 s.
+        """
+        await reserve_queue(self._bus, self.name, self._read_defaults({"owner": owner}))
+
+    def _read_defaults(self, options: dict[str, Any]) -> JobDefaults:
+        try:
+            return msgspec.convert(options, JobDefaults)
+        except msgspec.ValidationError as error:
+            raise UsageError(f"invalid option for the queue '{self.name}': {error}") from None
+
     def work(
         self,
         handler: Callable[..., object],
@@ -235,6 +251,7 @@ class Queue:
         isolate: bool = False,
         attempts: int | None = None,
         timeout: DurationLike | None = None,
+        owner: str | None = None,
         on_stuck: Callable[[], object] | None = None,
         on_overdue: Callable[[], object] | None = None,
     ) -> AbstractAsyncContextManager[None]:
@@ -248,16 +265,17 @@ class Queue:
         once cancelled handlers that do not end have held all slots for 10 s. `on_overdue` is called there each second
         while the worker's lease is about to end or may have ended, so that other workers may get its jobs.
 
+        `owner` names the program, as an app does. While it works on the queue, workers of other owners are refused.
+
         With `isolate`, each attempt runs in a new process, which a timeout or a cancellation kills. The handler must
         then be a plain function that another process can import; otherwise this raises UsageError.
         """
         check_concurrency(concurrency)
         drain_seconds = read_drain(drain)
         options = _given_options(attempts, timeout)
-        try:
-            defaults = msgspec.convert(options, JobDefaults) if options else None
-        except msgspec.ValidationError as error:
-            raise UsageError(f"invalid option for the queue '{self.name}': {error}") from None
+        if owner is not None:
+            options["owner"] = owner
+        defaults = self._read_defaults(options) if options else None
 
         def work() -> AbstractAsyncContextManager[None]:
             job_handler = JobHandler(self._bus, self.name, handler, concurrency or 1, isolate)
@@ -275,6 +293,12 @@ async def _query(bus: Client, call: Callable[[], Awaitable[T]]) -> T | None:
             return None
         await start_queues(bus)  # Its error explains a plugin that cannot run.
         raise
+
+
+def _seconds_until(moment: datetime) -> float:
+    if moment.utcoffset() is None:
+        raise UsageError(f"the `delay` {moment} has no time zone", "pass an aware datetime, as from datetime.now(UTC)")
+    return (moment - datetime.now(UTC)).total_seconds()
 
 
 def _given_options(attempts: int | None, timeout: DurationLike | None) -> dict[str, Any]:

@@ -14,8 +14,8 @@ from ....bus.rpc.header_context import HeaderBlock, explicit_headers
 from ....bus.rpc.middleware import Message
 from ....bus.rpc.services.service import current_cause
 from ....config.fields.quantity_text import DurationLike
-from ....errors import CoveyError
-from ...interfaces.queue import DURABLE_HEADER, Added, NewEvent, call_queue
+from ....errors import CoveyError, NoSubscriber, not_run
+from ...interfaces.queue import DURABLE_HEADER, SERVICE, Added, NewEvent, call_queue
 from .calls import CALL_TIMEOUT_SECONDS
 from .producer import Producer
 
@@ -51,17 +51,30 @@ class EventProducer(Producer):
         if headers:
             plain_headers = headers | _MARK_ONLY
             check_headers(plain_headers)
-        await self.put(NewEvent(topic, id, body, headers), seconds)
         try:
-            with HeaderBlock(plain_headers):
+            await self.put(NewEvent(topic, id, body, headers), seconds)
+        except NoSubscriber as error:
+            await self._send_plain(topic, body, plain_headers)
+            raise not_run(error) from None
+        await self._send_plain(topic, body, plain_headers)
+
+    async def _send_plain(self, topic: str, body: msgspec.Raw, headers: dict[str, str]) -> None:
+        try:
+            with HeaderBlock(headers):
                 await self._bus.publish(topic, body)
-        except CoveyError as error:  # The event is stored, and a plain event may always be lost.
-            log.warning("the event %r is in its queues, but other subscribers have missed it: %s", topic, error)
+        except CoveyError as error:  # A plain event may always be lost.
+            log.warning("the durable event %r has reached only the subscribed queues: %s", topic, error)
 
     async def _add_one(self, arguments: dict[str, Any]) -> Added:
-        return await call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).publish(**arguments)
+        published = await call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).publish(**arguments)
+        if published.no_subscriber:
+            message = f"no queue has ever subscribed to {arguments['topic']!r}, so the event was not stored"
+            error = NoSubscriber(message, "check the topic, and start its subscriber first; see `covey queue ls`")
+            error.failed_call = f"{SERVICE}.{self._METHOD}"
+            raise error
+        return published
 
     async def _add_all(self, encoded: list[msgspec.Raw]) -> list[bool]:
         events = cast(list[NewEvent], encoded)
         results = await call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).publish_all(events=events)
-        return [result is not None for result in results]
+        return [result is not None and not result.no_subscriber for result in results]

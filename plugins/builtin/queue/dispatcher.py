@@ -70,13 +70,15 @@ class Dispatcher:
 
     @classmethod
     async def take_over(cls, storage: Storage, now: Callable[[], datetime]) -> Dispatcher:
-        """Shut out all earlier dispatchers, and load the jobs and subscriptions. `now` gives the queues' time."""
+        """Shut out all earlier dispatchers, and load all that is stored. `now` gives the queues' time."""
         await storage.take_over()
         machine = QueueMachine(is_held=storage.is_held, last_number=storage.number_bound)
-        async for key, record in storage.read_jobs():
-            machine.table.load_stored(key, record)
+        for notes in machine.table.notes:
+            notes.texts = await storage.read_notes(notes.kind)
         async for queue, pattern in storage.read_subscriptions():
             machine.table.load_subscription(queue, pattern)
+        async for key, record in storage.read_jobs():
+            machine.table.load_stored(key, record)
         return cls(storage, machine, now)
 
     async def put(self, jobs: list[Submission]) -> list[Admission]:
@@ -185,11 +187,13 @@ class Dispatcher:
     async def _commit(self, now: float) -> None:
         changes = self._machine.table.take_changes() | self._offers.list_lapsed(now)
         subscription_changes = self._machine.table.subscriptions.take_changes()
+        note_changes = {notes.kind: notes.take_changes() for notes in self._machine.table.notes}
         self._empty_lanes()
         self._committing = self._uncommitted
         self._uncommitted = []
         offers = self._wake_polls(changes)
         self._offers.note_commit(changes, offers, now)
+        await self._storage.commit_notes(note_changes)
         if subscription_changes:
             self.on_patterns(self._machine.table.subscriptions.patterns)
             await self._storage.commit_subscriptions(subscription_changes)

@@ -155,6 +155,7 @@ class QueueMachine:
         # The queue exists from now on, so the limit on queues cannot refuse an event.
         self.table.queues.setdefault(queue, Queue())
         subscriptions.add(queue, pattern)
+        self.table.known_patterns.add(pattern)
         return True
 
     def unsubscribe(self, queue: str, pattern: str | None) -> list[str]:
@@ -164,9 +165,19 @@ class QueueMachine:
             self.table.subscriptions.remove(queue, each)
         return patterns
 
+    def forget(self) -> None:
+        """Forget the subscriptions that have ended, and all owners."""
+        for notes in self.table.notes:
+            for name in list(notes.texts):
+                notes.discard(name)
+        for pattern in self.table.subscriptions.patterns:
+            self.table.known_patterns.add(pattern)
+
     def publish(self, event: Publication) -> Delivery:
         """Add an event as a job to all subscribed queues that lack it, or to none if one of them is full."""
         queues = self.table.subscriptions.find_queues(event.topic)
+        if not queues and not self.table.known_patterns.covers(event.topic):
+            return Delivery(Published(event.job_id, created=False, queues=[], no_subscriber=True))
         now = self.table.now
         record = Record("ready", 0, event.data, DEFAULT_ATTEMPTS, now, now, omitted=OPTIONS, topic=event.topic)
         lacking = [queue for queue in queues if (queue, event.job_id) not in self.table.jobs]
@@ -202,8 +213,16 @@ class QueueMachine:
         reported jobs that have been taken from the worker. A worker that is `leaving` (about to stop) gets no new jobs.
         `interfaces/queue.py` describes the protocol.
         """
+        owner = defaults.owner if defaults else None
+        is_stopping = leaving and sequence > 1  # A worker that leaves in its first exchange only reserves the queue.
+        if owner and not is_stopping:
+            self.table.owners.check(queue, owner)
         lease = self._renew_lease(queue, worker, sequence)
         lease.has_left = leaving
+        if owner and is_stopping:
+            self._free_after_last_worker(queue, owner)
+        elif owner:
+            self.table.owners.renew(queue, owner, self.table.uptime)
 
         def is_valid(claim: Claim) -> bool:
             """Whether the job's record still shows the assignment that this worker reports.
@@ -244,6 +263,13 @@ class QueueMachine:
         lease.sequence = sequence
         lease.expiry = self.table.uptime + LEASE_SECONDS
         return lease
+
+    def _free_after_last_worker(self, queue: str, owner: str) -> None:
+        """Take a queue from its owner if none of the owner's workers is left."""
+        workers = self.table.queues[queue].workers.values()
+        is_working = any(each.defaults and each.defaults.owner == owner and not each.has_left for each in workers)
+        if not is_working and self.table.owners.texts.get(queue) == owner:
+            self.table.owners.discard(queue)
 
     def _restore_lost_claim(self, key: JobKey, worker: str, claim: Claim) -> None:
         """Give a job back to the late worker that reports `claim`, unless another worker has it or has ended it."""
@@ -372,6 +398,7 @@ class QueueMachine:
         """Add to the uptime, and end the leases, attempts, delays and results whose time has come."""
         self.table.uptime += seconds
         self._move_due_jobs()
+        self.table.owners.expire(self.table.uptime)
         for name, queue in list(self.table.queues.items()):
             for worker in list(queue.workers):
                 self._enforce_deadlines(name, worker)

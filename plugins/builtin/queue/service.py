@@ -129,6 +129,11 @@ class QueueService:
             request, "unsubscribe", arguments, list[str], lambda machine: machine.unsubscribe(queue, topic)
         )
 
+    @covey.verb(covey.Role.ADMIN)
+    async def forget(self, request: covey.Request) -> None:
+        """Forget the ended subscriptions and the owners of queues. The fixture `apps` calls this after each test."""
+        await self._execute(request, "forget", {}, type(None), QueueMachine.forget)
+
     @covey.verb(covey.Role.LOOK, together=NewEvent)
     async def publish(self, requests: Any) -> list[Published | covey.CoveyError]:
         """Add an event as a job to each subscribed queue that lacks it, or to none if one is full."""

@@ -1,4 +1,4 @@
-"""The queues' keys in the registry: one for each job or subscription, and the *fence*, which admits only one writer.
+"""The queues' keys in the registry: one for each job, subscription or note, and the *fence*, which admits one writer.
 
 Each transaction rewrites the fence, and commits only if the fence is unchanged since the same writer's last write.
 A new dispatcher writes the fence before it reads the jobs. From then on, no transaction of an earlier dispatcher can
@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import suppress
+from hashlib import blake2b
 from itertools import groupby
 from urllib.parse import quote, unquote
 
@@ -119,6 +120,18 @@ class Storage:
             else:
                 log.warning("ignoring %s, which is not the key of a subscription", entry.key)
 
+    async def read_notes(self, kind: str) -> dict[str, str]:
+        """Return the texts of the notes of one kind, by name."""
+        texts = {}
+        async for entry in self._read_entries(f"{PREFIX}{kind}/"):
+            try:
+                name, text = msgspec.convert(entry.value, tuple[str, str])
+            except msgspec.ValidationError:
+                log.warning("cannot decode %s", entry.key)
+            else:
+                texts[name] = text
+        return texts
+
     async def _read_entries(self, prefix: str) -> AsyncIterator[covey.RegistryEntry]:
         """Yield the entries under a prefix, reading a page at a time."""
         after = ""
@@ -143,6 +156,19 @@ class Storage:
         for subscription, exists in changes.items():
             key = format_subscription_key(*subscription)
             operations.append({"op": "put", "key": key, "value": {}} if exists else {"op": "delete", "key": key})
+        await self._transact_all(operations)
+
+    async def commit_notes(self, changes: Mapping[str, Mapping[str, str | None]]) -> None:
+        """Store texts by kind and name. None deletes one. A name may not fit into a key, so that has its digest."""
+        operations: list[Operation] = []
+        for kind, texts in changes.items():
+            for name, text in texts.items():
+                key = f"{PREFIX}{kind}/{blake2b(name.encode(), digest_size=16).hexdigest()}"
+                put: Operation = {"op": "put", "key": key, "value": [name, text]}
+                operations.append({"op": "delete", "key": key} if text is None else put)
+        await self._transact_all(operations)
+
+    async def _transact_all(self, operations: list[Operation]) -> None:
         for start in range(0, len(operations), self._max_jobs):
             await self._transact(operations[start : start + self._max_jobs])
 

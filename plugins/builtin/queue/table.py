@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from covey.components.interfaces.queue import LEASE_SECONDS, STATES, TIMEOUT_GRACE_SECONDS, JobDefaults, State
 from msgspec.structs import replace
 
+from .notes import KnownPatterns, Owners
 from .ranking import Ranking
 from .records import UNDECODABLE, JobKey, Record
 from .subscriptions import Subscriptions
@@ -75,6 +76,9 @@ class JobTable:
         self.jobs: dict[JobKey, Record] = {}
         self.queues: defaultdict[str, Queue] = defaultdict(Queue)
         self.subscriptions = Subscriptions()
+        self.known_patterns = KnownPatterns()
+        self.owners = Owners()
+        self.notes = (self.known_patterns, self.owners)
         self.bytes = 0
         self.changed_bytes = 0
         """The size of all records that were ever added or removed, as a measure of the work that they have caused."""
@@ -106,6 +110,8 @@ class JobTable:
     def load_stored(self, key: JobKey, record: Record) -> None:
         """Load an earlier dispatcher's record. An offer's job is not to blame if its worker never makes an exchange."""
         self.load(key, record)
+        if record.topic:  # A dispatcher of 0.9.0 leaves no other trace of a subscription that has ended.
+            self.known_patterns.add(record.topic)
         if record.state == "running" and record.since == record.created:  # Only an offer has run since its put.
             self.queues[key[0]].workers[record.worker].is_shared = True
 
@@ -129,6 +135,7 @@ class JobTable:
         """Add a subscription, and its queue, without counting it as a change."""
         self.queues.setdefault(queue, Queue())
         self.subscriptions.load(queue, pattern)
+        self.known_patterns.add(pattern)  # A dispatcher of 0.9.0 has not noted it.
 
     def schedule(self, key: JobKey, record: Record, delay: float) -> None:
         """Make a job ready, now or after `delay` seconds."""

@@ -35,7 +35,7 @@ class Apps(Area):
         self._accepted: dict[int, float] = {}
         """When each acknowledged order was placed."""
         self._late_orders: dict[int, Future[covey.CoveyError | None]] = {}
-        """The outcome of each publish that a plain method has begun or is about to begin."""
+        """The outcome of each publish that a late method has begun or is about to begin."""
         self._handled: dict[str, set[int]] = defaultdict(set)
         self._slot_runs: dict[int, float] = {}
         """When each slot last ran. A slot's number is its time divided by the interval."""
@@ -51,6 +51,7 @@ class Apps(Area):
         async def order(number: int, bus: covey.Connection) -> None:
             await bus.publish(TOPIC, number, durable=True, id=str(number))
 
+        app.method(self.order_late_async)
         if self.world.site.kind == "daemons":  # A blocking client's thread does not follow the virtual clock.
             app.method(self.order_late)
         for queue in EVENT_QUEUES:
@@ -66,6 +67,20 @@ class Apps(Area):
             bus.publish(TOPIC, number, durable=True, id=str(number))
         except covey.CoveyError as error:
             outcome.set_result(error)
+        else:
+            outcome.set_result(None)
+
+    async def order_late_async(self, number: int, bus: covey.Connection) -> None:
+        outcome = self._late_orders[number] = Future()
+        outcome.set_running_or_notify_cancel()
+        try:
+            await asyncio.sleep(2 * PATIENCE_SECONDS)
+            await bus.publish(TOPIC, number, durable=True, id=str(number))
+        except covey.CoveyError as error:
+            outcome.set_result(error)
+        except asyncio.CancelledError:
+            outcome.set_result(covey.Cancelled("the method was cancelled"))
+            raise
         else:
             outcome.set_result(None)
 
@@ -142,9 +157,16 @@ class Apps(Area):
         """Call a plain method that publishes only after its caller has given up. Start a copy if there is none."""
         if not self._copies:
             await self.start_app(node)
-        self.world.spawn(self._place_late_order(node, how))
+        self.world.spawn(self._place_late_order(node, how, "order_late"))
 
-    async def _place_late_order(self, node: str, how: str) -> None:
+    @step("locks", weight=2, node=NODES, how=("timeout", "cancellation"))
+    async def order_async_and_give_up(self, node: str, how: str) -> None:
+        """Like `order_and_give_up`, with an async method."""
+        if not self._copies:
+            await self.start_app(node)
+        self.world.spawn(self._place_late_order(node, how, "order_late_async"))
+
+    async def _place_late_order(self, node: str, how: str, method: str) -> None:
         bus = self.world.buses[node]
         with suppress(covey.CoveyError):
             await bus.wait_for_service(APP, node="any")
@@ -153,14 +175,14 @@ class Apps(Area):
         with suppress(covey.CoveyError, TimeoutError):
             async with asyncio.timeout(PATIENCE_SECONDS if how == "cancellation" else None):
                 timeout = PATIENCE_SECONDS if how == "timeout" else None
-                await bus.call(APP, "order_late", node="any", number=number, timeout=timeout)
+                await bus.call(APP, method, node="any", number=number, timeout=timeout)
         if number not in self._late_orders:
             return
         error = await asyncio.wrap_future(self._late_orders[number])
         if error is None:
             self._accepted[number] = placed_at
         elif self._is_undisturbed_since(placed_at):
-            self.world.report("late-event-lost", f"after its caller's {how}, a plain method could not publish: {error}")
+            self.world.report("late-event-lost", f"after its caller's {how}, {method} could not publish: {error}")
 
     # --- settling ---
 

@@ -254,4 +254,4 @@ async def test_an_event_that_a_rejoining_node_drops_is_only_logged(
     pair.broker.local.set_grants(None)
     await pair.app.publish("shop.sold", 1)
     await pair.app.flush()
-    assert "event shop.sold was refused" in caplog.text
+    assert "it dropped the plain event shop.sold" in caplog.text

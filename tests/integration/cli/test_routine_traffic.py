@@ -172,6 +172,7 @@ def test_an_apps_start_has_no_line_for_each_queue(node):
 
 @on_node
 async def test_the_queues_check_of_a_topic_is_no_part_of_the_publishers_trace(node):
-    await node.bus.publish("order.placed", 1, durable=True)
+    with pytest.raises(covey.NoSubscriber):
+        await node.bus.publish("order.placed", 1, durable=True)
     checks = [record for record in await read_recorder(node.bus) if record.topic == "bus.reserved"]
     assert checks and all(record.is_routine for record in checks)

@@ -70,6 +70,7 @@ TYPE_ERRORS = [
     'GpuResource.found(key={"Name": "a"}, Mod="fast")',
     'reading: GpuReading = {"Waits": {"a": 1.0}}',
     'GpuResource.of(covey.Resource("Gpu", {}, "")).attributes["Waits"]',
+    'covey.App("a").job("q")(chr).put(covey.connect_sync(), "text")',
 ]
 
 

@@ -5,6 +5,8 @@ subscriber=$!
 retry "covey --state covey-lab/n2 publish app.mode day; ! kill -0 $subscriber"
 wait $subscriber
 covey publish app.mode night
+covey queue subscribe orders order.placed
+covey queue unsubscribe orders
 covey publish order.placed book --durable
 
 covey tap snap incident.pcapng --last 5m --node all

@@ -31,7 +31,8 @@ async def read_findings(bus, code):
 @on_node
 async def test_each_subscribed_queue_gets_an_event_once(node):
     bus = node.bus
-    await bus.publish("order.placed", "before", durable=True)
+    with pytest.raises(covey.NoSubscriber):
+        await bus.publish("order.placed", "before", durable=True)
     for queue, topic in [("mail", "order.placed"), ("audit", "order.*"), ("audit", "*"), ("other", "order")]:
         await asyncio.gather(*(bus.queue(queue).subscribe(topic) for _ in range(2)))
     await bus.publish("order.placed", 1, durable=True)
@@ -43,6 +44,31 @@ async def test_each_subscribed_queue_gets_an_event_once(node):
     await asyncio.sleep(5)
     topics = {queue.name: queue.topics or [] for queue in (await call_queue(bus).stats()).queues}
     assert topics == {"audit": ["*", "order.*"], "mail": [], "other": ["order"]}
+
+
+@on_node
+async def test_a_topic_that_never_had_a_queue_is_an_error_after_the_plain_event(node):
+    bus = node.bus
+    await bus.queue("q").subscribe("order.placed")
+    async with bus.subscribe("order.*") as events:
+        publishes = (bus.publish(topic, 1, durable=True) for topic in ("order.placed", "order.plaecd"))
+        stored, error = await asyncio.gather(*publishes, return_exceptions=True)
+        assert [(await anext(events)).topic for _ in range(2)] == ["order.placed", "order.plaecd"]
+    assert (stored, type(error), error.may_have_run) == (None, covey.NoSubscriber, False)
+    assert (await call_queue(bus).publish(topic="order.plaecd", id="as in 0.9.0")).queues == []
+
+
+@on_node
+async def test_an_ended_subscription_breaks_no_publisher_under_a_later_dispatcher(node):
+    bus = node.bus
+    await bus.queue("q").subscribe("order.*")
+    await bus.queue("q").unsubscribe("order.*")
+    await bus.call("dcm", "plugin_restart", name="covey-queue")
+    await bus.publish("order.placed", 1, durable=True)
+    assert await read_events(bus, "q") == []
+    await call_queue(bus).forget()
+    with pytest.raises(covey.NoSubscriber):
+        await bus.publish("order.placed", 1, durable=True)
 
 
 @on_node

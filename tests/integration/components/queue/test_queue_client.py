@@ -8,7 +8,7 @@ import threading
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta, timezone
 from functools import partial, reduce
 from pathlib import Path
 
@@ -130,6 +130,16 @@ async def test_give_up_after_bounds_the_wait_in_an_outage(node, queue, monkeypat
             expected = (covey.NoQuorum, False) if outage == "refusing" else (covey.Timeout, True)
             assert [(type(error), error.may_have_run) for error in errors] == [expected] * 2
             assert [error.details["id"] for error in errors] == ["a", "b"]
+
+
+@on_node
+async def test_a_delay_can_be_an_aware_datetime(node, queue):
+    moment = datetime.now(timezone(timedelta(hours=9))) + timedelta(hours=1)
+    job = await call_queue(node.bus).job(queue=queue.name, id=(await queue.put(delay=moment)).id)
+    assert job.due - job.created == pytest.approx(3600, abs=60)
+    assert await (await queue.put(delay=datetime(2000, 1, 1, tzinfo=UTC))).state() == "ready"
+    with pytest.raises(covey.UsageError, match="has no time zone"):
+        await queue.put(delay=moment.replace(tzinfo=None))
 
 
 @on_node

@@ -41,6 +41,12 @@ class Site:
         for item in ():
             yield item
 
+    async def read_notes(self, kind):
+        return {}
+
+    async def commit_notes(self, changes):
+        pass
+
     async def commit(self, changes):
         await asyncio.sleep(COMMIT_SECONDS)
         self.stored |= changes

@@ -6,7 +6,7 @@ from covey.bus import messages
 from covey.components.interfaces import registry_keys
 from covey.components.interfaces.queue import NewEvent, NewJob
 from covey.plugins.builtin.queue import machine as rules
-from covey.plugins.builtin.queue import storage
+from covey.plugins.builtin.queue import notes, storage
 from covey.plugins.builtin.queue.findings import check_queues
 from covey.plugins.builtin.queue.machine import QueueMachine
 from covey.plugins.builtin.queue.records import Publication, Submission
@@ -38,6 +38,28 @@ def test_one_full_queue_keeps_an_event_from_all_until_it_is_unsubscribed():
     assert machine.table.take_changes() == {}
     assert machine.unsubscribe("full", None) == ["t"]
     assert publish(machine, 1).published.queues == ["mail"]
+
+
+def test_what_0_9_has_stored_makes_its_topics_known():
+    """It keeps no record of an ended subscription, except in the jobs that remain."""
+    old = subscribed("q")
+    publish(old, 1)
+    machine = QueueMachine()
+    machine.table.load_subscription("q", "live.*")
+    for key, record in old.table.take_changes().items():
+        machine.table.load_stored(key, record)
+    assert not publish(machine, 2).published.no_subscriber
+    assert machine.table.known_patterns.take_changes().keys() == {"live.*", "t"}
+
+
+def test_the_known_patterns_are_bounded_without_breaking_a_publisher(monkeypatch):
+    monkeypatch.setattr(notes, "MAX_KNOWN_PATTERNS", 2)
+    machine = QueueMachine()
+    for pattern in ("a", "b", "t", "u"):
+        machine.subscribe("q", pattern)
+    machine.unsubscribe("q", None)
+    assert not publish(machine, 1).published.no_subscriber
+    assert len(machine.table.known_patterns.texts) == 3
 
 
 def test_all_copies_of_an_event_count_against_the_limit():

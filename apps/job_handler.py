@@ -1,0 +1,115 @@
+"""The `put` that `@app.job` adds to a function, and the types that let a type checker see the body."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime, timedelta
+from functools import cached_property, partial, update_wrapper
+from typing import Any, Concatenate, Protocol, TypedDict, TypeVar, Unpack, cast, overload
+
+import covey
+
+from .handler import BodyHandler, bind_bus
+from .listing import QUEUE_SERVICE
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+Function_co = TypeVar("Function_co", covariant=True)
+Body = TypeVar("Body")
+Added_co = TypeVar("Added_co", covariant=True)
+"""A `SyncJob`, or a coroutine that returns a `Job`."""
+
+_TakesBusFirst = (
+    Callable[Concatenate["covey.Connection", Body, ...], object]
+    | Callable[Concatenate["covey.SyncConnection", Body, ...], object]
+)
+
+
+class _PutOptions(TypedDict, total=False):
+    id: str | None
+    delay: float | timedelta | str | datetime
+    attempts: int
+    timeout: float | timedelta | str | None
+    give_up_after: float | timedelta | str | None
+
+
+class _Queue(Protocol[Added_co]):
+    def put(self, body: object) -> Added_co: ...
+
+
+class _Bus(Protocol[Added_co]):
+    def queue(self, name: str) -> _Queue[Added_co]: ...
+
+
+class JobHandler(Protocol[Function_co]):
+    """A function that `@app.job` has decorated. Its body is its first parameter other than `bus`, if it has one."""
+
+    __name__: str
+
+    @property
+    def __call__(self) -> Function_co:
+        """Run the function."""
+
+    @overload
+    def put(self, bus: _Bus[Added_co], /, **options: Unpack[_PutOptions]) -> Added_co: ...
+
+    @overload
+    def put(
+        self: JobHandler[Callable[Concatenate[Body, ...], object]],
+        bus: _Bus[Added_co],
+        body: Body,
+        **options: Unpack[_PutOptions],
+    ) -> Added_co: ...
+
+    @overload
+    def put(
+        self: JobHandler[_TakesBusFirst[Body]],
+        bus: _Bus[Added_co],
+        body: Body,
+        **options: Unpack[_PutOptions],
+    ) -> Added_co: ...
+
+
+class _Put:
+    """Adds a job for a function. That may handle several `queues`, and then it is unclear which one is meant."""
+
+    def __init__(self, function: Callable[..., Any], is_scheduled: bool) -> None:
+        self.function = function
+        self.queues: set[str] = set()
+        self._is_scheduled = is_scheduled
+
+    @cached_property
+    def _handler(self) -> BodyHandler:
+        """This is made late, because an annotation may name a class that is defined after the function."""
+        return BodyHandler(bind_bus(self.function, None), "job", is_empty=self._is_scheduled)
+
+    def __call__(self, bus: _Bus[Added_co], body: object = None, **options: Any) -> Added_co:
+        """Check the body against the handler's annotation, and pass it with the options to `Queue.put`."""
+        if not hasattr(bus, "queue"):
+            raise covey.UsageError(f"expected a connection, not {type(bus).__name__}", "write HANDLER.put(bus, body)")
+        queue, *others = self.queues
+        if others:
+            raise covey.UsageError(f"{self._handler.name} handles several queues", "use bus.queue(NAME).put")
+        try:
+            with suppress(TypeError):  # `Queue.put` explains a body that cannot be encoded.
+                self._handler.check_body(body)
+        except covey.BadArguments as error:
+            error.failed_call = f"{QUEUE_SERVICE}.put"  # A method's caller must not take it for its own mistake.
+            error.may_have_run = False
+            raise
+        return bus.queue(queue).put(body, **options)
+
+
+def add_put(function: Function, queue: str, is_scheduled: bool) -> JobHandler[Function]:
+    """Return the function with the attribute `put`. It stays the same object, which an isolated job imports by name."""
+    handler: Any = function
+    put = getattr(function, "put", None)
+    if not (isinstance(put, _Put) and put.function is function):  # `functools.wraps` copies another function's.
+        takes_attribute = hasattr(function, "__dict__") and not inspect.ismethod(function)
+        has_own_put = put is not None and not isinstance(put, _Put)
+        if has_own_put or not takes_attribute:
+            handler = update_wrapper(partial(function), function)
+        put = handler.put = _Put(function, is_scheduled)
+    put.queues.add(queue)
+    return cast(JobHandler[Function], handler)

@@ -1,0 +1,38 @@
+"""Makes a program the owner of a queue before it subscribes or works."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+from ....bus.rpc.client import Client
+from ....errors import Refused
+from ...interfaces.queue import JobDefaults, call_queue
+from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
+from .worker import START_SECONDS
+
+POLL_SECONDS = 0.5
+
+
+async def reserve_queue(bus: Client, queue: str, defaults: JobDefaults) -> None:
+    """Claim a queue for `defaults.owner`, as a worker that leaves at once. Raises Refused if another owner is alive.
+
+    An owner that was killed keeps its queue for the time of a lease. Only a renewal tells a live one from that.
+    """
+    methods = call_queue(bus, timeout=CALL_TIMEOUT_SECONDS)
+
+    async def exchange() -> None:
+        call = methods.exchange(queue=queue, worker=os.urandom(12).hex(), sequence=1, leaving=True, defaults=defaults)
+        await start_component_if_missing(bus, call)
+
+    first_expiry = None
+    while True:
+        try:
+            return await repeat_in_outage(bus, exchange, START_SECONDS)
+        except Refused as error:
+            if "owner" not in error.details:
+                raise
+            first_expiry = first_expiry or error.details["expiry"]
+            if error.details["expiry"] != first_expiry:
+                raise
+        await asyncio.sleep(POLL_SECONDS)
