@@ -15,6 +15,7 @@ from .asgi import running_in_server
 from .copy import Copy, Handlers
 from .job_handler import JobHandler, add_put
 from .jobs import QueuePlan
+from .parameters import check_parameters
 from .process import run_until_signal
 from .schedule import make_schedule
 
@@ -93,6 +94,7 @@ class App:
             raise covey.UsageError(f"the option `{min(options)}` of an event's handler needs `queue`")
 
         def register(function: Function) -> Function:
+            check_parameters(function, "event" if queue is None else "job")
             if queue is None:
                 self._handlers.events.append((topic, function))
             else:
@@ -122,6 +124,7 @@ class App:
         schedule = make_schedule(cron, timezone, every)
 
         def register(function: Function) -> JobHandler[Function]:
+            check_parameters(function, "job", is_empty=schedule is not None)
             plan = self._plan(queue)
             plan.add(None, function, options)
             plan.schedule = schedule

@@ -65,6 +65,34 @@ def test_conflicting_handlers_are_refused() -> None:
             decorate(handler)
 
 
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda **keywords: None,
+        lambda bus, **keywords: None,
+        lambda *, body: None,
+        lambda bus, *arguments: None,
+        lambda bus, body, /: None,
+        lambda body, job, event, /: None,
+    ],
+)
+def test_a_handler_that_cannot_take_its_arguments_is_refused_at_once(function: Any) -> None:
+    app = covey.App("a")
+    for decorate in (app.event("t"), app.event("t", queue="q"), app.job("r")):
+        with pytest.raises(covey.UsageError, match=r"the parameter `\w+` of .* cannot"):
+            decorate(function)
+
+
+def test_unusual_handlers_that_work_are_accepted() -> None:
+    def only_context(*, job: covey.RunningJob, **keywords: Any) -> None: ...
+
+    def unresolved(job: DefinedLater) -> None: ...  # noqa: F821
+
+    for function in (only_context, unresolved, lambda *arguments, bus: None, lambda job, /, bus, **keywords: None):
+        covey.App("a").job("q")(function)
+    covey.App("a").job("q", every=1)(lambda **keywords: None)
+
+
 def test_put_checks_the_body_and_its_queue() -> None:
     class Mailer:
         def send(self, text: str) -> None: ...

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import subprocess
 from collections.abc import Iterator
@@ -39,6 +40,13 @@ with covey.connect_sync(state) as bus, covey.headers({"tenant": name}):
     assert (job.is_new, job.state(), job.cancel()) == (True, "ready", True)
 """
 """Adds a job that nobody runs yet, and gets a result from the worker of each of the queues."""
+
+TYPO_PUBLISHER = """
+import covey
+
+with covey.connect_sync() as bus:
+    bus.publish("order.plaecd", 1, durable=True)
+"""
 
 
 @contextmanager
@@ -86,6 +94,44 @@ def test_a_rolling_upgrade_keeps_every_job_with_its_headers_and_its_place() -> N
         with covey.connect_sync(first.state) as bus, bus.queue("backlog").work(receive):
             bus.queue("backlog").job(backlog[-1]).result(PATIENCE)
         assert received == [(name, {"tenant": name}) for name in backlog]
+
+
+def make_app(name: str, handled: asyncio.Queue[int]) -> covey.App:
+    app = covey.App(name)
+
+    @app.event("order.placed", queue="orders")
+    async def handle(number: int) -> None:
+        handled.put_nowait(number)
+
+    return app
+
+
+async def check_app_under_each_dispatcher(old: Node, new: Node) -> None:
+    handled: asyncio.Queue[int] = asyncio.Queue()
+    await asyncio.to_thread(make_primary, old)
+    async with make_app("billing", handled).running(new.state) as bus:
+        await bus.queue("ended").subscribe("order.paid")
+        for number, primary in enumerate((old, new, old, new)):
+            await asyncio.to_thread(make_primary, primary)
+            await bus.publish("order.placed", number, durable=True)
+            assert await asyncio.wait_for(handled.get(), PATIENCE) == number
+            await bus.publish("order.paid", number, durable=True)
+            for node in (old, new):
+                command = [PYTHONS[PREVIOUS], "-Pc", TYPO_PUBLISHER]
+                await asyncio.to_thread(subprocess.run, command, env=node.environment, check=True)
+            if primary is new:
+                await bus.queue("ended").unsubscribe("order.paid")
+                with pytest.raises(covey.NoSubscriber):
+                    await bus.publish("order.plaecd", number, durable=True)
+                with pytest.raises(covey.Refused, match="belongs to 'billing'"):
+                    async with make_app("shipping", handled).running(new.state):
+                        pass
+
+
+def test_an_app_works_under_both_dispatchers_and_only_the_new_one_reports_mistakes() -> None:
+    with nodes_of(PREVIOUS, CURRENT, CURRENT, isolation="inline") as cluster:
+        old, new, _ = form_with_three_servers(cluster)
+        asyncio.run(check_app_under_each_dispatcher(old, new))
 
 
 @pytest.mark.parametrize("first_version", [PREVIOUS, CURRENT])

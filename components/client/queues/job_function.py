@@ -40,6 +40,9 @@ class JobFunction:
             self._takes_job = any(parameter.name == "job" for parameter in parameters[1:])  # The first gets the body.
             # This raises TypeError if the function cannot be called with only these arguments.
             inspect.Signature(parameters).bind(None, **({"job": None} if self._takes_job else {}))
+            if isinstance(function, partial):  # The body must not fall on a parameter that is bound by name.
+                unbound = inspect.Signature(list(HandlerSignature(function.func).parameters.values()))
+                unbound.bind_partial(*function.args, None, **function.keywords)
         except (TypeError, ValueError) as error:
             hint = "write it as `def handler(body)` or `def handler(body, job)`"
             raise UsageError(f"{function!r} cannot handle a job: {error}", hint) from None

@@ -31,7 +31,7 @@ from ....bus.rpc.services.running_workers import running_worker
 from ....bus.rpc.services.service import current_cause
 from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
 from ....bus.rpc.timing.wakeups import Signal
-from ....errors import CoveyError, Denied, Timeout
+from ....errors import CoveyError, Denied, Refused, Timeout
 from ...interfaces.queue import (
     LEASE_SECONDS,
     MAX_WAIT_SECONDS,
@@ -272,12 +272,13 @@ class Worker:
             self._loop.call_soon(on_overdue)  # Its exception must not end the checks.
 
     def _on_lease_overdue(self, error: CoveyError) -> None:
-        """Warn once that the lease could not be renewed in time. If access is denied, also cancel the running jobs."""
+        """Warn once that the lease could not be renewed in time. If it was refused, also cancel the running jobs."""
         if not self._is_lease_overdue:
             self._is_lease_overdue = True
             log.warning("cannot renew the lease for the queue '%s', retrying: %s", self._queue, error)
-        # Only a successful exchange lists the lost jobs. A worker that is denied gets no list, so it assumes all lost.
-        if isinstance(error, Denied):
+        # Only a successful exchange lists the lost jobs. A worker that is denied, or whose queue has a new owner, gets
+        # no list, so it assumes all lost.
+        if isinstance(error, Denied | Refused):
             for claim in self._claims.list_running():
                 self._drop_lost_job(claim)
 

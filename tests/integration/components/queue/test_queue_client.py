@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone
@@ -133,6 +133,27 @@ async def test_give_up_after_bounds_the_wait_in_an_outage(node, queue, monkeypat
 
 
 @on_node
+async def test_a_worker_whose_queue_has_a_new_owner_cancels_its_jobs(node, queue):
+    started = asyncio.Event()
+    cancelled = asyncio.Event()
+
+    async def hang(body):
+        started.set()
+        try:
+            await asyncio.Future()
+        finally:
+            cancelled.set()
+
+    await queue.put()
+    async with queue.work(hang, owner="old"), covey.connect(node.state) as other, AsyncExitStack() as stack:
+        await started.wait()
+        with failing(node.bus, "exchange"):
+            await other.queue(queue.name).reserve("new")
+            await stack.enter_async_context(other.queue(queue.name).work(lambda body: None, owner="new"))
+        await asyncio.wait_for(cancelled.wait(), 10)
+
+
+@on_node
 async def test_a_delay_can_be_an_aware_datetime(node, queue):
     moment = datetime.now(timezone(timedelta(hours=9))) + timedelta(hours=1)
     job = await call_queue(node.bus).job(queue=queue.name, id=(await queue.put(delay=moment)).id)
@@ -186,7 +207,8 @@ async def test_wrong_use_is_refused_at_once(node, queue):
     for options in ({"body": object()}, {"id": ""}, {"delay": float("nan")}, {"attempts": 0}):
         with pytest.raises(covey.UsageError):
             await queue.put(**options)
-    for handler in (None, lambda: 1, lambda body, other: 1, lambda body: (yield)):
+    misfits = (lambda: 1, lambda body, other: 1, lambda **keywords: 1, partial(lambda bus, body: 1, bus=None))
+    for handler in (None, *misfits, lambda body: (yield)):
         with pytest.raises(covey.UsageError, match="cannot handle a job"):
             await queue.work(handler).__aenter__()
 
