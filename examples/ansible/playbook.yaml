@@ -105,7 +105,7 @@
 
     - name: Apply the cluster settings
       ansible.builtin.command:
-        cmd: "{{ covey }} -o json cluster apply - --if-safe"
+        cmd: "{{ covey }} -o json cluster apply -"
         stdin: "{{ lookup('ansible.builtin.file', covey_settings | default('cluster.yaml')) }}"
       run_once: true
       register: applied
@@ -114,6 +114,6 @@
   handlers:
     # This keeps the node's services running, and fails if the registry would lose its quorum.
     - name: Restart covey
-      ansible.builtin.command: "{{ covey }} node restart --if-safe"
+      ansible.builtin.command: "{{ covey }} node restart"
       throttle: 1
       when: started is not changed

@@ -34,7 +34,7 @@ run 'export COVEY_STATE=covey-lab/n1   # the node that commands connect to'
 
 say "2. Ask for a service on exactly one web node, and for a file on every node"
 run 'cat cluster.yaml'
-run 'covey cluster apply cluster.yaml --wait'
+run 'covey cluster apply cluster.yaml'
 run 'grep . n?.motd'
 await runs_on n2
 await covey cluster wait-for ready
@@ -48,7 +48,7 @@ run 'find . -name web.running'
 
 say "4. Change the text while n3 is down. It catches up when it returns"
 run 'sed -i s/Hello/Welcome/ cluster.yaml'
-run 'covey cluster apply cluster.yaml --wait'
+run 'covey cluster apply cluster.yaml'
 run 'covey lab start 3'
 await covey cluster wait-for ready
 await greets Welcome n3
@@ -62,7 +62,7 @@ run 'covey cluster drift'
 
 say "6. Apply a text that fails the check. The first node undoes it, and the rollout halts"
 run 'sed -i s/Welcome/Oops/ cluster.yaml'
-if run 'covey cluster apply cluster.yaml --wait'; then
+if run 'covey cluster apply cluster.yaml'; then
     echo "the rollout should have halted" >&2
     exit 1
 fi
@@ -70,7 +70,7 @@ run 'grep . n?.motd'
 
 say "7. Roll back to the first version"
 run 'covey cluster history'
-run 'covey cluster rollback 1 --yes --wait'
+run 'covey cluster rollback 1 --yes'
 run 'grep . n?.motd'
 
 say "The demo now removes its lab. To do this yourself, follow:"
