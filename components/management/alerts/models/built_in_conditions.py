@@ -60,6 +60,12 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "for": 300.0,
         "summary": "No other node could take a failover service over.",
     },
+    "service-paused": {
+        "class": "FailoverService",
+        "event": 'State == "paused"',
+        "for": 1800.0,  # This leaves time for a reboot or a short repair.
+        "summary": "A failover service is paused, so nothing monitors or moves it.",
+    },
     "node-fenced": {
         "class": "ClusterNode",
         "event": 'Fenced != ""',

@@ -142,6 +142,16 @@ def test_a_service_without_a_spare_is_unprotected_unless_that_is_planned(pumps, 
     until(first, lambda: not fired(first, "service-unprotected"))
 
 
+def test_a_lasting_pause_raises_an_alert(pumps, cluster) -> None:
+    (node,) = cluster(controllers={"pumps": {}})
+    apply(node, f"{SERVICE}conditions: {{service-paused: {{for: 5s}}}}\n")
+    wait_for_state(node, "running")
+    node.call("failover", "pause", name="water")
+    assert until(node, lambda: fired(node, "service-paused"))[0]["Reason"] == "an operator paused it"
+    node.call("failover", "resume", name="water", timeout=60)
+    until(node, lambda: not fired(node, "service-paused"))
+
+
 def test_a_command_that_gets_a_node_fenced_says_so_and_the_alerts_follow(pumps, cluster, tmp_path: Path) -> None:
     (first, second), devices = with_commands(cluster(2, controllers={"pumps": {}})), Devices(tmp_path)
     (tmp_path / "broken.bmc").touch()
