@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
+from pathlib import PurePath
 from xml.etree import ElementTree
 
 import covey
@@ -29,6 +30,12 @@ MAX_MESSAGE_LENGTH = 400
 STATUS_OFF = 2
 """The exit code with which the action `status` reports that a host is off."""
 
+AGENTS_WITHOUT_POWER = ("fence_aws_vpc", "fence_aws_vpc_net", "fence_crosslink", "fence_evacuate")
+"""Agents that list the actions of a power switch, but report a host as off that is only isolated or unreachable."""
+
+ISOLATING_PARAMETERS = ("network_fencing", "network-fencing")
+"""With one of these, `fence_azure_arm` only isolates the host, even if the value is `false`."""
+
 _PYTHON_WARNING = re.compile(r"^\S+:\d+: \w*Warning: .*\n(  .*\n)?", re.MULTILINE)
 
 
@@ -36,14 +43,19 @@ _PYTHON_WARNING = re.compile(r"^\S+:\d+: \w*Warning: .*\n(  .*\n)?", re.MULTILIN
 class Metadata:
     """What an agent says about itself. Each entry of `required` has the alternative names of one parameter."""
 
+    name: str
     parameters: frozenset[str]
     required: tuple[tuple[str, ...], ...]
     actions: frozenset[str]
     needs_unfencing: bool
 
-    @property
-    def cuts_power(self) -> bool:
-        """An agent for a storage or network switch cannot reboot, and one that only tests something has no status."""
+    def cuts_power(self, device: Device) -> bool:
+        """Return whether a host has stopped running once this agent reports it as off."""
+        if self.name in AGENTS_WITHOUT_POWER or PurePath(device.agent).name in AGENTS_WITHOUT_POWER:
+            return False
+        if device.parameters.keys() & ISOLATING_PARAMETERS:
+            return False
+        # An agent for a storage or network switch cannot reboot, and one that only tests something has no status.
         return {"reboot", "status"} <= self.actions
 
     @property
@@ -69,7 +81,7 @@ def parse_metadata(text: str) -> Metadata:
             required.append((name, *filter(None, [parameter.get("obsoletes")])))
     actions = frozenset(each.get("name", "") for each in root.iterfind("actions/action"))
     needs_unfencing = root.find("actions/action[@name='on'][@automatic='1']") is not None
-    return Metadata(frozenset(parameters), tuple(required), actions, needs_unfencing)
+    return Metadata(root.get("name", ""), frozenset(parameters), tuple(required), actions, needs_unfencing)
 
 
 async def read_metadata(agent: str) -> Metadata:

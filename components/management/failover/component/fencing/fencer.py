@@ -325,7 +325,7 @@ class Fencer:
             is_off, metadata = await self.run_device(name, target.devices[name], target.node, action)
             if not is_off:
                 raise covey.Failed(f"{name} does not report it as off")
-            cuts_power |= metadata.cuts_power
+            cuts_power |= metadata.cuts_power(target.devices[name])
         if action == "status" and not cuts_power:
             raise covey.Failed(f"{level.devices[0]} does not control its power")
         return cuts_power

@@ -12,8 +12,10 @@ from unittest.mock import AsyncMock
 import pytest
 from covey.components.management.cluster_file.trial_reads import READS_TIMEOUT_SECONDS
 from covey.components.management.failover.component.fencing import fencer
+from covey.components.management.failover.component.fencing.fence import parse_metadata
 from covey.components.management.failover.component.running import device_checks
 from covey.components.management.failover.component.shared_state import mirror
+from covey.components.management.failover.model.messages import Device
 from covey.components.resources.effects import EffectRunner
 from covey.components.resources.messages import Describe
 from covey.controllers.runtime.standalone_resources import StandaloneResource
@@ -144,6 +146,37 @@ def test_a_fencing_that_is_called_off_counts_only_if_the_host_is_off(cluster, tm
         first.run(fencing)
     assert ("turned off by bmc" in str(first.call("registry", "ls", prefix="/failover"))) == is_off
     assert devices.calls == ["bmc off n2"]
+
+
+@pytest.mark.parametrize(
+    ("agent", "name", "parameters", "cuts_power"),
+    [
+        ("fence_azure_arm", "fence_azure_arm", {}, True),
+        ("fence_azure_arm", "fence_azure_arm", {"network_fencing": "true"}, False),
+        ("fence_azure_arm", "fence_azure_arm", {"network-fencing": "false"}, False),
+        ("/opt/wrapper", "fence_aws_vpc_net", {"onfence_poweroff": "true"}, False),
+        ("/usr/sbin/fence_crosslink", "", {}, False),
+        ("fence_aws", "fence_aws", {}, True),
+    ],
+)
+def test_an_agent_that_only_isolates_a_host_cuts_no_power(agent, name, parameters, cuts_power) -> None:
+    actions = "".join(f'<action name="{action}"/>' for action in ("off", "reboot", "status"))
+    metadata = parse_metadata(f'<resource-agent name="{name}"><actions>{actions}</actions></resource-agent>')
+    assert metadata.cuts_power(Device(("n1",), agent, parameters)) == cuts_power
+
+
+@pytest.mark.parametrize(("agent", "keeps_lock"), [("fence_aws", False), ("fence_aws_vpc_net", True)])
+def test_a_host_that_is_only_isolated_keeps_its_locks(cluster, tmp_path: Path, monkeypatch, agent, keeps_lock) -> None:
+    """The agent is a stand-in with that name."""
+    first, second = with_commands(cluster(2))
+    devices = Devices(tmp_path)
+    devices.agent = devices.agent.rename(tmp_path / agent)
+    apply(first, cloud=devices.entry("cloud", ["n2"]))
+    go_offline(second)
+    monkeypatch.setattr(fencer.Fencer, "_responds", AsyncMock(return_value=False))
+    first.run(first.bus.lock("failover.water", 600, value="n2").__aenter__())
+    first.call("failover", "fence", name="n2", timeout=60)
+    assert bool(first.run(first.bus.locks("failover.water"))) == keeps_lock
 
 
 def test_a_device_protects_a_service_that_the_same_file_defines(pumps, cluster, tmp_path: Path) -> None:
