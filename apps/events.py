@@ -7,6 +7,7 @@ import logging
 from functools import partial
 
 import covey
+import msgspec
 
 from .handler import BodyHandler
 
@@ -78,7 +79,8 @@ class EventReader:
     async def _handle(self, event: covey.Event) -> None:
         """Run the handler inside the middleware, and log its failure."""
         message = covey.Message("event", event.topic, dict(event.headers), event.body, event.source)
-        handle = partial(self._handler.run, event.body, event, self._threads)
+        body = msgspec.Raw(event.encoded_body) if event.encoded_body else event.body
+        handle = partial(self._handler.run, body, event, self._threads)
         try:
             async with asyncio.timeout(HANDLER_SECONDS) as limit:
                 await covey.run_in_middleware(self._middleware, message, handle)

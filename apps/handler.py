@@ -9,8 +9,12 @@ from functools import partial, wraps
 from typing import Any, NamedTuple
 
 import covey
+import msgspec
 
 Function = Callable[..., Any]
+
+NO_BODY = msgspec.Raw(msgspec.msgpack.encode(None))
+"""The body of a scheduled job. A job's body stays encoded until it is validated, which keeps a model's unset fields."""
 
 
 class Connections(NamedTuple):
@@ -125,7 +129,7 @@ class BodyHandler:
     def call(self, body: Any, context: object) -> Any:
         """Validate the body, and call the function on this thread. Raises BadArguments if the body is invalid."""
         keywords = {self._context_name: context} if self._context_name else {}
-        if self._validate is None or (self._is_empty and body is None):
+        if self._validate is None or (self._is_empty and body == NO_BODY):
             return self._function(**keywords)
         if self._body_keyword:
             return self._function(**keywords, **{self._body_keyword: self._validate(body)})

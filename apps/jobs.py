@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import covey
+import msgspec
 
 from .handler import BodyHandler, Connections, Function
 from .schedule import SLOT_ID_PREFIX, Schedule, slot_id_prefix
@@ -122,10 +123,12 @@ async def working(
             yield
 
 
-def handle_job(routes: Routes, body: Any, job: covey.RunningJob) -> Any:
+def handle_job(routes: Routes, body: msgspec.Raw, job: covey.RunningJob) -> Any:
     """Call the plain handler of a job."""
     return routes.choose(job).call(body, job)
 
 
-async def _handle_job_on_loop(routes: Routes, threads: covey.HandlerThreads, body: Any, job: covey.RunningJob) -> Any:
+async def _handle_job_on_loop(
+    routes: Routes, threads: covey.HandlerThreads, body: msgspec.Raw, job: covey.RunningJob
+) -> Any:
     return await routes.choose(job).run(body, job, threads)

@@ -70,7 +70,7 @@ def mark(value: Any, dumped: Any) -> Any:
     if not isinstance(dumped, dict | list | tuple):
         return dumped
     value = _unwrap_root(value)
-    layout = _read_layout(type(value))
+    layout = _read_layout(value.__class__)
     parts = dumped if isinstance(dumped, dict) else list(dumped)
     for key, child in _list_children(value, layout, parts):
         parts[key] = mark(child, parts[key])
@@ -83,7 +83,7 @@ def mark(value: Any, dumped: Any) -> Any:
 
 def may_have_marks(item: Encoded) -> bool:
     """Whether `restore` could find anything to do in an item, or in a batch of them."""
-    return "pydantic" in sys.modules and _find_mark(item) is not None  # type: ignore[call-overload]
+    return "pydantic" in sys.modules and _find_mark(item) is not None
 
 
 def restore(value: Any, item: Encoded) -> None:
@@ -95,7 +95,7 @@ def restore(value: Any, item: Encoded) -> None:
     except msgspec.ValidationError:  # It is a string, for example, that only looks like a mark.
         return
     value = _unwrap_root(value)
-    layout = _read_layout(type(value))
+    layout = _read_layout(value.__class__)
     for key, child in _list_children(value, layout, parts):
         restore(child, parts[key])
     if layout.optional and isinstance(parts, dict):

@@ -37,7 +37,7 @@ from ...errors import (
     UsageError,
     not_run,
 )
-from .. import codec, models
+from .. import codec
 from ..codec import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
 from ..messages import (
     ANY_NODE,
@@ -71,6 +71,7 @@ from ..transport.priorities import USER_LABEL, is_for_user, without_user_label
 from ..transport.trust import RateLimit
 from .binding import ClusterBinding
 from .calls.batching import Outbox
+from .calls.kept_replies import convert_result
 from .calls.pending_calls import PendingCalls
 from .events.subscription import Subscription, Subscriptions, wildcard_hint
 from .header_context import clear_headers, current_headers, explicit_headers, housekeeping, skips_middleware
@@ -392,8 +393,8 @@ class Client:
 
         Raises Malformed if it does not fit, in which case the method has run.
         """
-        result = await self.call(service, verb, arguments, **keywords)
-        return models.convert(result, annotation, f"the result of '{service}.{verb}'")
+        call = self.call(service, verb, arguments, **keywords)
+        return await convert_result(call, annotation, f"the result of '{service}.{verb}'")
 
     def stream(
         self,

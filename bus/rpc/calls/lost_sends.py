@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 
 from ...messages import CANCEL_METHOD
+from .summed_log import SummedLog
 
 log = logging.getLogger(__name__)
-
-QUIET_SECONDS = 10.0
-"""Seconds after a line during which further losses are only counted."""
 
 
 def log_crashed_provider(services: tuple[str, ...], pid: int, seconds_since_send: float) -> None:
@@ -27,38 +24,13 @@ def log_crashed_provider(services: tuple[str, ...], pid: int, seconds_since_send
     )
 
 
-class LostSends:
-    """Logs the first loss at once, and then a sum for each quiet period."""
+class LostSends(SummedLog):
+    """The lost one-way requests of a client or a broker."""
 
     def __init__(self) -> None:
-        self._count = 0
-        self._last = ("", "")  # The topic and the reason.
-        self._timer: asyncio.TimerHandle | None = None
+        super().__init__(log, "one-way requests lost")
 
     def add(self, count: int, topic: str, reason: str) -> None:
         """Record lost requests."""
-        if topic == CANCEL_METHOD:  # A broker has sent it, and the caller has its error already.
-            return
-        self._count += count
-        self._last = (topic, reason)
-        if self._timer is None:
-            self._report()
-
-    def close(self) -> None:
-        """Log the losses that have only been counted."""
-        if self._timer:
-            self._timer.cancel()
-            self._timer = None
-        if self._count:
-            self._log()
-
-    def _report(self) -> None:
-        self._timer = None
-        if self._count:
-            self._log()
-            self._timer = asyncio.get_running_loop().call_later(QUIET_SECONDS, self._report)
-
-    def _log(self) -> None:
-        # The sender has chosen the names in both texts, so they are quoted and cut.
-        log.warning("one-way requests lost: %d; the last was for %.100r: %.300r", self._count, *self._last)
-        self._count = 0
+        if topic != CANCEL_METHOD:  # A broker has sent that, and the caller has its error already.
+            super().add(count, topic, reason)

@@ -21,7 +21,7 @@ import msgspec
 
 from ....config.fields.quantity_text import DurationLike, to_seconds
 from ....errors import CoveyError, Malformed, Timeout, UnknownNode, UsageError, WrongCluster
-from ... import codec, models
+from ... import codec, models, unset_fields
 from ...headers import decoded_size
 from ...messages import (
     ALL_NODES,
@@ -81,6 +81,9 @@ UNIX_EPOCH = datetime.fromtimestamp(0, UTC)
 _USUAL_FIELDS = (repeat(0), repeat(""), repeat(False), repeat(NO_HEADERS))
 """The defaults of an event's `missed`, `cause`, `welcome` and `headers`."""
 
+_CONTAINERS = frozenset({dict, list})
+"""The types of bodies that can hold a model."""
+
 _any_decoder = msgspec.msgpack.Decoder()
 _list_decoder = msgspec.msgpack.Decoder(list[Any])
 
@@ -91,7 +94,8 @@ class Event(msgspec.Struct, frozen=True, gc=False):
     `Subscription.missed` also counts the losses that no event follows.
 
     `welcome` marks a retained event, published before the subscription began. `headers` are the publisher's claim,
-    which nothing has verified. `at` is `published_at` in Unix microseconds.
+    which nothing has verified. `at` is `published_at` in Unix microseconds. `encoded_body` is empty unless the body
+    may have a model with unset fields, which only its encoding tells.
     """
 
     topic: str
@@ -103,6 +107,7 @@ class Event(msgspec.Struct, frozen=True, gc=False):
     welcome: bool = False
     headers: Mapping[str, str] = NO_HEADERS
     at: int = 0
+    encoded_body: bytes = b""
 
     @property
     def published_at(self) -> datetime:
@@ -111,7 +116,9 @@ class Event(msgspec.Struct, frozen=True, gc=False):
 
     def body_as(self, annotation: type[T]) -> T:
         """Return the body as a type such as `int`, `list[str]` or a model; raises Malformed if it does not fit."""
-        return models.convert(self.body, annotation, f"the body of '{self.topic}'")
+        body = models.convert(self.body, annotation, f"the body of '{self.topic}'")
+        unset_fields.restore(body, self.encoded_body)
+        return body
 
     @property
     def node(self) -> int:
@@ -484,8 +491,10 @@ class Subscription:
         is_retained = message.is_retained and not missed
         if missed:
             self._owner.count_losses(missed=missed)
+        has_marks = not _CONTAINERS.isdisjoint(map(type, bodies)) and unset_fields.may_have_marks(data)
+        items = codec.split_items(data, count) if has_marks else ()
         # In the usual case every optional field has its default, so the events are built lazily without a loop.
-        if not (envelope.causes or envelope.headers or missed or is_retained):
+        if not (envelope.causes or envelope.headers or missed or is_retained or items):
             sequences = range(first_sequence, first_sequence + len(bodies))
             self._events = map(
                 Event, repeat(topic), bodies, repeat(source), sequences, *_USUAL_FIELDS, repeat(envelope.at)
@@ -503,6 +512,7 @@ class Subscription:
                     is_retained,
                     FrozenHeaders(envelope.item_headers(skipped + index)) if envelope.headers else NO_HEADERS,
                     envelope.at,
+                    bytes(items[skipped + index]) if items else b"",
                 )
                 for index, body in enumerate(bodies)
             ]

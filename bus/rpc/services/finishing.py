@@ -30,7 +30,7 @@ OVERTIME_SECONDS = 30.0
 
 
 async def run_to_end(topic: str, function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
-    """Await a method, and log it if it ends early without its caller learning why."""
+    """Await a method, and log it if it is cancelled after all."""
     task = asyncio.current_task()
     if task not in executions:
         await asyncio.sleep(0)  # The request of a task that starts eagerly is not tracked yet.
@@ -44,11 +44,6 @@ async def run_to_end(topic: str, function: Callable[..., Awaitable[Any]], *argum
         if execution.thread_job is None:
             log.error("%s was cancelled before its end, so its work may be incomplete", topic)
         raise
-    except CoveyError as error:
-        is_logged_by_dispatcher = bool(error.failed_call)
-        if execution.control.requested.is_set() and not is_logged_by_dispatcher:
-            log.warning("%s failed after its caller had given up: %s", topic, error)
-        raise
 
 
 class AbandonedMethods:
@@ -58,6 +53,9 @@ class AbandonedMethods:
         self._interrupt = interrupt
         self._numbers: set[int] = set()
         self._deadlines = Deadlines(loop, self._numbers, self._on_overtime)
+
+    def __contains__(self, number: int) -> bool:
+        return number in self._numbers
 
     def add(self, number: int, execution: Execution) -> None:
         """Tell a method that its caller has given up."""

@@ -26,6 +26,7 @@ from ....errors import (
 )
 from ...messages import Envelope
 from ...transport.priorities import without_user_label
+from ..calls.summed_log import SummedLog
 from .service import Verb
 
 log = logging.getLogger(__name__)
@@ -118,11 +119,12 @@ def result_or_error(envelope: Envelope, future: asyncio.Future[Any], is_componen
     return report_error(envelope, error, is_component)
 
 
-def report_error(envelope: Envelope, error: BaseException, is_component: bool) -> CoveyError:
-    """Log any exception of a handler, and return the error for the caller."""
+def report_error(envelope: Envelope, error: BaseException, is_component: bool, is_late: bool = False) -> CoveyError:
+    """Log any exception of a handler, and return the error for the caller, which has given up if it `is_late`."""
     if not isinstance(error, CoveyError):
         return report_failure(envelope, error)
-    is_answer = not (envelope.is_one_way or error.failed_call)  # The handler has chosen it, and the caller gets it.
+    # The handler has chosen an answer, and the caller gets it.
+    is_answer = not (envelope.is_one_way or error.failed_call or is_late)
     is_logged = isinstance(error, InternalError) and "middleware" in error.details
     # Components expect their calls and one-way requests to fail in every outage.
     level = logging.DEBUG if is_answer or is_logged or is_component else logging.WARNING
@@ -150,10 +152,25 @@ def report_returned_when_done(envelope: Envelope, verb: Verb, future: asyncio.Fu
     future.add_done_callback(on_done)
 
 
-def report_if_expired(envelope: Envelope, cancellation: asyncio.CancelledError) -> None:
-    """Log a handler's cancellation if its cause is that the handler was too slow."""
-    if cancellation.args == (EXPIRED,):
-        log.warning("%s was cancelled: it did not finish within %.3g s", envelope.topic, envelope.budget)
+class TimeoutLog(SummedLog):
+    """The handlers of a program that have run out of time. Under overload, all of them do."""
+
+    def __init__(self) -> None:
+        super().__init__(log, "handlers that ran out of time")
+
+    def add_if_expired(self, envelope: Envelope, cancellation: asyncio.CancelledError) -> None:
+        """Record a handler's cancellation if its cause is that the handler was too slow."""
+        if cancellation.args == (EXPIRED,):
+            self.add(1, envelope.topic, f"it did not finish within {envelope.budget:.3g} s")
+
+    def add_failure(self, envelope: Envelope, error: Timeout) -> None:
+        """Record a handler that has failed, because something that it needed had no time left."""
+        self.add(1, envelope.topic, f"it failed: {error.message}")
+
+    def add_late_failure(self, envelope: Envelope, job: asyncio.Future[Any]) -> None:
+        """Record a function that has run on after its cancellation, if it has ended with Timeout."""
+        if not job.cancelled() and isinstance(error := job.exception(), Timeout):
+            self.add_failure(envelope, error)
 
 
 def report_failure(envelope: Envelope, error: BaseException) -> CoveyError:

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from ....errors import CoveyError
+from ....errors import CoveyError, Timeout
 from ..contexts import adopt_context
 from .execution import executions, thread_execution
 from .forked_children import call_ending_children
@@ -98,7 +98,9 @@ class HandlerThreads:
         """Log the exception of a function for which nobody waits. A CoveyError is how it learns of its cancellation."""
         error = None if future.cancelled() else future.exception()
         execution = context.get(thread_execution)
-        if isinstance(error, CoveyError) and execution and execution.control:  # It was meant to run to its end.
+        is_meant_to_finish = execution is not None and execution.control is not None
+        # The dispatcher sums up the timeouts.
+        if is_meant_to_finish and isinstance(error, CoveyError) and not isinstance(error, Timeout):
             context.copy().run(log.warning, "a method of '%s' failed after its cancellation: %s", self._name, error)
         elif error is not None:
             level = logging.DEBUG if isinstance(error, CoveyError) else logging.ERROR

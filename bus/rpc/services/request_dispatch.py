@@ -42,10 +42,10 @@ from .finishing import AbandonedMethods
 from .forked_children import await_ending_children, call_ending_children
 from .handler_errors import (
     EXPIRED,
+    TimeoutLog,
     error_for_caller,
     report_error,
     report_failure,
-    report_if_expired,
     report_returned,
     report_returned_when_done,
     report_unsendable,
@@ -105,6 +105,7 @@ class RequestDispatcher:
         self._routine_topics: set[str] = set()  # Those of the routine methods that have been called.
         self._waiting = WaitingRequests()
         self._lost_sends = LostSends()
+        self._timeouts = TimeoutLog()
         self._deadlines = Deadlines(self._loop, self._running, self._on_expired)
         self._abandoned = AbandonedMethods(self._loop, self._interrupt)
 
@@ -221,6 +222,7 @@ class RequestDispatcher:
             executions.pop(future, None)
             future.cancel()
         await asyncio.gather(*futures, return_exceptions=True)
+        self._timeouts.close()
 
     # --- waiting requests -----------------------------------------------------------------------------------
 
@@ -368,10 +370,10 @@ class RequestDispatcher:
         try:
             result = await await_ending_children(awaitable)
         except asyncio.CancelledError as cancellation:
-            report_if_expired(envelope, cancellation)
+            self._timeouts.add_if_expired(envelope, cancellation)
             raise
         except Exception as error:
-            result = report_error(envelope, error, self._is_component)
+            result = self._report_error(number, envelope, error)
         else:
             if isinstance(handler, Verb):  # A WrappedHandler logs the result itself.
                 report_returned(envelope, handler, result, self._is_component)
@@ -381,6 +383,14 @@ class RequestDispatcher:
             running.future.remove_done_callback(running.on_done)
             self._finish(running, result)
         return result
+
+    def _report_error(self, number: int, envelope: Envelope, error: Exception) -> CoveyError:
+        """Log the exception of a handler that ran in a task, and return the error for the caller."""
+        is_abandoned = number in self._abandoned
+        if isinstance(error, Timeout) and (error.failed_call or is_abandoned) and not self._is_component:
+            self._timeouts.add_failure(envelope, error)
+            return error
+        return report_error(envelope, error, self._is_component, is_abandoned)
 
     def _stop_tracking(self, number: int) -> _Running | None:
         """Stop tracking a running handler, and return its entry unless that was done before."""
@@ -478,6 +488,8 @@ class RequestDispatcher:
         future.cancel(EXPIRED if is_too_slow else None)
         if execution and (job := execution.thread_job):
             execution.deadline = CANCELLED_DEADLINE
+            if execution.control:  # It was meant to run to its end.
+                asyncio.wrap_future(job).add_done_callback(partial(self._timeouts.add_late_failure, envelope))
             if not (job.cancel() or job.done()) and self.services[_service_of(envelope)].shared:
                 # The response frees a slot in the broker, so it has to wait for the thread.
                 self._track(next(self._numbers), envelope, position, result_after(job, error))

@@ -19,11 +19,11 @@ from typing import Annotated, Any, Generic, Literal, NamedTuple, Protocol, TypeV
 import msgspec
 
 from ....errors import BadArguments, CoveyError, Denied, Malformed, NoVerb, UsageError, WrongCluster
-from ... import models
+from ... import models, unset_fields
 from ...annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
 from ...codec import DECODE_ERRORS, check_body, split_items
 from ...messages import MAX_CONCURRENT_REQUESTS, Envelope, Role, split_address
-from ...pydantic_types import has_secrets, read_default
+from ...pydantic_types import has_models, has_secrets, read_default
 from ...streams import START_SUFFIX
 from ..header_context import NO_HEADERS, FrozenHeaders, context_without_headers
 from ..middleware import Middleware
@@ -274,17 +274,21 @@ class Verb:
         method = getattr(self.function, "__func__", None)
         return _analyze_signature(self.name, self.function) if method is None else _analyze_method(self.name, method)
 
+    @cached_property
+    def _has_models(self) -> bool:
+        return has_models(self.signature.arguments)
+
     def decode_arguments(self, body: bytes | memoryview, count: int) -> list[Any]:
         """Return each item's arguments (a dict, or a struct for batch handlers) or its CoveyError; raises Malformed."""
         signature = self.signature
-        if not signature.takes_any_keyword:
+        if not (signature.takes_any_keyword or (self._has_models and unset_fields.may_have_marks(body))):
             try:
                 decoded = [signature.item_decoder.decode(body)] if count == 1 else signature.batch_decoder.decode(body)
                 if len(decoded) == count:
                     return decoded if self.handles_batches else list(map(msgspec.structs.asdict, decoded))
             except (*DECODE_ERRORS, CoveyError):
                 pass
-        # Decoding item by item is slower, but keeps unknown keywords, and lets an invalid request fail alone.
+        # Decoding item by item is slower, but keeps unknown keywords and marks, and fails an invalid request alone.
         return [self._decode_item(item) for item in split_items(body, count)]
 
     def run(self, request: Request | None, arguments: Any) -> Any:
@@ -303,6 +307,8 @@ class Verb:
         """Return the arguments of one request, or the CoveyError with which to respond to it."""
         try:
             decoded = self.signature.item_decoder.decode(item)
+            if self._has_models:
+                unset_fields.restore(decoded, item)
             if self.handles_batches:
                 return decoded
             arguments = msgspec.structs.asdict(decoded)

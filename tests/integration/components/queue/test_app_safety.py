@@ -54,7 +54,7 @@ async def test_an_async_method_stores_its_messages_after_its_caller_has_given_up
     assert cancelled == [False, True]
     assert await count_ready(node.bus) == {"audit": 1, "mail": 1}
     assert "an event of 'order.plaecd' was not stored (id typo)" in caplog.text
-    assert "shop.order failed after its caller had given up" in caplog.text
+    assert "the last was for 'shop.order': \"it failed: 'bus.ping' was not called" in caplog.text
 
 
 @on_node
