@@ -56,6 +56,11 @@ SURVIVING_SERVER_HINT = (
     "old servers first, or pass --force. If the cluster has already been restored there, just start this node"
 )
 
+RUNNING_SERVER_HINT = (
+    "nothing was changed. Check `covey registry status` there. If the quorum cannot return, stop covey there, and "
+    "compare the replicas with `covey registry force --check`. If you cannot stop it, pass --force"
+)
+
 hold_option = click.option(
     "--hold/--no-hold",
     default=True,
@@ -490,17 +495,19 @@ def _render_plan(data: dict[str, Any]) -> list[Block]:
 )
 @click.argument("state_dirs", metavar="[STATE_DIR]…", nargs=-1, type=click.Path(path_type=Path))
 @click.option("--check", is_flag=True, help="Inspect the replicas and only print the plan.")
+@click.option("--force", "despite_servers", is_flag=True, help="Recover even if another registry server seems to run.")
 @hold_option
 @yes_option
-def force(state_dirs: tuple[Path, ...], check: bool, hold: bool, yes: bool) -> int:
+def force(state_dirs: tuple[Path, ...], check: bool, despite_servers: bool, hold: bool, yes: bool) -> int:
     """Force recovery of the registry after permanent loss of quorum.
 
     Writes held only by the lost servers are discarded, even if they were acknowledged. Never use this while a majority
     of the servers can still be recovered.
 
-    Stop the daemons first. STATE_DIR defaults to --state; you can also pass directories copied from other servers. The
-    node with the newest intact replica becomes the only server of a new registry generation. Replicas of the old
-    generation are permanently rejected. The cluster is then held: see `covey cluster resume`.
+    Stop the daemons of all remaining servers first: the command is refused while one accepts connections. STATE_DIR
+    defaults to --state; you can also pass directories copied from other servers. The node with the newest intact
+    replica becomes the only server of a new registry generation. Replicas of the old generation are permanently
+    rejected. The cluster is then held: see `covey cluster resume`.
     """
     from ...components.dcm.recovery import force_quorum
     from ...components.dcm.recovery.stopped_node import lock_stopped_node
@@ -515,12 +522,13 @@ def force(state_dirs: tuple[Path, ...], check: bool, hold: bool, yes: bool) -> i
             [stack.enter_context(lock_stopped_node(directory)) for directory in directories], settings().cluster
         )
         data = survey.to_dict() | {"hold": hold}
-        _warn_about_running_servers(survey)
+        _check_running_servers(survey, only_warn=check or despite_servers)
         if check:
             return print_local_result(data, _render_survey)
         if not yes:
             print_result(Envelope(command_schema()), data, _render_survey(data), Settings())
             _confirm_by_name(survey.cluster.name)
+            _check_running_servers(survey, only_warn=despite_servers)  # One may have started during the prompt.
         after = force_quorum.force_quorum(survey, _new_hold(hold))
     data |= {"incarnation": list(after)}
     exit_code = print_local_result(
@@ -530,17 +538,22 @@ def force(state_dirs: tuple[Path, ...], check: bool, hold: bool, yes: bool) -> i
     return exit_code
 
 
-def _warn_about_running_servers(survey: Any) -> None:
-    """Only warn, because a server whose replica is damaged may keep running during the recovery."""
+def _check_running_servers(survey: Any, *, only_warn: bool) -> None:
+    """Raise Refused if another server seems to run, because it may have newer writes, or even the quorum."""
     import asyncio
 
     from ...components.dcm.recovery.old_servers import find_listening
 
-    if listening := ", ".join(asyncio.run(find_listening(survey.other_servers()))):
-        print_warning(
-            f"covey seems to be running on {listening}, where the peer port accepts connections. Check `covey registry "
-            "status` there first: if those replicas are intact, forcing may discard writes that can still be saved"
-        )
+    listening = ", ".join(asyncio.run(find_listening(survey.other_servers())))
+    if not listening:
+        return
+    message = (
+        f"covey seems to be running on {listening}, where the peer port accepts connections. If those replicas are "
+        "intact, forcing may discard writes that can still be saved"
+    )
+    if not only_warn:
+        raise Refused(message, RUNNING_SERVER_HINT)
+    print_warning(message)
 
 
 def _confirm_by_name(name: str) -> None:

@@ -184,7 +184,10 @@ def test_the_doctor_recommends_a_forced_recovery_if_most_replicas_are_corrupt(cl
         hints = block_until(partial(hints_of, node), "the doctor to reach node 3")
         assert len(hints) == 2 and all("`covey registry force` on n3" in hint for hint in hints), hints
     assert three.stop() == 0
-    forced = three.covey("registry", "force", "--yes")
+    refused = three.covey("registry", "force", "--yes")
+    assert refused.code == 5 and "covey seems to be running on n1, n2," in refused.err, refused.err
+    assert three.covey("registry", "force", "--check").code == 0
+    forced = three.covey("registry", "force", "--yes", "--force")
     assert forced.code == 0 and "covey seems to be running on n1, n2," in forced.err, forced.err
     three.start()
     for node in (three, client, one, two):

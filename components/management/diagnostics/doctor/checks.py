@@ -292,8 +292,8 @@ def _recovery_hint(survey: Survey) -> str:
     if positions := {server.number: server.incarnation for server in voters if server.incarnation}:
         best = survey.name_of(max(positions, key=positions.__getitem__))
         return (
-            "too few intact replicas remain for a majority: restore the corrupt files, or run `covey registry force` "
-            f"on {best} to recover from its replica"
+            "too few intact replicas remain for a majority: restore the corrupt files, or stop covey on all servers "
+            f"and run `covey registry force` on {best} to recover from its replica"
         )
     if offline := [survey.name_of(server.number) for server in voters if server.state == "offline"]:
         return f"no intact replica responds: bring back {' and '.join(offline)}, which may have one"
