@@ -52,8 +52,11 @@ def test_restarting_units_and_busy_mounts_do_not_outlast_a_kill(systemd_shell: S
     agents = {"bound": {"agent": "ocf:heartbeat:Filesystem", "parameters": parameters}}
     resources = [{"class": "OcfHeartbeatFilesystem", "key": "bound"}]
     resources += units("run-data.mount", "db", "address", "job.timer", "app")
-    warnings = define(shell, resources, controllers={"ocf": {"options": {"agents": agents}}})
-    assert "app.service is started by app.socket" in warnings
+    controllers = {"ocf": {"options": {"agents": agents}}}
+    with pytest.raises(AssertionError, match=r"app\.service is started by app\.socket"):
+        define(shell, resources, controllers=controllers)
+    shell.run("systemctl stop app.socket")
+    warnings = define(shell, resources, controllers=controllers)
     assert "no watchdog and no fencing for the mount OcfHeartbeatFilesystem bound" in warnings
     log = shell.state / "failover/guard.log"
     block_until(lambda: log.exists() and "app: running" in log.read_text(), "the service")

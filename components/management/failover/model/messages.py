@@ -49,7 +49,7 @@ class Hazard(msgspec.Struct, frozen=True):
 
     *unprotected*: a failed stop cannot be enforced there. *takeover*: the node may be unable to take the service over.
     *unsafe*: a resource can be active without covey knowing, or a setting does not give the protection that it should.
-    *invalid*: the same, and a new definition is refused.
+    *invalid*: the same, and a new service or a change of its resources is refused.
     """
 
     kind: Literal["unprotected", "takeover", "unsafe", "invalid"]

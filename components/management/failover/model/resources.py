@@ -144,7 +144,7 @@ def _unit_hazards(unit: str, values: Values) -> Iterator[Hazard]:
     if values.get("Enabled") == "enabled":
         yield Hazard("unsafe", f"{unit} is enabled, so it starts at boot", f"run `systemctl disable {unit}` there")
     if file := values.get("BusActivation"):
-        yield Hazard("unsafe", f"{unit} is started by D-Bus when a client calls it", f"remove {file} there")
+        yield Hazard("invalid", f"{unit} is started by D-Bus when a client calls it", f"remove {file} there")
 
 
 def observed_hazards(definition: Definition, observations: Mapping[ResourceRef, Observation]) -> Iterator[Hazard]:
@@ -165,7 +165,7 @@ def _trigger_hazard(unit: str, trigger: str) -> Hazard:
     hint = f"run `systemctl disable --now {trigger}` there"
     if trigger.endswith(OTHER_UNIT_SUFFIXES):
         hint += ", and list that unit in the service's `resources` if it is needed"
-    return Hazard("unsafe", f"{unit} is started by {trigger}, also where the service does not run", hint)
+    return Hazard("invalid", f"{unit} is started by {trigger}, also where the service does not run", hint)
 
 
 def _dependency_hazard(unit: str, dependents: list[str]) -> Hazard:

@@ -376,9 +376,11 @@ def _check_nodes(
                 continue
             if node in candidates or hazard.kind in ("unsafe", "invalid"):
                 nodes_by_hazard.setdefault(hazard, []).append(node)
+    # A stored service must stay open to other edits and to rollbacks, which may be needed in an emergency.
+    has_new_resources = definition.resources != mirror.situation(name).definition.resources and not draft.is_rollback
     for hazard, nodes in nodes_by_hazard.items():
-        if hazard.kind == "invalid":
-            draft.error((name, "resources"), hazard.message, hazard.hint)
+        if hazard.kind == "invalid" and has_new_resources:
+            draft.error((name, "resources"), f"on {', '.join(nodes)}, {hazard.message}", hazard.hint)
         else:
             draft.warn("; ".join(filter(None, [f"{name} on {', '.join(nodes)}: {hazard.message}", hazard.hint])))
     if note := describe_no_match(planned):
