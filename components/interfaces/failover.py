@@ -222,7 +222,7 @@ class Roster(msgspec.Struct, frozen=True, omit_defaults=True):
     led_since: int = 0
     """The term since which no other node than the owner has claimed the service, or 0 if that is unknown."""
     shutdown: tuple[int, int] | None = None
-    """The position at which the owner has stopped its primary for `failover restart`."""
+    """The position at which the owner has shut its primary down for a planned stop or restart of the service."""
 
     @property
     def members(self) -> dict[str, str]:
@@ -329,8 +329,9 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def ended(self, failure: str = "") -> Self:
         """Return the state once the service is known to be stopped on its owner."""
+        roster = self.roster and msgspec.structs.replace(self.roster, shutdown=None)  # The primary may have run since.
         state = msgspec.structs.replace(self, active=False, unguarded=False, restart=False, failure=failure)
-        return msgspec.structs.replace(state, resources=self.resources if self.blocked else ())
+        return msgspec.structs.replace(state, roster=roster, resources=self.resources if self.blocked else ())
 
     def following(self, before: Self, wall_time: float) -> Self:
         """Return a state that replaces `before`, with the last move after a failure, which this may be."""

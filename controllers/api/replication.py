@@ -164,7 +164,8 @@ class Replicable(ABC):
     def restart_primary(self, resource: Resource, settings: PrimarySettings) -> Awaitable[None] | None:
         """Start the stopped instance as a primary that obeys `settings` from its first write. This is optional.
 
-        It is called only during `covey failover restart`, for a primary that has just reported its `shutdown` and whose
-        node has held the lock since. After `Unsupported`, failover calls `start_instance` and `promote` instead.
+        It is called after a planned stop or restart of the service, if the instance still reports that `shutdown` and
+        no other node has claimed the service since. After `Unsupported`, failover calls `start_instance` and `promote`
+        instead.
         """
         raise Unsupported("this class starts every instance as a replica")

@@ -64,14 +64,17 @@ def test_a_copy_that_was_reverted_after_a_stop_is_not_promoted_even_alone(revert
     assert (primary(world), lost(world)) == (other, [])
 
 
-def test_the_last_copy_needs_an_admin_after_it_was_reverted():
+@pytest.mark.parametrize("seconds_until_start", [0, 5])
+def test_the_last_copy_needs_an_admin_after_it_was_reverted(seconds_until_start):
+    """At an immediate start, the node's report predates the revert, so only the start itself finds it."""
     world = redundant(2)
     world.hosts["n2"].power_off()
     world.run(10)
     stop(world)
     world.hosts["n1"].database.revert()
+    world.run(seconds_until_start)
     world.registry.change_state(stopped=False)
-    assert not world.run(30, lambda: primary(world))
+    assert not world.run(60, lambda: primary(world))
     assert "promote db --to n1 --accept-data-loss" in " ".join(explain.sentences(world.registry.contents, [], ()))
 
 
@@ -243,7 +246,7 @@ def restart(world):
 
 
 @pytest.mark.slow
-def test_only_a_clean_restart_starts_the_instance_as_a_primary():
+def test_only_a_clean_shutdown_starts_the_instance_as_a_primary():
     world = redundant(3)
     first = world.hosts["n1"].database
     restart(world)
@@ -254,10 +257,35 @@ def test_only_a_clean_restart_starts_the_instance_as_a_primary():
     stop(world)
     world.heal()
     wait(world, lambda: world.is_redundant)
+    assert first.starts_as_primary == 2
     first.hung = True
     restart(world)
     wait(world, lambda: world.is_redundant)
-    assert (primary(world), first.starts_as_primary, world.databases.violations) == ("n1", 1, [])
+    assert (primary(world), first.starts_as_primary, world.databases.violations) == ("n1", 2, [])
+
+
+@pytest.mark.parametrize("fault", ["", "reboot", "power_off", "revert"])
+def test_a_stopped_service_starts_on_its_last_primary_if_that_is_unchanged(fault):
+    world = redundant(3)
+    world.hosts["n1"].power_off()
+    wait(world, lambda: primary(world) == "n2")
+    world.heal()
+    wait(world, lambda: world.is_redundant)
+    last = world.hosts["n2"]
+    stop(world)
+    if fault == "revert":
+        last.database.revert()
+    elif fault:
+        last.power_off()
+    world.run(20)
+    if fault == "reboot":
+        last.heal()
+        world.run(5)
+    world.registry.change_state(stopped=False)
+    wait(world, lambda: primary(world))
+    expected = ("n2", 1) if fault in ("", "reboot") else ("n1", 0)
+    assert (primary(world), last.database.starts_as_primary) == expected
+    assert (lost(world), world.databases.violations) == ([], [])
 
 
 def test_a_restart_that_loses_its_lock_starts_a_replica():

@@ -15,6 +15,8 @@ Terms:
 - A *member* is a copy in the roster. Those in `synced` are complete, and those in `joining` are not known to be yet.
 - The *owner* is the node that the registry records as the primary's. It has *claimed* the service, which begins a
   *term*. A node's *guard* is the process that drives its instance, as told by an `Assignment`.
+- The *resting* node has shut its primary down cleanly for a planned stop. Its instance starts as the primary again,
+  because a start as a replica loses what is not replicated, such as PostgreSQL's unlogged tables.
 - A *position* is a timeline and an *offset* in the database's log. A copy has *diverged* if it has writes that the
   primary lacks, so that it cannot follow without losing them.
 
@@ -125,6 +127,19 @@ class Replication:
         return self.owner if is_promoted else ""
 
     @property
+    def resting(self) -> str:
+        """The last owner if its copy is not known to have changed since a planned stop, or ""."""
+        roster = self.roster
+        state = self.state
+        if roster is None or roster.shutdown is None or state.active:
+            return ""
+        if state.target not in ("", state.owner):
+            return ""  # The service is to start elsewhere.
+        instance = self.instances.get(state.owner)
+        is_unchanged = instance is None or (instance.term, instance.shutdown) == (roster.term, roster.shutdown)
+        return state.owner if is_unchanged else ""
+
+    @property
     def starting(self) -> list[str]:
         """The nodes whose guards are about to start their instances, or are doing so."""
         return [node for node in self.instances if self._is_starting(node)]
@@ -219,6 +234,8 @@ class Replication:
             return "its instance was promoted by hand"
         elif node == self.owner:
             return ""  # It has claimed the service, so its instance may be the primary already, or still be starting.
+        elif node == self.resting and node in self.instances:
+            return ""
         elif instance.role == "primary":
             return "its instance was promoted without the lock"
         if instance.position is None:
@@ -243,6 +260,8 @@ class Replication:
         rewind. So it matters more that a replica can serve at once, or is the `target` of a move. The last primary's
         position does not count, since the writes that it alone has were never acknowledged.
         """
+        if self.resting in nodes:
+            return [self.resting, *self.rank([node for node in nodes if node != self.resting], target)]
         settled = {node: self.instances[node] for node in nodes if self.instance(node).settled}
         is_synchronous = all(instance.synchronous for instance in settled.values())
         positions = {node: each.position for node, each in settled.items() if each.position and self.is_vacant}
@@ -266,7 +285,7 @@ class Replication:
         is_move_target = node == self.state.target and node != self.state.owner
         if roster.synchronous and is_move_target:
             return ""  # Its copy is complete, and `rank` does not compare its position.
-        for other in sorted(roster.synced.keys() & self.instances.keys() & set(rivals)):
+        for other in sorted(roster.synced.keys() & self.instances.keys() & set(rivals) - {self.resting}):
             if not self.instances[other].settled or self._delays_move(roster, other):
                 return f"{other} has not reported its position yet"
         return ""
@@ -320,7 +339,7 @@ class Replication:
             synced={member: roster.synced[member] for member in (node, *ready, *reserve[:lacking])},
             joining={},
             led_since=self._led_since(roster, node, term),
-            shutdown=None,
+            shutdown=roster.shutdown if node == self.resting else None,
         )
 
     def _led_since(self, roster: Roster, node: str, term: int) -> int:
@@ -333,10 +352,10 @@ class Replication:
 
     def after_stop(self) -> Roster | None:
         """Return the roster that the owner should store when it has stopped its primary."""
-        return self._with_confirmed_offset(self.roster) if self.roster else self.state.roster
+        return replace(self._with_confirmed_offset(self.roster), shutdown=None) if self.roster else self.state.roster
 
-    def before_restart(self) -> Roster | None:
-        """Like `after_stop`, but for `failover restart`, after which the instance may start as a primary."""
+    def after_planned_stop(self) -> Roster | None:
+        """Like `after_stop`, for a stop or restart of the service, after which the instance may start as a primary."""
         roster = self.after_stop()
         return replace(roster, shutdown=self.instance(self.owner).shutdown) if roster else None
 
@@ -483,7 +502,8 @@ class Replication:
         if roster is None:
             return Assignment(self.comparison.origin, vacant=self.is_vacant)
         is_stop_requested = self.must_stop or self.state.restart
-        if node == self.owner and is_stop_requested and not self.state.paused:
+        is_stopping = node == self.owner and is_stop_requested and not self.state.paused
+        if is_stopping or node == self.resting:
             return None  # A start as a replica would overwrite the record of the primary's shutdown.
         common = Assignment(roster.origin, roster.term, members.get(node, ""), roster.kept_before, self.is_vacant)
         if node == self.owner and node in roster.synced:

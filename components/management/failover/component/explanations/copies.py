@@ -132,7 +132,7 @@ def explain_forced_promotion(situation: Situation, replication: Replication) -> 
     """Name the command that ends an outage at the price of writes, with the most advanced copy that it would accept."""
     roster = replication.roster
     copies = {node: each for node, each in replication.instances.items() if each.data_id and each.origin}
-    nodes = [node for node in sorted(copies) if not situation.unfit_host(node)]
+    nodes = [node for node in sorted(copies) if not situation.unfit_host(node, retrying=True)]
     nodes = [node for node in nodes if roster is None or copies[node].origin == roster.origin]
     if not nodes or set(nodes) & set(_in_sync(replication)):
         return

@@ -395,7 +395,7 @@ class ServiceMachine:
         is_published = self._is_stopped_by_order(status) and self._has_reported_stop
         if not is_published or _has_primary(status):
             return Decision("stop")
-        roster = situation.replication.before_restart() if situation.replication else None
+        roster = situation.replication.after_planned_stop() if situation.replication else None
         return Decision("stop", "write", replace(situation.state, restart=False, roster=roster))
 
     def _can_change_in_place(self, situation: Situation) -> bool:
@@ -487,7 +487,8 @@ class ServiceMachine:
         is_overdue = self._stopped_since is None or now >= self._stopped_since + FINAL_POSITIONS_SECONDS
         if situation.stop_reason and not replication.has_seen_stop and not is_overdue:
             return Decision("stop")
-        return Decision("stop", "write", replace(ended, roster=replication.after_stop()))
+        roster = replication.after_planned_stop() if situation.stop_reason else replication.after_stop()
+        return Decision("stop", "write", replace(ended, roster=roster))
 
     def _failure_at_hand_over(self, situation: Situation, status: Status) -> str:
         """Return why the run has ended unplanned, or "". A fault may have ended it before a planned hand-over."""
