@@ -34,7 +34,7 @@ command = CommandGroup("rollout", help="Show or retry the rollout of declared re
 def status() -> int:
     """Show how far the last change of declared resources has reached each node.
 
-    A rollout is `stuck` while a node fails and retries, and has `halted` after a failure under `rollout:`. It is
+    A rollout is `stuck` while a node fails and retries, and has `halted` after a failure that was undone. It is
     `waiting` if only offline nodes could try a change, or while the failover service that would check it does not run.
     Until their turn, nodes keep the previous values.
     """

@@ -87,7 +87,7 @@ RULES = {
         [("page", 2, 20), ("page", 1, 20), ("roll_back", 0, 20)],
     ),
     "a secret takes turns": (comparison, "_must_wait_with_secrets", lambda *_: False, 1, [("rotate", 0, 20)]),
-    "a rollback is a turn": (succession, "_doubtful", lambda *_: (), 5, [("edit", 2, 20), ("roll_back", 0, 8)]),
+    "a rollback is a turn": (succession, "_doubtful", lambda *_: (), 5, [("edit", 2, 2), ("roll_back", 0, 8)]),
     "a halt is parked": (succession, "_park", lambda *_: {}, 1, [("edit", 1, 20), ("other_team", 0, 8)]),
 }
 

@@ -139,7 +139,7 @@ def test_a_node_that_is_about_to_get_the_class_must_wait_for_it() -> None:
     world = World()
     world.apply(a=note(1))
     world.rollout.set_progress(msgspec.structs.replace(world.rollout.progress, arriving={"Note": ("n1",)}))
-    assert world.rollout.assignment(world.nodes["n1"]).declarations["a"].nodes == ("n1",)
+    assert world.rollout.assignment(world.nodes["n1"]).arriving == {"Note"}
 
 
 def test_a_failure_without_a_policy_is_stuck_until_its_node_succeeds_or_leaves() -> None:

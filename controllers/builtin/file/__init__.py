@@ -194,9 +194,13 @@ class File(Controller, Restorable, Previewable):
             removed_paths = self._entries.keys() - {each.key["Path"] for each in proposal.declared}
         reason_to_stay = ""
         with suppress(Failed, OSError), locate(spec.path, self._state) as location:
+            found = location.read()
             reason_to_stay = self._changer.find_objection(
-                spec.path, location.read(), is_declared_absent=spec.kind == "absent", leaving=removed_paths
+                spec.path, found, is_declared_absent=spec.kind == "absent", leaving=removed_paths
             )
+            with self._lock:
+                if spec.path != self._changing_path:
+                    self._store.record_known(spec.path, found)
         is_created = self._store.history(spec.path).is_created_by_covey
         warnings = list(find_removal_warnings(spec.path, self._changer.environment()))
         return Preview(warnings=warnings, stays=reason_to_stay, is_created=is_created)
@@ -472,6 +476,9 @@ class File(Controller, Restorable, Previewable):
             with suppress(OSError):  # On a full disk, the file then counts as not managed, and is kept.
                 self._store.update_history(path, is_managed=bool(body))
                 entry.has_had_declared_content = bool(body)
+        if body or entry.reported["Type"] == "absent":
+            with suppress(Failed, OSError), locate(path, self._state) as location:
+                self._store.record_known(path, location.read())
 
     def _record_declaration(self, path: str, is_declared: bool) -> None:
         def read() -> Snapshot | None:

@@ -133,6 +133,7 @@ class Changer:
     def release(self, path: str, is_declared_absent: bool) -> None:
         """Remove a path, and end covey's charge of it. Raises ResourceStays if it is not covey's to remove."""
         with self._changing(path) as location:
+            self._require_known(path, location.read())
             try:
                 self._require_removable(path, location.read(), is_declared_absent)
             except ResourceStays:
@@ -160,6 +161,14 @@ class Changer:
             return error.message
         return ""
 
+    def _require_known(self, path: str, found: Snapshot | None) -> None:
+        """Raise ResourceStays if somebody has replaced a path while its removal was delayed."""
+        history = self._store.history(path)
+        if found is None or history.known is None:
+            return
+        if self._identify(path, found) not in (history.known, history.original, *history.written):
+            raise ResourceStays(f"{path} has changed since covey last checked it, so it may be another program's")
+
     def _require_removable(
         self, path: str, found: Snapshot | None, is_declared_absent: bool = False, leaving: Collection[str] = ()
     ) -> None:
@@ -186,6 +195,8 @@ class Changer:
             history, old = self._store.history(path), location.read()
             if history.release and history.release[0] != self._identify(path, old):
                 return
+            if history.original is not None:  # Otherwise only the permissions go back.
+                self._require_known(path, old)
             found = history.permissions
             permissions = _permissions_of(found) if found else {}
             if history.original == "":

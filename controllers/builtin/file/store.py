@@ -52,7 +52,7 @@ class History(msgspec.Struct):
     """The ids of the last contents that covey wrote to the path."""
     copies: list[_Copy] = []
     """The saved contents, newest first."""
-    format: Literal[1, 2, 3, 4] = 1
+    format: Literal[1, 2, 3, 4, 5] = 1
     original: str | None = None
     """The id of the first content that covey replaced, "" if covey created the path, or None if it did neither."""
     permissions: Snapshot | None = None
@@ -71,6 +71,11 @@ class History(msgspec.Struct):
     """Whether a release up to 0.6.0 has found the path, which has been neither changed nor declared anew since.
 
     Up to 0.5.0, a node kept no record of that, so its request for an original shows no release. Format 3 lacks this.
+    """
+    known: str | None = None
+    """The id of the content, or "" for none, that has last matched the declaration or was shown by a removal's plan.
+
+    A removal leaves any other content that covey has not written. Format 4 lacks this.
     """
 
     @property
@@ -191,6 +196,10 @@ class Store:
         if (updated := msgspec.structs.replace(history, **fields)) != history:
             self._save_history(path, updated, sync=bool(history.copies))
 
+    def record_known(self, path: str, found: Snapshot | None) -> None:
+        """Note what a removal may take away."""
+        self.update_history(path, known=self.identify(path, found.kind, found.data) if found else "")
+
     def record_declaration(self, path: str, is_declared: bool, read: Callable[[], Snapshot | None]) -> None:
         """Note that a path is declared, or no longer. What somebody has written in between is the new original."""
         history = self.history(path)
@@ -215,7 +224,7 @@ class Store:
         """
         history = self.history(path)
         if history.release and not (history.release[0] and history.release[0] == (old_id or new_id)):
-            history = History(copies=history.copies, format=4, is_managed=history.is_managed)
+            history = History(copies=history.copies, format=5, is_managed=history.is_managed)
         if old:  # The node has asked for an original before any change but the repair of a missing path.
             history.is_inherited = False
         if old and history.original is None and history.permissions is None:
@@ -257,12 +266,12 @@ class Store:
 
     def history(self, path: str) -> History:
         """Return what covey has done to a path."""
-        history = self.load(self.copies_directory(path) / ".history.json", History, History(format=4))
+        history = self.load(self.copies_directory(path) / ".history.json", History, History(format=5))
         if history.format == 1:
             history.original = next((copy.ids[0] for copy in history.copies if copy.reason == "original"), "")
         if history.format < 4:
             history.is_inherited = history.has_original and history.original != ""
-        return msgspec.structs.replace(history, format=4)
+        return msgspec.structs.replace(history, format=5)
 
     def _add_copy(self, path: str, history: History, old: Snapshot, ids: list[str]) -> _Copy:
         """Write a copy, and delete those that it displaces. Content that is saved again keeps its one copy."""

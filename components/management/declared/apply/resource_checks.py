@@ -73,9 +73,9 @@ def _warn_of_short_timeout(name: str, declaration: Declaration, versions: Sequen
     A node does not count that time against its own timeout, but the rollout does, and may give the turn up.
     """
     settle = max((each.description.settle or 0 for each in versions), default=0)
-    if declaration.rollout and settle > declaration.rollout.timeout_seconds:
+    if declaration.policy and settle > declaration.policy.timeout_seconds:
         message = f"a change of {declaration.cls} may take {settle:g} s to appear; give `timeout` at least that"
-        yield warning_at((name, "rollout"), message)
+        yield warning_at((name, "rollout" if declaration.rollout else "on_change"), message)
 
 
 def _check_class(

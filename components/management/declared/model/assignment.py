@@ -49,6 +49,8 @@ class Assignment(NamedTuple):
     """The latest version in the history of the settings."""
     verdicts: Mapping[str, Verdict] = {}
     """The users' decisions about halted steps, by the ids of those."""
+    arriving: frozenset[str] = frozenset()
+    """During a turn, the classes that the same apply adds to the node, so that it must wait for their controllers."""
 
 
 class Outcome(NamedTuple):

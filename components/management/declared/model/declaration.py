@@ -125,6 +125,13 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         return removal_group(self.cls) if self.tombstone else self.cls
 
     @property
+    def policy(self) -> RolloutPolicy | None:
+        """Its `rollout`, or the defaults if it has only `on_change`. With a policy, a change that fails is undone."""
+        if self.rollout is None and self.on_change:
+            return RolloutPolicy()
+        return self.rollout
+
+    @property
     def named_nodes(self) -> tuple[str, ...]:
         """`nodes` without the name that stands in for a selector."""
         return tuple(node for node in self.nodes if node != NO_NODE)

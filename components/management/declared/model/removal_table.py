@@ -63,6 +63,8 @@ MISSED_RELEASE = Decision("leave", "its node has kept it through a version that 
 OTHER_OPTIONS = Decision("leave", "the options of its controller have changed, so its key may name another resource")
 """Options may select a backend. What a node knows about a resource may therefore be about a namesake on another one."""
 
+OTHER_VALUES = Decision("leave", "it has changed since covey last checked it, so it may be another program's")
+
 
 def has_missed_release(managed_since: int | None, last_undeclared: int | None) -> bool:
     """Return whether a node has kept managing a resource through a version of the settings that did not declare it.

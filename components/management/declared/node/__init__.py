@@ -8,10 +8,10 @@ A node applies a declaration in these steps, whether it is taking its turn, catc
 4. It verifies, by a new discovery, that the resource has the declared values.
 
 Each resource has a *record* of the step that it is in. The records are written to the *journal* before anything is
-done, so after a crash a step may be repeated but is never lost. A change with `rollout:` is *guarded*: its record also
-says how to undo it. The guarded records, in the order of their changes, are the *undo log*. If a step fails, the node
-works through that log backwards, and runs the actions again. Only a call that deletes or restores data is never
-repeated: see `DataStep`.
+done, so after a crash a step may be repeated but is never lost. A change with a *policy*, which is one with `rollout:`
+or `on_change`, is *guarded*: its record also says how to undo it. The guarded records, in the order of their changes,
+are the *undo log*. If a step fails, the node works through that log backwards, and runs the actions again. Only a call
+that deletes or restores data is never repeated: see `DataStep`.
 
 Each folder imports only those before it. The first three have no I/O.
 

@@ -394,11 +394,7 @@ class RolloutDriver:
         vacant = [service.name for service in services if service.state == "vacant"]
         self._vacant_since = {name: self._vacant_since.get(name, now) for name in vacant}
         overdue = {name for name, since in self._vacant_since.items() if now > since + VACANCY_SECONDS}
-        # The previous values may be what keeps the service down, so they do not count as having worked.
-        return [
-            each._replace(state="stopped", owner="", has_ever_run=False) if each.name in overdue else each
-            for each in services
-        ]
+        return [each._replace(state="stopped", owner="") if each.name in overdue else each for each in services]
 
     async def _store_rollout(self, revision: int, rollout: Rollout) -> bool:
         """Put a rollout in place of the present one if the progress still has `revision`. Return whether it had."""

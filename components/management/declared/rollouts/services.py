@@ -53,16 +53,12 @@ class Service(NamedTuple):
     """Why it has failed on some nodes, by their names."""
     has_failed_everywhere: bool = False
     """Whether it is *failed*, or would be if an operator had not stopped it."""
-    has_ever_run: bool = True
+    is_new: bool = False
+    """Whether no successful start is recorded. That does not show that it would fail with the present values."""
     watched: Resources = frozenset()
     """What it only requires or checks. That runs on other nodes too, whether or not they have the service."""
     unfit: frozenset[str] = frozenset()
     """The names of the nodes that lack one of its requirements."""
-
-    @property
-    def is_on_its_way(self) -> bool:
-        """Whether it is moving or restarting, so that a rollout waits for it. A first start has nothing to protect."""
-        return self.state in ("changing", "vacant") and self.has_ever_run
 
     def runs_on(self, node_name: str) -> bool:
         """Return whether it has started on a node."""
@@ -107,20 +103,10 @@ def summarize(records: ServiceRecords) -> Service:
         run=f"{records.name}:{stored.token}",
         failures=failures,
         has_failed_everywhere=bool(failures) and not can_run,
-        has_ever_run=_has_ever_run(stored),
+        is_new=not stored.proven,
         watched=_identify(records.definition.watched),
         unfit=frozenset(node for node in records.members if records.current_report(node).unmet),
     )
-
-
-def _has_ever_run(stored: State) -> bool:
-    """Return whether a service has worked, or may have.
-
-    A daemon serves before its start action has returned and its node has recorded it as `proven`. A planned stop in
-    that time prevents the record, so a start that has ended without a failure counts too.
-    """
-    has_last_run_ended = bool(stored.owner) and (stored.stopped or not stored.active)
-    return bool(stored.proven) or (has_last_run_ended and not stored.failure)
 
 
 def _is_kept_down(stored: State) -> bool:

@@ -40,7 +40,7 @@ A *waiting* one needs an offline node, or the start of a failover service.
 TurnState = Literal["applying", "failing", "done", "failed", "lost", "offline"]
 """A *failing* node keeps retrying, while a *failed* one has gone back to its previous values.
 
-A node that leaves during its turn is *lost* if the turn has a `rollout:`. Otherwise it is *offline*, which halts
+A node that leaves during its turn is *lost* if the turn has a policy. Otherwise it is *offline*, which halts
 nothing: it gets another turn if it returns in time.
 """
 
@@ -270,12 +270,8 @@ class Rollout:
         turn = self._turn(node)
         if turn is None:
             return Assignment(declarations, None, reserved, lacking, outdated=outdated, unselected=unselected)
-        for name in turn.names & declarations.keys():
-            # A node skips a declaration whose class it lacks, unless `nodes` names the node. This class is about to
-            # arrive, so the node is named, which makes it wait for the controller.
-            if node.name in self.progress.arriving.get(declarations[name].cls, ()):
-                declarations[name] = replace(declarations[name], nodes=(node.name,))
-        return Assignment(declarations, turn, reserved, lacking, self.unproved, outdated, unselected)
+        arriving = frozenset(cls for cls, node_names in self.progress.arriving.items() if node.name in node_names)
+        return Assignment(declarations, turn, reserved, lacking, self.unproved, outdated, unselected, arriving=arriving)
 
     def _turn(self, node: Node) -> Turn | None:
         """Return the turn that a node is taking, or None.

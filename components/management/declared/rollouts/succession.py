@@ -72,8 +72,8 @@ def successor(
             continue
         unproved.append(name)
         if succession.stays_unchecked(name, services):
-            # The value says whether the nodes go back after a failed check, which takes `rollout:`.
-            unchecked[name] = present.progress.unchecked[name] and wanted[name].rollout is not None
+            # The value says whether the nodes go back after a failed check, which takes a policy.
+            unchecked[name] = present.progress.unchecked[name] and wanted[name].policy is not None
     progress = Progress(
         start.id, start.started, "running", tuple(unproved), ranks=succession.ranks(), unchecked=unchecked
     )

@@ -12,7 +12,7 @@ identifies the failover services that ran on its node when it began, and is empt
 a node's changes in this rollout, even after its turn.
 
 An unchecked change *goes back* if the nodes are to return to their earlier versions when its check fails. That is so if
-it has `rollout:`, and its failover services worked with the earlier version.
+it has a policy, unless one of its failover services was failing everywhere before, or is only being set up with it.
 
 An *actor* manages a controller's cluster-scoped resources. It takes turns as if it were one more node.
 """
@@ -36,7 +36,7 @@ REPORT_GRACE_SECONDS = 150.0
 """How long after `rollout.timeout` a node may report. A discovery, removals or a return may follow that timeout."""
 
 MAX_SILENCE_SECONDS = 600.0
-"""How long a turn without `rollout:` may last without an outcome."""
+"""How long a turn without a policy may last without an outcome."""
 
 
 def advance(
@@ -118,13 +118,13 @@ class _Step:
         """Return the next record of an active turn, from its node's report, or else from the node's absence or silence.
 
         A report without `failed` is a success. A failure `is_final` if the node has gone back, and otherwise the node
-        retries. An unknown result halts the rollout, as `lost`, only if one of the changes has `rollout:`.
+        retries. An unknown result halts the rollout, as `lost`, only if one of the changes has a policy.
         """
         if report and not report.failed:
             return replace(record, state="done", declaration="", message=report.message)
         if report and report.is_final:
             return replace(record, state="failed", declaration=report.failed, message=report.message)
-        policies = [policy for name in self.rollout.pending(node) if (policy := self.rollout.wanted[name].rollout)]
+        policies = [policy for name in self.rollout.pending(node) if (policy := self.rollout.wanted[name].policy)]
         if not node.is_online and policies:
             message = "it went offline during its turn, so the result is unknown"
             return TurnRecord(record.id, "lost", message=message, kept=record.kept, labels=record.labels)
@@ -175,9 +175,7 @@ class _Step:
         if name not in self.unchecked:
             return bool(record.run)  # The service ran there until the change.
         if not self.unchecked[name]:
-            # The change lacks `rollout:`, or its services are not known to have worked with the earlier version. The
-            # nodes do not go back then, and a halt would only keep the change from the others.
-            return False
+            return False  # The nodes do not go back, so a halt would only keep the change from the others.
         # One failed start may be the host's fault, so the service must have failed on every node that may run it.
         return service.state == "failed"
 
@@ -222,20 +220,28 @@ class _Step:
         being_checked = {name for node in checking for name in self.rollout.pending(node)}
         for name in sorted((self._untried() & self.services.keys()) - being_checked):
             services = self.services[name]
-            if any(service.is_on_its_way for service in services) or self._checkers(name):
+            if any(self._awaits_start(name, service) for service in services) or self._checkers(name):
                 continue
-            # Going back is useful only if the services worked with the earlier version.
-            has_worked = all(map(self._has_worked, services))
-            self.unchecked[name] = has_worked and self.rollout.wanted[name].rollout is not None
+            is_undo_useless = any(self._was_failing(each) or self._sets_up(name, each) for each in services)
+            self.unchecked[name] = self.rollout.wanted[name].policy is not None and not is_undo_useless
 
-    def _has_worked(self, service: Service) -> bool:
-        """Return whether a service that is down now has worked with the versions from before this rollout.
+    def _was_failing(self, service: Service) -> bool:
+        """Return whether a service that is down now was failing everywhere before this rollout.
 
         A node remembers a failure for minutes, so that alone may be about a version that was taken back long ago.
         """
         runs = [run for record in self.turns.values() for run in record.run.split()]
         has_run_meanwhile = service.run in runs
-        return has_run_meanwhile or (service.has_ever_run and not service.has_failed_everywhere)
+        return service.has_failed_everywhere and not has_run_meanwhile
+
+    def _sets_up(self, name: str, service: Service) -> bool:
+        """Return whether a change is a new declaration for a new service, which may need it for its first start."""
+        has_earlier_version = self.rollout.is_removal(name) or bool(self.rollout.changes[name].earlier_versions)
+        return service.is_new and not has_earlier_version
+
+    def _awaits_start(self, name: str, service: Service) -> bool:
+        """Return whether a change must wait for a service that is starting, moving or restarting."""
+        return service.state in ("changing", "vacant") and not self._sets_up(name, service)
 
     # --- New turns ---
 
@@ -404,7 +410,7 @@ class _Step:
                 is_starting_here = service.owner == node.name and service.state != "running"
                 if is_starting_here:
                     return True
-                if service.is_on_its_way and name not in self.unchecked:
+                if self._awaits_start(name, service) and name not in self.unchecked:
                     return True
         checkers = {name: self._checkers(name) for name in names & self.unproved}
         if any(node in nodes for nodes in checkers.values()):

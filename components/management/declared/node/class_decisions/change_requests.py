@@ -22,6 +22,7 @@ from ...model.declaration import Secrets, resolve
 from ...model.removal_table import (
     MISSED_RELEASE,
     OTHER_OPTIONS,
+    OTHER_VALUES,
     Decision,
     Origin,
     Reason,
@@ -194,7 +195,8 @@ class PlannedChange:
         if self._declared.has_other_options(record) or (is_marked_as_rollback and record.has_had_other_options):
             return OTHER_OPTIONS
         reason = Reason.ROLLED_BACK if is_marked_as_rollback else Reason.DROPPED
-        return self._decide(reason, record.origin)
+        decision = self._decide(reason, record.origin)
+        return OTHER_VALUES if self.assessment.has_other_values and decision.outcome != "leave" else decision
 
     @property
     def _leaves_resource(self) -> bool:
@@ -204,7 +206,7 @@ class PlannedChange:
             return False
         record = self._declared.records.get(self.entry.id) or self._declared.new_record(self.name)
         is_foreign = tombstone.needs_record and record.is_foreign
-        return is_foreign or self._removal_decision in (MISSED_RELEASE, OTHER_OPTIONS)
+        return is_foreign or self._removal_decision in (MISSED_RELEASE, OTHER_OPTIONS, OTHER_VALUES)
 
     @property
     def _restores_original(self) -> bool:

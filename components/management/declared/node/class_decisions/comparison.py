@@ -29,6 +29,7 @@ from ..state.declared_class import DeclaredClass
 from ..state.entries import OUTSTANDING, Assessment, Entry, Observation
 from ..state.record import HALTED
 from ..state.states import UNKNOWN_OUTCOME, Changing
+from .known_values import has_other_values
 
 MAX_WHOLE_TEXT_CHARACTERS = 75
 """Of a longer text, a message quotes only the part that differs."""
@@ -64,7 +65,7 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
         return Assessment("different", "exists more than once", obstacle=AMBIGUOUS)
     actual = observation.attributes(entry.id)
     if entry.declaration.tombstone:
-        return _assess_removal(declared, entry, is_missing=actual is None)
+        return _assess_removal(declared, entry, actual)
     if declared.record_of(entry).is_restoring:
         return _assess_restoration(declared, entry, is_missing=actual is None)
     if actual is not None:
@@ -80,9 +81,12 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
     return Assessment("missing", "does not exist", action="define")
 
 
-def _assess_removal(declared: DeclaredClass, entry: Entry, *, is_missing: bool) -> Assessment:
+def _assess_removal(declared: DeclaredClass, entry: Entry, actual: Mapping[str, Any] | None) -> Assessment:
     """Assess a tombstone. A missing resource is still to be "undefined", because its `on_change` must run."""
+    is_missing = actual is None
     assessment = Assessment("missing" if is_missing else "different", "is not removed yet", action="undefine")
+    if actual is not None and has_other_values(declared, entry, actual):
+        return replace(assessment, has_other_values=True)
     step = declared.find_halted_step(entry)
     if step is None or (is_missing and step.problem == UNKNOWN_OUTCOME and not step.is_restoring):
         return assessment  # In the second case, a discovery has shown the outcome, and no further call is needed.

@@ -38,6 +38,7 @@ from ..state.transitions import (
     is_unverified,
 )
 from .comparison import AWAITS_TURN, DRIFT_IS_REPORTED, FAILING_OBSTACLES, MATCHES, assess, unsent_secrets
+from .known_values import note_known_values
 from .undo import APPEARED, review_records
 
 CLASS_GRACE_SECONDS = 3.0
@@ -103,6 +104,7 @@ class _Planner:
                 self._note_attributes(entry, record)
                 self._note_restorable_match(entry)
                 self._note_secrets(entry)
+                note_known_values(self._declared, entry.id, self._observation)
         elif assessment.state == "different" and assessment.obstacle == DRIFT_IS_REPORTED:
             self._note_restorable_match(entry)
         self._declared.remember_applied(entry)
@@ -341,8 +343,7 @@ class _Planner:
             self._work.plan_at(entry.grace_until)
             return "busy", ""
         if observation.problem:
-            # A declaration without `nodes` concerns only the nodes that have its class.
-            is_absent = observation.is_absent and not entry.declaration.nodes
+            is_absent = observation.is_absent and not self._declared.must_have_class(entry)
             return "absent" if is_absent else "unknown", f"it {assessment.message}"
         if assessment.action and entry.error:
             return "failed", f"{assessment.action} failed: {entry.error.message}"

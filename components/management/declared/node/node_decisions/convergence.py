@@ -73,7 +73,7 @@ class Convergence:
             self._turn = LocalTurn(now, assignment.turn, self.workload)
             for declared in self.workload.classes.values():
                 declared.begin_turn(since, assignment.turn.names, assignment.turn.id)
-        # In a guarded turn, every change gets an undo, even if its own declaration has no `rollout:`.
+        # In a guarded turn, every change gets an undo, even if its own declaration has no policy.
         guarded = {}
         if self._turn and self._turn.is_guarded:
             guarded = dict.fromkeys(self._turn.names, self._turn.turn.id)
@@ -239,7 +239,7 @@ class Convergence:
     def _close_passed_changes(self, now: float) -> None:
         """Close each change that has passed its steps, unless its undo may still be needed."""
         workload = self.workload
-        # An *unsettled* change is one with `rollout:` that has failed or is unfinished.
+        # An *unsettled* change is one with a policy that has failed or is unfinished.
         unsettled = find_unsettled_changes(workload)
         for declared, resource_id, record in workload.active():
             if not isinstance(record.state, Passed):
@@ -251,7 +251,7 @@ class Convergence:
             if record.undo is not None and declared.is_outdated(resource_id):
                 continue  # The declaration of this guarded change was replaced or dropped, so the next plan undoes it.
             if record.name in unsettled and record.has_something_to_undo:
-                continue  # A change with `rollout:` has not succeeded yet, and its failure undoes this removal.
+                continue  # A change with a policy has not succeeded yet, and its failure undoes this removal.
             declared.close(now, resource_id)
 
     # --- what the node tells the cluster ---

@@ -8,8 +8,8 @@ A turn has these steps, in this order:
 
 `removal_order.py` has the exceptions that `depends` and `replace: remove_first` make.
 
-A turn is *guarded* as a whole if one of its declarations has `rollout:`, because that check judges all its changes. The
-first failure in steps 1 and 2 then undoes all of them, and is final. Any other failure is reported and retried.
+A turn is *guarded* as a whole if one of its declarations has a policy, because an action or a check judges all its
+changes. The first failure in steps 1 and 2 then undoes all of them, and is final. Any other is reported and retried.
 
 The `standing` of a declaration's entry is the result of its last plan: "ok" if the values are in place, "busy" while a
 change or a discovery is to come, "failed", or "unknown" if the resource cannot be checked or keeps changing.
@@ -61,7 +61,7 @@ class LocalTurn:
         """The declarations of which an action or the check did not run here."""
         self._workload = workload
         declarations = [workload.entries[name].declaration for name in self._assigned_names()]
-        policies = [declaration.rollout for declaration in declarations if declaration.rollout]
+        policies = [declaration.policy for declaration in declarations if declaration.policy]
         self._timeout = max(policy.timeout_seconds for policy in policies or [RolloutPolicy()])
         # A rename removes a resource before its successor is tried, so a failure must bring that back in any case.
         self._wants_guard = bool(policies) or is_rename(declarations)

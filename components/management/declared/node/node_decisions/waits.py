@@ -46,7 +46,7 @@ def update_waits(workload: Workload, turn: LocalTurn | None) -> None:
 def find_unsettled_changes(workload: Workload) -> dict[str, Wait]:
     """Return a `Wait` for each removal that a failed or unfinished change holds up, by the removal's name.
 
-    Only changes with `rollout:` are considered. An *owner* is the team that a declaration's cluster file names, and all
+    Only changes with a policy are considered. An *owner* is the team that a declaration's cluster file names, and all
     removals of one owner wait for the same change.
     """
     owners = {name: workload.assignment.owners.get(name) for name in workload.removals}
@@ -55,7 +55,7 @@ def find_unsettled_changes(workload: Workload) -> dict[str, Wait]:
 
 
 def _find_unsettled_change(workload: Workload, owner: str | None) -> Wait | None:
-    """Return the wait of a removal for the changes with `rollout:`, or None if all of those have finished.
+    """Return the wait of a removal for the changes with a policy, or None if all of those have finished.
 
     Outside a turn, a removal waits for these changes because one of them may replace the removed resource. The wait
     names a failed change ("failed"), or else the first unfinished one ("postponed").
@@ -64,7 +64,7 @@ def _find_unsettled_change(workload: Workload, owner: str | None) -> Wait | None
     """
     first_unfinished = None
     for name, entry in workload.entries.items():
-        if entry.declaration.rollout is None or entry.declaration.tombstone:
+        if entry.declaration.policy is None or entry.declaration.tombstone:
             continue
         if owner is not None and workload.assignment.owners.get(name) not in (None, owner):
             continue
@@ -155,7 +155,7 @@ class _Walk:
         """Return what a removal waits for, apart from its predecessors, or None if it may go ahead.
 
         In a turn, a removal that can be undone goes first, and any other waits until the rest of the turn has passed.
-        Outside a turn, it normally waits until a running turn is over, and until the node's changes with `rollout:` are
+        Outside a turn, it normally waits until a running turn is over, and until the node's changes with a policy are
         known to work, because any of them may be what replaces the resource.
         """
         turn = self._turn
@@ -170,7 +170,7 @@ class _Walk:
             return Wait("the rollout of a rename", "postponed")
         unsettled = self._unsettled.get(name)
         has_failure = unsettled is not None and unsettled.standing == "failed"
-        if can_be_undone and entry.declaration.rollout and not has_failure:
+        if can_be_undone and entry.declaration.policy and not has_failure:
             return None  # A node that catches up keeps the order of a turn, and undoes the removal after a failure.
         if turn and not turn.is_over:
             return Wait("this node's turn", "postponed")

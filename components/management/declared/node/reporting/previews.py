@@ -29,6 +29,7 @@ from .....resources.change_roles import requires_admin
 from ...model.declaration import Declaration, interpret
 from ...model.removal_table import Ability, Origin, ability_of
 from ..class_decisions import reports
+from ..class_decisions.known_values import note_known_values
 from ..execution.surroundings import Surroundings, now
 from ..state.declared_class import DeclaredClass
 from ..state.entries import CLOCK_TICK_SECONDS, Entry, Observation
@@ -131,6 +132,7 @@ class NodePreview:
         releases = [
             row for row in reports.preview_releases(old, new, observation, maintained) if row.name not in exempt
         ]
+        self._note_shown([old.entries[row.name] for row in releases if row.action == "release"], observation)
         if new.restores_deleted:
             changes = await self._mark_passed_copies(changes, new)
             releases = await self._mark_replaced_copies(releases, old)
@@ -139,6 +141,16 @@ class NodePreview:
         if releases and observation.description:
             releases = await self._with_ability(releases, observation.description)
         return changes + releases
+
+    def _note_shown(self, released: Iterable[Entry], observation: Observation) -> None:
+        """Note the values of the resources whose removal a user may confirm. A pending removal keeps its own."""
+        for entry in released:
+            running = self._workload.classes.get(entry.declaration.cls)
+            if running is None:
+                continue
+            present = running.entry_of(entry.id)
+            if present is None or not present.declaration.tombstone:
+                note_known_values(running, entry.id, observation)
 
     def _list_maintained(self, cls: str) -> set[str]:
         """Return the ids of the applied resources that this node would recreate if they went missing."""

@@ -205,4 +205,4 @@ def find_exempt(surroundings: Surroundings, cls: str, declared: DeclaredClass) -
     """Return the declarations that do not concern this node, because it lacks their class and they name no nodes."""
     if surroundings.machine.may_have_class(cls):
         return set()
-    return {name for name, entry in declared.entries.items() if not entry.declaration.nodes}
+    return {name for name, entry in declared.entries.items() if not declared.must_have_class(entry)}

@@ -433,6 +433,10 @@ class DeclaredClass:
         """Return the declaration of a resource, if it has one."""
         return self.entries.get(self.names_by_id.get(resource_id, ""))
 
+    def must_have_class(self, entry: Entry) -> bool:
+        """Return whether a declaration concerns this node even while it lacks the class. Otherwise it is skipped."""
+        return bool(entry.declaration.nodes) or entry.declaration.cls in self.assignment.arriving
+
     def is_outdated(self, resource_id: str) -> bool:
         """Return whether a record is about something other than the present declaration of its resource."""
         entry = self.entry_of(resource_id)
@@ -483,6 +487,8 @@ class DeclaredClass:
         record = self.keep_record(entry)
         if isinstance(record.state, Settled):
             self.records[entry.id] = self.records.pop(entry.id)  # A new change goes to the end of the undo log.
+        if not entry.declaration.tombstone:
+            record.known_values = {}
         policy = entry.declaration.rollout
         check = policy if policy and policy.check else None
         record.handle(now, Opened(entry.version, entry.declaration.triggers, check, self.is_guarded(entry)))
@@ -491,12 +497,16 @@ class DeclaredClass:
     def is_guarded(self, entry: Entry) -> bool:
         """Return whether a change for a declaration would be undone if it failed.
 
-        That takes `rollout:` or a guarded turn. A removal also needs a class that is restorable, both on this node now
+        That takes a policy or a guarded turn. A removal also needs a class that is restorable, both on this node now
         and when the removal was planned. `is_reversible` tells the latter.
         """
         if entry.declaration.tombstone and not (self.is_restorable and entry.declaration.is_reversible):
             return False
-        return entry.declaration.rollout is not None or self.names_by_id[entry.id] in self.guarded
+        if entry.declaration.rollout is not None or self.names_by_id[entry.id] in self.guarded:
+            return True
+        # Without turns, a key and its certificate are renewed one by one. Undoing the first would keep them apart.
+        may_be_renewal = entry.applied and bool(entry.watched_files)
+        return entry.declaration.policy is not None and not may_be_renewal
 
     def note_error(self, now: float, record: Record, message: str) -> None:
         """Note that a step has failed. A guarded change is then undone, and anything else is retried later."""
@@ -529,8 +539,8 @@ class DeclaredClass:
             self.remember_applied(entry)
         if record.is_blank:
             del self.records[resource_id]
-        elif resource_id not in self.names_by_id:
-            self.needs_plan = True  # Only a plan marks it as released, so that a later declaration adopts it.
+        else:
+            self.needs_plan = True  # Only a plan notes its values, or marks it as released if it is no longer declared.
 
     def note_replaced_by_hand(self, now: float, resource_id: str, *, is_defined: bool) -> None:
         """Note that somebody has removed or defined a resource by hand, in case it has a pending tombstone.

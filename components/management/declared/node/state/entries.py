@@ -119,6 +119,8 @@ class Assessment:
     """Whether only secrets are sent, which have not changed since an earlier run sent them."""
     is_refresh: bool = False
     """Whether only contents differ that the controller derives from inputs that have changed. That is not drift."""
+    has_other_values: bool = False
+    """Whether the resource of a tombstone may be a newer one than that whose removal was confirmed."""
     kept_contents: Mapping[str, str] | None = None
     """Set if drift is repaired while changed secrets wait for a turn. It has the contents to set as they were found."""
 
@@ -248,10 +250,10 @@ class Entry:
     def watched_files(self) -> list[str]:
         """The files on this node whose changes the declaration must notice.
 
-        These are the `secret_files`. With `rollout:`, they also include each `{file: PATH}` with an absolute path that
-        the controller reads itself, as for a template, because a change of it must wait for a turn too.
+        These are the `secret_files`. With a policy, they also include each `{file: PATH}` with an absolute path that
+        the controller reads itself, as for a template, because a change of it is a changed secret too.
         """
-        if self.declaration.rollout is None or self.target is None:
+        if self.declaration.policy is None or self.target is None:
             return self.secret_files
         return self.secret_files + [path for path in list_references(self.target.values) if path.startswith("/")]
 

@@ -149,6 +149,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """The declared value and the controller's normal form of it, for each attribute where they differ."""
     normal_at: str = ""
     """When the controller returned those forms."""
+    known_values: dict[str, str] = {}
+    """By attribute, digests that `known_values.py` explains. An actor of 0.9.0 ignores and drops them."""
     removed: str = ""
     """The version of the tombstone that has been carried out. It is cleared if a discovery contradicts that."""
     note: str = ""
@@ -222,6 +224,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         self.applied_digest = ""
         self.matched_digests = ()
         self.overwritten = {}
+        self.known_values = {}
         self.managed_since = None
         self.is_created = False
         self.is_original_saved = False
@@ -435,6 +438,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
             selector=self.selector,
             normal_at=self.normal_at,
             note=self.note,
+            known_values=self.known_values,
             managed_since=self.managed_since,
             options_digest=self.options_digest,
         )

@@ -55,6 +55,8 @@ class Web(covey.Controller):
     @covey.action("Daemon", "Reload")
     async def reload(self, resource, *, Token):
         calls.append(f"reload {resource.key['Name']}")
+        if any(site["Text"] == "unreadable" for site in sites.values()):
+            raise covey.Failed("syntax error")
         Path(self.node.state, "live").write_text(" ".join(site["Text"] for site in sites.values()))
 
     @covey.action("Daemon", "Start")
@@ -146,6 +148,16 @@ def test_a_site_that_fails_its_check_is_set_back_and_reloaded(node: HostedNode, 
     restart(node)
     assert len(world.calls) == 4
     assert b"broken" not in (node.state / "live").read_bytes()
+
+
+def test_a_site_whose_reload_fails_is_set_back_without_a_rollout_key(node: HostedNode, world: Any) -> None:
+    apply(node, site("old", on_change=[RELOAD]) | daemon("shop"))
+    world.calls.clear()
+    apply(node, site("unreadable", on_change=[RELOAD]), seconds=5)
+    assert world.calls == ["set shop unreadable", "reload web", "set shop old", "reload web"]
+    status = node.call("resources", "rollout_status")
+    assert status["state"] == "halted"
+    assert "syntax error; the previous values are back" in status["message"]
 
 
 def test_a_correction_that_is_undone_is_not_listed(node: HostedNode, world: Any, tmp_path: Path) -> None:

@@ -242,6 +242,37 @@ def test_a_failed_renewal_takes_both_secrets_back_if_only_one_has_a_rollout(clus
     assert {path.read_text() for path in tmp_path.glob("*.n?")} == {"first-secret"}
 
 
+def test_without_a_rollout_key_a_renewal_is_retried_until_its_other_half_comes(cluster, tmp_path, monkeypatch):
+    monkeypatch.setattr("covey.controllers.builtin.file.templates.QUIET_SECONDS", 0.2)
+    monkeypatch.setattr("covey.controllers.builtin.file.SWEEP_SECONDS", 0.1)
+    renewal = Renewal(cluster, tmp_path)
+    certificate = tmp_path / "certificate.n1"
+    on_change = [{"class": "File", "key": str(certificate), "action": "Diff"}]
+    validate = ["sh", "-c", f'cmp "$0" {tmp_path}/key.n1 || ! touch {tmp_path}/rejected', "{path}"]
+    keys = {"nodes": ["n1"], "after": ["key"], "on_change": on_change}
+    files = renewal.file("key", {"nodes": ["n1"]}) | renewal.file("certificate", keys, Validate=validate)
+    for each in files.values():
+        each["values"] |= each.pop("per_node")["n1"]
+    renewal.site.apply(files)
+    assert renewal.site.rollout["state"] == "complete"
+    (tmp_path / "certificate.secret").write_text("second-secret")
+    renewal.until((tmp_path / "rejected").exists, "the rejection of the certificate")
+    renewal.site.node.clock.advance("3s")
+    (tmp_path / "key.secret").write_text("second-secret")
+    renewal.until(lambda: certificate.read_text() == "second-secret", "the new certificate")
+
+
+def test_a_file_that_comes_with_its_controller_is_not_undone_after_its_turn(cluster, tmp_path):
+    (node,) = cluster(1)
+    check = ["sh", "-c", f"echo check >> {tmp_path}/checks"]
+    file = {"class": "File", "values": {"Path": str(tmp_path / "site"), "Content": "new"}, "rollout": {"check": check}}
+    text = yaml.safe_dump({"covey": 1, "controllers": {"file": {}}, "resources": {"site": file}})
+    node.call("dcm", "cluster_apply", text=text)
+    node.wait("the rollout", lambda status: status["state"] == "complete", ask=("resources", "rollout_status"))
+    node.clock.advance("5s")
+    assert (tmp_path / "checks").read_text().split() == ["check"] * 2
+
+
 @pytest.mark.parametrize("values", [{}, {"Mode": "0600"}])
 def test_a_mode_is_repaired_without_the_secret_that_has_halted_the_rollout(cluster, tmp_path, monkeypatch, values):
     monkeypatch.setattr("covey.controllers.builtin.file.templates.QUIET_SECONDS", 0.2)

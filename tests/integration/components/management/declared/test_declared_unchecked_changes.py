@@ -18,7 +18,25 @@ def wait_for_rollout(node, state):
     )
 
 
-def test_a_service_that_was_stopped_during_its_first_start_gets_its_earlier_file_back(valves, cluster):
+def stop_during_first_start(node, valves):
+    valves.held.add("Start fast")
+    define(node, fast={"restarts": 0})
+    wait_until_running(node, valves, "n1.fast")
+    node.call("failover", "stop", name="fast", wait=False)
+    node.wait("the stop", lambda row: row["state"] != "starting", ask=("failover", "why"), name="fast")
+    valves.held.clear()
+    node.call("failover", "stop", name="fast", timeout=60)
+
+
+def stop_before_first_claim(node, valves):
+    define(node, fast={"restarts": 0})
+    node.call("failover", "stop", name="fast", timeout=60)
+
+
+@pytest.mark.parametrize(
+    ("stop", "keys"), [(stop_during_first_start, {}), (stop_before_first_claim, {"rollout": {"at_once": 1}})]
+)
+def test_a_service_without_a_recorded_start_gets_its_earlier_file_back(valves, cluster, stop, keys):
     node, _ = with_commands(cluster(2, controllers={"valves": {}, "file": {}}))
     files = [valves.settings / name for name in ("n1", "n2")]
 
@@ -28,20 +46,14 @@ def test_a_service_that_was_stopped_during_its_first_start_gets_its_earlier_file
             "values": {"Content": text},
             "per_node": {file.name: {"Path": str(file)} for file in files},
             "on_change": [{"class": "Valve", "key": "fast", "action": "Reload"}],
-            "rollout": {"at_once": 1},
+            **keys,
         }
         node.call("dcm", "cluster_apply", text=json.dumps({"covey": 1, "resources": {"site": site}}), timeout=60)
 
     node.clock.advance("2s")
     apply("good")
     wait_for_rollout(node, "complete")
-    valves.held.add("Start fast")
-    define(node, fast={"restarts": 0})
-    wait_until_running(node, valves, "n1.fast")
-    node.call("failover", "stop", name="fast", wait=False)
-    node.wait("the stop", lambda row: row["state"] != "starting", ask=("failover", "why"), name="fast")
-    valves.held.clear()
-    node.call("failover", "stop", name="fast", timeout=60)
+    stop(node, valves)
     assert "proven" not in node.call("registry", "get", key="/failover/state/fast")["value"]
 
     apply("typo")

@@ -278,7 +278,7 @@ def test_a_failure_is_held_until_the_found_values_change_or_a_turn_comes() -> No
 def test_a_turn_without_a_policy_fails_only_when_it_stops_making_progress() -> None:
     host = serving(faults={"slow Unit"})
     host.run(1)
-    host.assign(site("new", rollout=None), "t1")
+    host.assign(declare("File", "site", "new") | declare("Unit", "web", after=("site",)), "t1")
     host.run(50)
     host.node.workload.entries["site"].changed_at = host.now - 1
     host.run(50)
@@ -403,13 +403,13 @@ def test_a_removal_outside_a_turn_ignores_only_another_owners_failure(owner: str
     assert ("undefine old" in host.log) == is_removed
 
 
-def test_a_failed_action_is_reported_and_retried_until_the_declaration_drops_it() -> None:
+def test_a_change_whose_action_fails_is_undone_without_a_rollout_key() -> None:
     host = serving(faults={"Reload"})
     host.assign(site("new", rollout=None), "t1")
     host.run(10)
-    assert host.items()["site"].startswith("failed: File 'site' was changed, but on_change failed: Reload of Unit web")
-    assert host.log.count("Reload") > 2
-    assert [(each.failed, each.is_final) for each in host.outcomes] == [("site", False)]
+    assert host.items()["site"].startswith("failed: File 'site' was given up: on_change failed: Reload of Unit web")
+    assert host.resources["site"]["Text"] == "old"
+    assert [(each.failed, each.is_final) for each in host.outcomes] == [("site", True)]
     host.assign(declare("File", "site", "new"), "t2")
     host.run(2)
     assert (host.outcomes[-1], host.items()) == (Outcome(), {})
