@@ -260,7 +260,6 @@ def instant_threads() -> Iterator[None]:
 @pytest.fixture
 def slow_transit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a renewed subscription take longer to reach another node than the defaults allow for, as on a busy host."""
-    monkeypatch.setattr("covey.bus.rpc.events.subscription.TRANSIT_SECONDS", 60.0)
     monkeypatch.setattr("covey.bus.server.events.fanout.CONFIRMATION_TRANSIT_SECONDS", 60.0)
 
 

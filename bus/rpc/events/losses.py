@@ -5,7 +5,8 @@ broker's *tally*, its count of the events published for a subscription, covers e
 loss, and starts anew with each broker.
 
 The tally is counted from the first confirmation. For a subscription that began earlier, the publishing node adds a
-*lookback*: the tally as it was then.
+*lookback*: the tally as it was then. A broker subscribes to another node once for all its clients, so a lookback may
+have been made for another subscription. The client then asks again.
 """
 
 from __future__ import annotations
@@ -19,6 +20,9 @@ from ...messages import Envelope, Lookback, Subscribed, Tally
 
 MAX_EARLY_MESSAGES = 1000
 """Messages remembered from before the first confirmation. They arrive if the client has a similar subscription."""
+
+ROUNDING_MICROSECONDS = 1000
+"""How much later than its subscription a lookback may begin, because its time is converted between clocks."""
 
 
 class NodeLosses:
@@ -35,6 +39,7 @@ class NodeLosses:
         # These three count from `_start`.
         self._received = self._lost_by_sequence = self._lost_by_tally = 0
         self._lost_elsewhere = 0  # Losses that the current tally does not cover.
+        self._lost_early = 0  # Those among them that a lookback will cover.
         self._is_one_assumed = False  # Whether `_lost_elsewhere` includes an event that stands for an unknown number.
         # The time and number of the events that no tally covers yet. It is None once no lookback is expected.
         self._early: deque[tuple[int, int]] | None = deque(maxlen=MAX_EARLY_MESSAGES)
@@ -44,11 +49,15 @@ class NodeLosses:
         """The number of lost events. A gap of unknown size counts as at least one."""
         return self._lost_elsewhere + max(self._lost_by_sequence, self._lost_by_tally)
 
-    def confirm(self, confirmation: Subscribed, age: float) -> None:
-        """Handle a confirmation. `age` is the seconds since the subscription began, or 0 if it begins only now."""
+    def confirm(self, confirmation: Subscribed, age: float) -> bool:
+        """Handle a confirmation, and return whether to ask for another, because its lookback does not fit.
+
+        `age` is the seconds since the subscription began, or 0 if it begins only now.
+        """
         tally, lookback = confirmation.tally, confirmation.lookback
         earliest_start = tally.at - math.ceil(age * 1e6)  # This holds however much the two nodes' clocks differ.
-        if self._start is None:
+        is_first = self._start is None
+        if is_first:
             latest_start = lookback.at if lookback else tally.at
             self.began_at = max(min(self.began_at, latest_start), earliest_start)
             # A node of 0.9.0 sends no lookback.
@@ -59,10 +68,13 @@ class NodeLosses:
         if not age:
             self._early = None
         elif lookback:
+            if is_first and not earliest_start <= lookback.at <= self.began_at + ROUNDING_MICROSECONDS:
+                return True
             self._look_back(lookback, tally.has_gap, is_too_early=lookback.at < earliest_start)
+        return False
 
     def _look_back(self, lookback: Lookback, has_gap: bool, is_too_early: bool) -> None:
-        """Count from the first lookback. It `is_too_early` if it was made for an older subscription on this node."""
+        """Count from a lookback, unless an earlier one was used."""
         early, self._early = self._early, None
         if early is None or self._start is None or lookback.at >= self._start.at:
             return
@@ -72,6 +84,7 @@ class NodeLosses:
             return
         if is_too_early and lookback.published < self._start.published:
             self.is_exact = False
+        self._lost_elsewhere -= self._lost_early
         self._received += sum(count for at, count in early if at > lookback.at)
         self._start = msgspec.structs.replace(self._start, published=lookback.published, at=lookback.at)
 
@@ -95,6 +108,7 @@ class NodeLosses:
             return
         if not is_tallied or previous_epoch not in (None, self.epoch):
             self._lost_elsewhere += gap - self._is_one_assumed
+            self._lost_early += gap - self._is_one_assumed
             self._is_one_assumed = False
         # Without a previous message, the gap is the broker's estimate, which can include events that have arrived.
         elif previous_epoch is not None or not self.is_exact:

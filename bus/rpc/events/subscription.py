@@ -61,9 +61,6 @@ READ_AHEAD_EVENTS, READ_AHEAD_BYTES = 500, 256 * 1024
 MAX_SOURCES = 20_000
 """Sequence numbers tracked per subscription. The next gap of an evicted source and topic goes undetected."""
 
-TRANSIT_SECONDS = 0.02
-"""Seconds that a subscription may take to another node."""
-
 CONFIRM_TIMEOUT_SECONDS = 5.0
 """Seconds a broker may take to confirm a subscription."""
 
@@ -671,10 +668,10 @@ class Subscriptions:
             names.add(ALL_NODES)
         for spec, subscriptions in self._by_spec.items():
             # A remote subscription looks back to its start, because the old broker's knowledge of the link is gone.
-            missing_since = min(subscription.started_at for subscription in subscriptions) - TRANSIT_SECONDS
+            missing_since = min(subscription.started_at for subscription in subscriptions)
             if spec.node in (0, self._local_node):
                 for subscription in subscriptions:
-                    gap_start = max(subscription.started_at - TRANSIT_SECONDS, now - since)
+                    gap_start = max(subscription.started_at, now - since)
                     subscription.missing_since = min(subscription.missing_since, gap_start)
                 missing_since = min(subscription.missing_since for subscription in subscriptions)
             self._send_control(SUBSCRIBE, codec.encode(_with_gap(spec, missing_since)))
@@ -713,7 +710,8 @@ class Subscriptions:
             age = 0.0 if subscription._is_entering else now - subscription.started_at
             losses = subscription.losses[node]
             previous_epoch = losses.epoch
-            losses.confirm(confirmation, age)
+            if losses.confirm(confirmation, age):
+                self._send_control(SUBSCRIBE, codec.encode(_with_gap(spec, subscription.started_at)))
             if previous_epoch not in (0, losses.epoch):
                 subscription._note_restart(node)
         self.confirm(spec)

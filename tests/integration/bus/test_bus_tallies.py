@@ -127,6 +127,25 @@ async def test_events_before_the_confirmation_are_counted(
         assert (events.missed, events.missed_is_exact) == (12 - len(received), True)
 
 
+async def test_subscriptions_that_share_a_confirmation_each_count_from_their_own_start(
+    brokers: Brokers, reader: covey.Connection
+) -> None:
+    async with covey.connect(brokers.folder / "2") as publisher, covey.connect(brokers.folder / "1") as other:
+        await reader.call("bus", "ping", node=2)
+        broker = brokers.running[1][0]
+        broker.router.subscriptions.link_down(2)
+        first = reader.subscribe("job.done", node=2)
+        await publish_each(publisher, range(10))
+        await asyncio.sleep(0.05)  # The two starts must differ by more than the confirmation's time in transit.
+        second = other.subscribe("job.done", node=2)
+        await publish_each(publisher, range(10, 15))
+        broker.peers._on_link_up(2)
+        for events in (first, second):
+            assert (await events.get(10)).body == 14
+        await wait_until(lambda: (first.missed, second.missed) == (14, 4))
+        assert first.missed_is_exact and second.missed_is_exact
+
+
 async def test_a_start_that_the_broker_has_forgotten_makes_the_total_an_estimate(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
