@@ -47,6 +47,9 @@ STUCK_SECONDS = 10.0
 STOP_SECONDS = 30.0
 """How long the events that have arrived may take at the end, and then the lifespan."""
 
+LAST_EVENTS_SECONDS = 2.0
+"""How long a stop waits for the events that the nodes have published before it."""
+
 running_copies: dict[Copy, asyncio.AbstractEventLoop] = {}
 """The copies of this process that are ready, with their loops. Tests wait for them."""
 
@@ -299,6 +302,8 @@ class Copy:
     async def _stop_reading(self, tasks: list[asyncio.Task[object]]) -> None:
         """Take no more events, and handle those that have arrived."""
         try:
+            if tasks:
+                await self._wait_for_last_events()
             for reader in self.readers:
                 await reader.subscription.aclose()
             if tasks:
@@ -308,6 +313,19 @@ class Copy:
                 log.warning("the app '%s' stops before it has handled all events", self.name)
             for task in tasks:
                 task.cancel()
+
+    async def _wait_for_last_events(self) -> None:
+        """Ping all nodes, because a response follows the node's earlier events and its count of the lost ones."""
+        message = "the app '%s' may have missed the last events of %s, because it stops without contact"
+        try:
+            responses = await self.connections.asyncio.call_all("bus", "ping", timeout=LAST_EVENTS_SECONDS)
+        except covey.NotDefined:
+            return  # A node outside a cluster has only its own events.
+        except covey.CoveyError:
+            log.warning(message, self.name, "all nodes")
+            return
+        if unreachable := [node for node, response in responses.items() if isinstance(response, covey.CoveyError)]:
+            log.warning(message, self.name, ", ".join(unreachable))
 
     async def _leave_lifespan(self, lifespan: AsyncExitStack) -> None:
         """Leave the lifespan within a limit, since it may wait for something that a hung handler holds."""

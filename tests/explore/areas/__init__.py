@@ -27,6 +27,7 @@ from .hung_workers import HungWorkers
 from .interruptions import Interruptions
 from .keys import Keys
 from .labels import Labels
+from .ledgers import Ledgers
 from .locks import Locks
 from .logs import Logs
 from .lost_owners import LostOwners
@@ -87,6 +88,7 @@ AREAS = (
     Queues,
     FailingJobs,
     Apps,
+    Ledgers,
     CeleryTasks,
     Clocks,
     SlowStops,
