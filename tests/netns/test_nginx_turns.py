@@ -214,7 +214,7 @@ def test_a_standby_during_a_rollout_does_not_spread_a_broken_file(shop):
     (owner.files / "root/cluster.yaml").write_text(
         json.dumps({"covey": 1, "resources": site("store", FAILS_CHECK, "Reload")})
     )
-    owner.run(f"covey cluster apply cluster.yaml --yes; covey failover standby {owner.name}")
+    owner.run(f"covey cluster apply cluster.yaml --yes --no-wait; covey failover standby {owner.name}")
     wait_for(lambda: shop.state == "halted" and "fifth" in shop.served, "the halt, and the earlier site")
     wait_for(lambda: shop.count(FAILS_CHECK) == 0, "the earlier file on all hosts")
     owner.run(f"covey failover unstandby {owner.name}")

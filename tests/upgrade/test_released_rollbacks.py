@@ -80,7 +80,7 @@ def test_the_rollback_of_a_release_is_repeated_with_undefine(release: Path) -> N
             check_output(node, release / "class.json", "resource", "class", "Note")
             check_output(node, release / "history.json", "cluster", "history")
             assert Path("notes/left").exists()
-            result = node.covey("cluster", "rollback", "3", "--undefine", "--yes", "--wait")
+            result = node.covey("cluster", "rollback", "3", "--undefine", "--yes", "--allow-irreversible")
             assert result.code == 0, result
             assert [path.name for path in Path("notes").iterdir()] == ["adopted"]
             assert node.stop() == 0

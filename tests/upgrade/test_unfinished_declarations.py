@@ -63,7 +63,7 @@ def test_a_node_finishes_what_was_pending_and_keeps_the_rollout_halted(release: 
         # Without `--undefine`, the correction would cancel the removal.
         file = directory / "corrected.yaml"
         file.write_text(corrected)
-        result = node.covey("cluster", "apply", str(file), "--prune", "--undefine", "--yes")
+        result = node.covey("cluster", "apply", str(file), "--prune", "--undefine", "--yes", "--allow-irreversible")
         assert result.code == 0, result
         node.wait("the rollout", lambda status: status["state"] == "complete", ask=("resources", "rollout_status"))
     block_until(lambda: not (directory / "notes/old").exists(), "the pending removal")
