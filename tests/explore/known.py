@@ -252,7 +252,7 @@ REPRODUCTIONS = {
         set_temperature node=n3 hot=true
         wait seconds=10
         set_temperature node=n3 hot=false
-        restore_backup node=n1 hold=0
+        revert_to_backup node=n1
         reject_next_alert
         set_temperature node=n1 hot=true
         """,
@@ -265,14 +265,14 @@ REPRODUCTIONS = {
         edit_other_sections edit=rename-pager
         set_temperature node=n3 hot=true
         wait seconds=15
-        restore_backup node=n1 hold=0
+        revert_to_backup node=n1
         """,
         {},
     ),
     "backup-without-node": Reproduction(
         """
         undefine_and_readmit seconds=50
-        restore_backup node=n1 hold=0
+        revert_to_backup node=n1
         """,
         {},
     ),
@@ -329,7 +329,7 @@ REPRODUCTIONS = {
         back_up
         start_app node=n2
         wait seconds=3
-        restore_backup node=n1 hold=0
+        revert_to_backup node=n1
         wait seconds=50
         order_from_app node=n2 count=3
         wait seconds=10

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from pathlib import Path
 
 import click
 import pytest
@@ -90,3 +92,10 @@ def test_shortening_keeps_only_the_steps_that_matter() -> None:
     steps = [Step("wait", {"seconds": seconds}) for seconds in range(30)]
     needed = [steps[3], steps[17], steps[18]]
     assert shorten(steps, lambda candidate: all(step in candidate for step in needed), 60) == needed
+
+
+def test_no_step_asks_for_the_safety_that_is_the_default() -> None:
+    option = re.compile(r"--if-safe|--if-reversible|--hold|if_safe=True|if_reversible=True")
+    assert [
+        path.name for path in (Path(__file__).parent / "areas").glob("*.py") if option.search(path.read_text())
+    ] == []

@@ -48,3 +48,28 @@ def test_an_interruption_without_its_alert_is_noticed(tmp_path: Path) -> None:
     )
     violations = run_isolated("inline", steps, tmp_path / "logs", {"interruption-without-alert"})
     assert [violation.kind for violation in violations] == ["interruption-without-alert"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "command", "option", "steps"),
+    [
+        (
+            "success-costs-quorum",
+            "node offline",
+            "--allow-outage",
+            "maintenance_command on=n4 line='node offline n1'\nmaintenance_command on=n4 line='node offline n2'",
+        ),
+        (
+            "success-loses-data",
+            "cluster apply",
+            "--allow-irreversible",
+            "edit_declarations edit=remove-limits undefine=true",
+        ),
+        ("success-leaves-failure/declaration", "cluster apply", "--no-wait", "fail_reload failing='[\"n1\"]'"),
+        ("success-leaves-failure/service", "cluster apply", "--no-wait", "edit_services edit=append-broken"),
+        ("changed-while-held", "registry restore", "--no-hold", "restore_directory node=n1"),
+    ],
+)
+def test_an_unsafe_default_is_noticed(kind: str, command: str, option: str, steps: str, tmp_path: Path) -> None:
+    planted = parse_steps(f"turn_default_around command='{command}' option={option}\n{steps}")
+    assert kind in [violation.kind for violation in run_isolated("inline", planted, tmp_path / "logs", {kind})]

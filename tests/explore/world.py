@@ -23,6 +23,8 @@ from .wanted import Settings
 
 AreaT = TypeVar("AreaT", bound="Area")
 
+Judge = Callable[[Outcome], Awaitable[None]]
+
 GRACE_SECONDS = 45.0
 """How long a fault or a command may still have effects after it has ended."""
 
@@ -58,6 +60,10 @@ class Area:
 
     async def set_up(self) -> None:
         """Become active in the new cluster."""
+
+    def begin_command(self, line: str) -> Judge | None:
+        """Note that a command begins, and return what is to be called with its outcome."""
+        return None
 
     async def check(self) -> None:
         """Report the promises that are broken now. This runs after each step."""
@@ -143,6 +149,8 @@ class World:
         """What clients and operators have done, as far as it tells one kind of violation from another."""
         self.settings = Settings()
         """The cluster's settings when they could last be read."""
+        self.planted_options: dict[str, str] = {}
+        """An option to add to each line that begins with the key."""
         self.tasks: set[asyncio.Task[Any]] = set()
         self._crashes: list[BaseException] = []
 
@@ -214,26 +222,37 @@ class World:
 
     async def read_settings(self) -> bool:
         """Update `settings`, and return whether they could be read."""
-        settings = await self.query("dcm", "cluster_dump")
+        settings = await self.fetch_settings()
         if settings is None:
             return False
-        nodes = await self.query("dcm", "node_ls") or ()
-        labels = {**self.settings.labels, **{node["name"]: node["labels"] for node in nodes}}
-        self.settings = Settings(settings)
-        self.settings.labels = labels
+        self.settings = settings
         return True
+
+    async def fetch_settings(self) -> Settings | None:
+        dump = await self.query("dcm", "cluster_dump")
+        if dump is None:
+            return None
+        nodes = await self.query("dcm", "node_ls") or ()
+        settings = Settings(dump)
+        settings.labels = {**self.settings.labels, **{node["name"]: node["labels"] for node in nodes}}
+        return settings
 
     async def covey(
         self, line: str, on: str | None = None, at_prompt: Callable[[], Awaitable[object]] | None = None
     ) -> Outcome:
         """Run a command on a node, in the site's folder. Whatever it does, it must not report a bug."""
         node = self.site.nodes[on or self.best_node()]
+        words = shlex.split(line)
+        words += [option for command, option in self.planted_options.items() if line.startswith(command)]
+        judges = [area.begin_command(line) for area in self.areas]
         with self.site.running_command():
-            outcome = await run_command(shlex.split(line), node.environment, self.site.folder, at_prompt)
+            outcome = await run_command(words, node.environment, self.site.folder, at_prompt)
         self.log.info("%s$ covey %s -> %d %s", node.name, line, outcome.code, outcome.error or outcome.warnings or "")
         if outcome.error.get("code") == InternalError.code or "Traceback" in outcome.stderr:
             self.report("internal-error", f"`covey {line}`: {outcome.error.get('message') or outcome.stderr}")
         self.check_for_secrets(f"the output of `covey {line}`", outcome.stdout + outcome.stderr)
+        for judge in filter(None, judges):
+            await judge(outcome)
         return outcome
 
     async def insist(self, line: str, on: str | None = None, seconds: float = 120.0) -> Outcome:

@@ -56,8 +56,8 @@ COMMANDS = {
         Command("failover undefine", "--yes {service}", stops="service"),
     ],
     "maintenance": [
-        Command("node offline", "--wait {node}", disturbs="node", undo="node online {}"),
         Command("node offline", "{node}", disturbs="node", undo="node online {}"),
+        Command("node offline", "--no-wait {node}", disturbs="node", undo="node online {}"),
         Command("node online", "{node}"),
         Command("cluster offline", disturbs="all", undo="cluster online"),
         Command("cluster online"),

@@ -19,6 +19,7 @@ REFUSED = 5
 """The exit code of a plan with an irreversible step."""
 
 ALLOW = "--yes --allow-irreversible"
+"""For another attempt at a halted step, whose purpose is to lose the rows that were written since."""
 
 WRITE_INTERVAL_SECONDS = 5.0
 
@@ -49,20 +50,18 @@ class Databases(Area):
             return
         rows = host.read_rows(name)
         with world.area(Declared).failing(node, "removal-fails"):
-            await self._apply({}, f"--undefine {ALLOW}")
+            await self._apply({}, "--undefine --yes")
         if self._count_attempts(node, "deletion", name):
             rows |= await self._keep_writing(node, name)
             await self._check_halt(node, "deletion", name, rows, {})
             if decision == "keep":
                 await world.covey(f"resource keep Database {name}")
             elif decision == "rollback":
-                await world.covey(
-                    f"cluster rollback {history[-1]['version']} --owner {OWNER} --yes --allow-irreversible"
-                )
+                await world.covey(f"cluster rollback {history[-1]['version']} --owner {OWNER} --yes")
             else:
                 await self._apply({}, f"--undefine {ALLOW}")
                 await self._check_gone(name)
-                await self._apply(_database(name, guarded), ALLOW)
+                await self._apply(_database(name, guarded), "--yes")
             self._check_rows(node, name, rows)
         await self._clean_up()
 
@@ -80,15 +79,13 @@ class Databases(Area):
         if not (name := await self._create(guarded)):
             return
         saved_rows, declared = host.read_rows(name), _database(name, guarded)
-        await self._apply({}, f"--undefine {ALLOW}")
+        await self._apply({}, "--undefine --yes")
         history = await world.query("dcm", "cluster_history")
         with world.area(Declared).failing(node, "restore-fails"):
-            await self._apply(declared, ALLOW)
+            await self._apply(declared, "--yes")
         if history and self._count_attempts(node, "restoration", name):
             if rolls_back:
-                await world.covey(
-                    f"cluster rollback {history[-1]['version']} --owner {OWNER} --yes --allow-irreversible"
-                )
+                await world.covey(f"cluster rollback {history[-1]['version']} --owner {OWNER} --yes")
             await self._check_halt(node, "restoration", name, await self._keep_writing(node, name), declared)
             await self._apply(declared, ALLOW)
             self._check_rows(node, name, saved_rows)
@@ -106,7 +103,7 @@ class Databases(Area):
         first = await world.covey(line)
         if first.code != 0 and self._is_calm():
             world.report("reversible-refused", f"`covey {line}` exited with {first.code}")
-        if first.code == 0 and (await self._apply(_database(name, guarded=False), ALLOW)).code == 0:
+        if first.code == 0 and (await self._apply(_database(name, guarded=False), "--yes")).code == 0:
             second = await world.covey(line)
             await asyncio.sleep(WRITE_INTERVAL_SECONDS)
             if self._is_calm() and (second.code != REFUSED or self._find_holders(name) != set(NODES)):
@@ -116,8 +113,8 @@ class Databases(Area):
     async def _check_halt(self, node: str, step: str, name: str, rows: set[str], file: dict[str, Any]) -> None:
         """Nothing but a confirmed plan repeats the step. Applying `file` would confirm it."""
         world = self.world
-        await world.covey("cluster rollout retry --no-wait")
-        unattended = await self._apply(file, "--undefine --yes --no-wait")
+        await world.covey("cluster rollout retry")
+        unattended = await self._apply(file, "--undefine --yes")
         rows = rows | await self._keep_writing(node, name)
         drift = await world.query("dcm", "cluster_drift", timeout=60)
         doctor = await world.covey("doctor")
@@ -151,7 +148,7 @@ class Databases(Area):
             return None
         name = next(self._names)
         self._unfinished.add(name)
-        if (await self._apply(_database(name, guarded), ALLOW)).code != 0:
+        if (await self._apply(_database(name, guarded), "--yes")).code != 0:
             await self._clean_up()
             return None
         for host in self.world.hosts.values():
@@ -170,7 +167,7 @@ class Databases(Area):
 
     async def _clean_up(self) -> None:
         """Release the databases, and give up what has halted."""
-        outcome = await self._apply({}, "--yes --no-wait")
+        outcome = await self._apply({}, "--yes")
         for name in sorted(self._unfinished):
             kept = await self.world.covey(f"resource keep Database {name}")
             if outcome.code == 0 and not kept.is_uncertain:

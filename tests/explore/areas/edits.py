@@ -55,7 +55,7 @@ class Edits(Area):
 
     async def set_up(self) -> None:
         self._initial = initial_file(self.world.site, self.world.area(Alerts).url)
-        outcome = await self.world.insist(f"cluster apply {self.write(self._initial)} --no-wait")
+        outcome = await self.world.insist(f"cluster apply {self.write(self._initial)}")
         assert outcome.code == 0, outcome
         self._initial["resources"] |= optional_declarations(self.world.site)
         assert await self.world.read_settings()
@@ -72,7 +72,9 @@ class Edits(Area):
     @step("rollouts", weight=8, commands=_APPLY, edit=_SITE_EDITS, wait=(False, True))
     async def edit_site(self, edit: str, wait: bool) -> None:
         await self._declare_site()
-        await self._apply(edit, "--prune --undefine" if edit == "remove-site" else "", options="--wait" * wait)
+        await self._apply(
+            edit, "--prune --undefine" if edit == "remove-site" else "", options="" if wait else "--no-wait"
+        )
 
     @step("rollouts", weight=3, commands=_APPLY, edit=_SITE_CHANGES, victim=("first", "@primary"), seconds=(3, 20, 60))
     async def interrupt_rollout(self, edit: str, victim: str, seconds: float) -> None:
@@ -110,25 +112,25 @@ class Edits(Area):
 
         world.hosts[node].set_flag("slow-set-up", True)
         restarting = world.spawn(restart())
-        await self._apply("change-site-good", "", options="--wait")
+        await self._apply("change-site-good", "")
         restarting.cancel()
         world.hosts[node].set_flag("slow-set-up", False)
 
     async def _declare_site(self) -> None:
         if "site" not in self.world.settings.get("resources", {}):
-            await self._apply("change-site-good", "", options="--wait")
+            await self._apply("change-site-good", "")
 
     @step("files", weight=8, commands=_APPLY, edit=_FILE_EDITS, undefine=(False, True), wait=(False, True))
     async def edit_files(self, edit: str, undefine: bool, wait: bool) -> None:
-        await self._apply(edit, "--prune --undefine" if undefine else "--prune", options="--wait" * wait)
+        await self._apply(edit, "--prune --undefine" if undefine else "--prune", options="" if wait else "--no-wait")
 
     @step("files", weight=4, commands=_APPLY, edit=("move-page-good", "move-page-broken"), roll_back=(False, True))
     async def rename_file(self, edit: str, roll_back: bool) -> None:
         """`Files` checks that each host has the page under one of its paths throughout."""
-        await self._apply("change-page", "", options="--wait")
-        await self._apply(edit, "--prune --undefine", options="--wait")
+        await self._apply("change-page", "")
+        await self._apply(edit, "--prune --undefine")
         if roll_back and (history := await self.world.query("dcm", "cluster_history")):
-            await self.change(f"cluster rollback {history[-1]['version'] - 1} --undefine", options="--wait")
+            await self.change(f"cluster rollback {history[-1]['version'] - 1} --undefine")
 
     @step("alerts", weight=5, commands=_APPLY, edit=_edits_of("conditions", "responses", "backups", "networks"))
     async def edit_other_sections(self, edit: str) -> None:
@@ -168,7 +170,7 @@ class Edits(Area):
         if other_edit:
             await self._apply(other_edit, "")
         is_outdated = world.settings != planned_with
-        outcome = await self.change(line, options=f"--yes --if-version {plan.data['current_version']}")
+        outcome = await self.change(line, options=f"--if-version {plan.data['current_version']}")
         if outcome and is_outdated and outcome.code == 0 and outcome.data["changed"]:
             world.report("outdated-version-applied", f"`covey {line}` ignored a newer version")
         if outcome and not is_outdated and outcome.code == CHANGED_MEANWHILE and world.is_calm_since(started_at - 60):
@@ -248,8 +250,9 @@ class Edits(Area):
             await self.change(f"cluster apply {self.write(document)} {scope}", meanwhile, options)
 
     async def change(self, line: str, meanwhile: Meanwhile | None = None, options: str = "") -> Outcome | None:
-        """Plan a command, run it on a terminal, and compare the two with what happened to the settings and the hosts.
+        """Plan a command, run it, and compare the two with what happened to the settings and the hosts.
 
+        A script runs it, unless something is to happen `meanwhile`, that is, while a person is asked.
         `options` are those that a plan does not take. Return the outcome, or None if the plan was refused.
         """
         world, started_at, overlapped = self.world, self.world.now(), False
@@ -257,9 +260,8 @@ class Edits(Area):
 
         async def at_prompt() -> None:
             nonlocal overlapped
-            if meanwhile is not None:
-                overlapped = True
-                await meanwhile()
+            overlapped = True
+            await meanwhile()
 
         baseline = await plans.baseline()
         plan = await world.covey(f"{line} --plan")
@@ -267,7 +269,10 @@ class Edits(Area):
             return None
         self._note_changes(plan.data)
         with rollouts.attempt():
-            outcome = await world.covey(f"{line} {options or '--no-wait'}", at_prompt=at_prompt)
+            if meanwhile is None:
+                outcome = await self.run_unattended(f"{line} {options}", means_loss="--undefine" in line)
+            else:
+                outcome = await world.covey(f"{line} {options}", at_prompt=at_prompt)
             before = world.settings
             is_readable = await world.read_settings()
         world.area(Declared).note_change(line, before, plan, outcome)
@@ -275,10 +280,17 @@ class Edits(Area):
         self.note_mistakes()
         if is_readable and world.is_calm_since(started_at - 60):
             self._compare(line, plan, outcome, _differences(before, world.settings), overlapped)
-            if "--wait" in options:
+            if "--no-wait" not in options and not overlapped:
                 rollouts.check_wait(outcome, started_at)
             if outcome.code in (0, 1) and not overlapped:
                 await plans.compare(baseline, plan.data)
+        return outcome
+
+    async def run_unattended(self, line: str, means_loss: bool) -> Outcome:
+        """Run a command with `--yes`. If its purpose is a loss of data, follow the hint of its refusal."""
+        outcome = await self.world.covey(f"{line} --yes")
+        if means_loss and "--allow-irreversible" in outcome.error.get("hint", "") and outcome.is_refused:
+            return await self.world.covey(f"{line} --yes --allow-irreversible")
         return outcome
 
     def _compare(self, line: str, plan: Outcome, outcome: Outcome, changed: set[Change], overlapped: bool) -> None:

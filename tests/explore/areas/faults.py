@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -39,6 +40,8 @@ class Faults(Area):
         super().__init__(world)
         self.restarts = Counter[str]()
         """How often each node's broker was ended."""
+        self.last_began_at = -math.inf
+        """When the last fault began. Unlike `World.disturbed`, this leaves out the commands."""
         self._ends: dict[asyncio.Task[None], asyncio.Event] = {}
         self._cuts = Counter[tuple[str, str, int]]()
         self._locks = {name: asyncio.Lock() for name in NODES}
@@ -72,6 +75,7 @@ class Faults(Area):
         """Count hosts as disturbed until `end` has run, which it does after `seconds` or at the next repair."""
         timeline, due = timeline or self.world.disturbed, asyncio.Event()
         timeline.begin(due, hosts)
+        self.last_began_at = self.world.now()
 
         async def end_when_due() -> None:
             with suppress(TimeoutError):
@@ -112,6 +116,7 @@ class Faults(Area):
             if not self.world.hosts[name].has("power"):
                 return
             self.world.log.info("%s loses power", name)
+            self.last_began_at = self.world.now()
             self.restarts[name] += 1
             links = _links_of(name) if isinstance(self.world.site, InProcess) else Counter()
             await self._change_cuts(added=links)
@@ -125,6 +130,7 @@ class Faults(Area):
         async with self._locks[name]:
             if not self.world.site.is_running(name):
                 return
+            self.last_began_at = self.world.now()
             self.restarts[name] += 1
             stopping = self.world.spawn(self.world.site.stop(name))
         await asyncio.wait([stopping], timeout=60)  # A stop may wait for a hung service, or for a fence.

@@ -1,4 +1,4 @@
-"""The promise that a command announces the outages that it causes."""
+"""The promise that a command refuses an outage, and announces it once it is allowed."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from .services import Services, units_of
 
 LINES = (
     *(f"failover standby {node}" for node in NODES),
-    *(f"node offline --wait {node}" for node in NODES),
-    *(f"registry offline --force {node}" for node in SERVERS),
+    *(f"node offline {node}" for node in NODES),
+    *(f"registry offline {node}" for node in SERVERS),
     "plugin block --reason test failover",
 )
 
@@ -60,7 +60,7 @@ class Hazards(Area):
 
         async def take_offline(name: str) -> None:
             try:
-                await bus.nodes.offline(name, if_safe=True, timeout=120)
+                await bus.nodes.offline(name, timeout=120)
             except covey.CoveyError as error:
                 world.log.info("bus.nodes.offline(%r): %s", name, error)
 
@@ -78,7 +78,7 @@ class Hazards(Area):
 
     @step("maintenance", weight=4, commands=["node offline", "failover standby"], lines=_draw_lines)
     async def maintain(self, lines: list[list[str]]) -> None:
-        """Take more and more from a healthy cluster. Each command is tried with --if-safe first."""
+        """Take more and more from a healthy cluster. The outage is allowed once a command has refused it."""
         world = self.world
         if not await self._make_healthy():
             return
@@ -90,12 +90,12 @@ class Hazards(Area):
         world, commands = self.world, self.world.area(Commands)
         serving, waiting, hazards = self._serving(), await self._waiting(), ""
         name, _, target = line.rpartition(" ")
-        outcome = await commands.run(on, f"{name} --if-safe {target}")
+        outcome = await commands.run(on, line)
         if outcome.error.get("message", "").startswith("this is not safe"):
             await asyncio.sleep(3)
             if stopped := serving - self._serving():
                 world.report("refused-command-acts", f"`{line}` was refused, but {stopped} stopped")
-            outcome = await commands.run(on, line)
+            outcome = await commands.run(on, f"{name} --allow-outage {target}")
             hazards = "; ".join(outcome.warnings)
             if outcome.code == 0 and not hazards:
                 world.report("hazard-not-announced", f"`{line}` is not safe, but gave no warning")

@@ -6,6 +6,7 @@ from ..sites import NODES
 from ..steps import step
 from ..world import Area, World
 from .declared import Declared
+from .edits import Edits
 from .plans import Baseline, Plans
 from .services import Services
 
@@ -15,12 +16,12 @@ class Holds(Area):
         super().__init__(world)
         self._baseline: Baseline | None = None
         """The hosts when the present hold was last checked."""
-        self._may_be_held = False
+        self.may_be_held = False
 
     def begin(self) -> None:
         """Note that the cluster is held. Services are down meanwhile, which the other areas must excuse."""
         self.world.disturbed.begin(self, NODES)
-        self._baseline, self._may_be_held = self.world.area(Plans).snapshot(), True
+        self._baseline, self.may_be_held = self.world.area(Plans).snapshot(), True
 
     async def check(self) -> None:
         if (baseline := self._baseline) is None:
@@ -43,14 +44,18 @@ class Holds(Area):
     async def resume(self, is_comparable: bool) -> None:
         """End the hold. The plan `is_comparable` with what follows if no other step has run since the restore."""
         world = self.world
-        if not self._may_be_held:
+        if not self.may_be_held:
             return
         plan = await world.covey("cluster resume --plan")
         await self.check()
         baseline, self._baseline = self._baseline, None
-        if (await world.insist("cluster resume --yes --no-wait --allow-irreversible", seconds=30)).code != 0:
+        # Whoever resumes has accepted the restored settings, with the removals that were pending in them.
+        outcome = await world.area(Edits).run_unattended("cluster resume", means_loss=True)
+        if outcome.is_uncertain:
+            outcome = await world.insist("cluster resume", seconds=30)
+        if outcome.code not in (0, 1):
             return
-        self._may_be_held = False
+        self.may_be_held = False
         world.disturbed.end(self)
         if baseline and plan.code == 0 and is_comparable:
             await world.area(Plans).compare_resumption(baseline, plan.data)

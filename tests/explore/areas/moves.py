@@ -31,7 +31,7 @@ class Moves(Area):
         if not await world.area(Nodes).wait_until_ready(60):
             return
         with world.disturbed.during(both), world.moved.during(both), world.dismissed.during(both):
-            await world.insist("node offline --wait", FOUNDER)
+            await world.insist("node offline", FOUNDER)
             if (await world.covey(f"cluster define {OTHER_CLUSTER} --wait", FOUNDER)).is_refused:
                 await self._require("node online --wait", FOUNDER)  # It has left a paused or blocked service running.
                 return
@@ -40,7 +40,7 @@ class Moves(Area):
             await self._check_absence(FOUNDER, node, CLUSTER_NAME)
             await self._visit(node, seconds)
             if stop_first:
-                await self._require("node offline --wait", FOUNDER)
+                await self._require("node offline", FOUNDER)
             await self._require(f"cluster undefine {OTHER_CLUSTER} --yes", FOUNDER)
             if stop_first:  # Without a quorum, the deletion does not reach a node that is in another cluster.
                 await self._require(f"node forget {OTHER_CLUSTER} --yes", node)

@@ -18,6 +18,9 @@ from .holds import Holds
 from .nodes import Nodes
 from .services import Entry, Services
 
+STAMP_KEY = "/app/stamp"
+HOLD_SECONDS = 40
+
 
 class Procedures(Area):
     def __init__(self, world: World) -> None:
@@ -200,7 +203,7 @@ class Procedures(Area):
         (world.site.folder / "pools.yaml").write_text(json.dumps(pools))
         both = [SPARE_NODE, visitor]
         with world.disturbed.during(both), world.moved.during(both), world.dismissed.during(both):
-            await self.follow("node offline --wait", "cluster define night --wait", on=SPARE_NODE)
+            await self.follow("node offline", "cluster define night --wait", on=SPARE_NODE)
             token = (await world.covey("node prepare", visitor)).data["token"]
             await self.follow(f"node define {world.site.nodes[visitor].address} --token {token}", on=SPARE_NODE)
             await world.covey("cluster balance pools.yaml --apply", "n1")
@@ -232,25 +235,49 @@ class Procedures(Area):
         if (await self.world.covey(f"registry backup {name}")).code == 0:
             self._backups.append(name)
 
-    @step("recovery", weight=2, commands=["registry restore"], node=SERVERS, hold=(0, 0, 40, None))
+    @step("recovery", weight=2, commands=["registry restore"], node=SERVERS, hold=(0, 40, None))
     async def restore_backup(self, node: str, hold: float | None) -> None:
-        """Every node's state is moved away as the manual says, and the last manual or scheduled backup is restored.
+        """The cluster is resumed after `hold` seconds, or if that is null by a later step."""
+        if await self._restore_last_backup(node, hold=True) and hold is not None:
+            await asyncio.sleep(hold)
+            await self.world.area(Holds).resume(is_comparable=True)
 
-        The cluster is resumed after `hold` seconds, or if that is null by a later step. With 0, it is not held.
-        """
-        world, holds = self.world, self.world.area(Holds)
+    @step("recovery", commands=["registry restore"], node=SERVERS)
+    async def revert_to_backup(self, node: str) -> None:
+        """The purpose is that the hosts lose every change since the backup, so the cluster is not held."""
+        await self._restore_last_backup(node, hold=False)
+
+    @step("recovery", commands=["registry backup", "registry restore"], node=SERVERS)
+    async def restore_directory(self, node: str) -> None:
+        """A manual backup joins the scheduled ones, a setting changes, and the directory is restored."""
+        world, stamp = self.world, f"at-{self.world.now():.3f}"
+        if not await self.prepare():
+            return
+        (world.site.folder / "backups").mkdir(exist_ok=True)
+        for line in (f"registry put {STAMP_KEY} {stamp}", f"registry backup backups/{stamp}.backup"):
+            if (await world.covey(line)).code != 0:
+                return
+        await world.area(Edits).edit_declarations("raise-value-owner", undefine=False)
+        with world.disturbed.during(NODES):
+            await self.restore("backups", node, True, NODES)
+        if stamp not in (await world.insist(f"registry get {STAMP_KEY}", node)).stdout:
+            world.report("older-backup-restored", f"{STAMP_KEY} is not as in backups/{stamp}.backup")
+        await asyncio.sleep(HOLD_SECONDS)
+        await world.area(Holds).resume(is_comparable=True)
+
+    async def _restore_last_backup(self, node: str, hold: bool) -> bool:
+        """Move every node's state away as the manual says, and restore the last manual or scheduled backup."""
+        world = self.world
         source = self._backups[-1] if self._backups else "backups"
         if (
             not await self.prepare()
             or not await world.read_settings()
             or not any(world.site.folder.glob("**/*.backup"))
         ):
-            return
+            return False
         with self.world.disturbed.during(NODES):
-            await self.restore(source, node, hold != 0, NODES)
-        if hold:
-            await asyncio.sleep(hold)
-            await holds.resume(is_comparable=True)
+            await self.restore(source, node, hold, NODES)
+        return True
 
     async def restore(self, source: str, node: str, hold: bool, hosts: Sequence[str]) -> Outcome:
         """Erase the state of these hosts, restore a backup on one of them, and let the others enrol."""
@@ -261,7 +288,7 @@ class Procedures(Area):
         options = "--yes" if hold else "--yes --no-hold"
         outcome = await world.covey(f"registry restore {source} --node {node}.yaml {options}", node)
         assert outcome.code == 0, outcome
-        if outcome.data.get("hold"):
+        if hold or outcome.data.get("hold"):  # The backup may be that of a held cluster.
             world.area(Holds).begin()
         await self._resume_after_recovery(node, hosts)
         await world.read_settings()
@@ -271,12 +298,14 @@ class Procedures(Area):
     @step("recovery", commands=["registry force"], node=SERVERS)
     async def force_recovery(self, node: str) -> None:
         """The other servers are given up, but come back later."""
-        faults = self.world.area(Faults)
+        faults, holds = self.world.area(Faults), self.world.area(Holds)
         if await self.prepare():
             with self.world.disturbed.during(NODES):
                 await asyncio.gather(*map(faults.turn_off, NODES))
-                await self.follow(f"registry force {node} --yes --no-hold", on=node)
+                await self.follow(f"registry force {node} --yes", on=node)
+                holds.begin()
                 await self._resume_after_recovery(node, NODES)
+            await holds.resume(is_comparable=False)
 
     async def _resume_after_recovery(self, first: str, hosts: Sequence[str]) -> None:
         world, faults = self.world, self.world.area(Faults)

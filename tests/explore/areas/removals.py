@@ -53,7 +53,7 @@ class Removals(Area):
             return
         line = f"cluster rollback {history[-1]['version']} --owner {name}"
         for flags, expected in (("", NODES), ("--undefine", found_on)):
-            await world.area(Edits).change(f"{line} {flags}", options="--wait")
+            await world.area(Edits).change(f"{line} {flags}")
             await asyncio.sleep(REMOVAL_SECONDS)
             holders = self._find_holders(name)
             world.log.info("%s is on %s", name, sorted(holders))
@@ -75,7 +75,7 @@ class Removals(Area):
             "other-key": self._apply_line(name, _setting(name, values={"Name": f"{name}-new", "Value": 2})),
             "fewer-nodes": self._apply_line(name, _setting(name, nodes=["n1"])),
         }
-        await world.area(Edits).change(lines[way], options="--wait")
+        await world.area(Edits).change(lines[way])
         await asyncio.sleep(REMOVAL_SECONDS)
         if removed := [each.node for each in declared.changes() if (each.event, each.key) == ("undefine", name)]:
             world.report("protected-removed", f"`covey {lines[way]}` has removed {name} from {removed}")
@@ -99,7 +99,7 @@ class Removals(Area):
                 return
             world.log.info("the removal of %s is judged", name)
             if has_succeeded:
-                world.report("removal-not-verified", f"`--wait` has succeeded, but {name} is still on {node}")
+                world.report("removal-not-verified", f"the apply has succeeded, but {name} is still on {node}")
             is_undeclared = name not in world.settings.get("resources", {})
             if is_undeclared and drift and drift["clean"]:
                 world.report("drift-not-reported/removal", f"{name} is still on {node}")
@@ -139,7 +139,7 @@ class Removals(Area):
                 world.report("cancelled-in-flight", f"`resource keep` does not say that {node} may still remove {name}")
             return
         if outcome.code == 0:
-            world.report("complete-in-flight", f"`--wait` has succeeded while {node} was still removing {name}")
+            world.report("complete-in-flight", f"the apply has succeeded while {node} was still removing {name}")
         await asyncio.sleep(RETRY_SECONDS)
         if (holders := self._find_holders(name)) != set(NODES) and world.is_calm_since(baseline.at):
             world.report("late-removal-stays", f"{name} is declared again, but only on {sorted(holders)}")
@@ -151,7 +151,7 @@ class Removals(Area):
         line = self._apply_line(name, _setting(name))
         if way == "rollback":
             line = f"cluster rollback {version} --owner {name}"
-        return await self.world.area(Edits).change(line, options="--wait")
+        return await self.world.area(Edits).change(line)
 
     @step("declared", weight=2, commands=["cluster apply"], made_on=(["n1"], ["n2", "n4"], list(NODES)))
     async def plan_after_creation(self, made_on: list[str]) -> None:
@@ -184,7 +184,7 @@ class Removals(Area):
 
     async def _apply(self, owner: str, resources: dict[str, Any]) -> bool:
         """Apply a file as a pipeline does, and return whether that has succeeded."""
-        outcome = await self.world.area(Edits).change(self._apply_line(owner, resources), options="--wait")
+        outcome = await self.world.area(Edits).change(self._apply_line(owner, resources))
         return outcome is not None and outcome.code == 0
 
     def _apply_line(self, owner: str, resources: dict[str, Any]) -> str:

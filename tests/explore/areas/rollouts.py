@@ -82,7 +82,7 @@ class Rollouts(Area):
             self.check_wait(outcome, started_at)
 
     def check_wait(self, outcome: Outcome, started_at: float) -> None:
-        """Compare the result of a command with `--wait` with the hosts."""
+        """Compare the result of a command that waits with the hosts."""
         declared = self.world.area(Declared)
         if outcome.code not in (0, 1) or not declared.is_undisturbed_since(started_at):
             return
@@ -171,7 +171,7 @@ class Rollouts(Area):
         if state == "halted" or (has_policy and had_faults and state != "running"):
             started_at = world.now()
             with self.attempt():
-                if (await world.covey("cluster rollout retry --no-wait")).code == 0:
+                if (await world.covey("cluster rollout retry")).code in (0, 1):
                     self._retried_at = started_at
 
     async def unsettled(self) -> AsyncIterator[Unsettled]:

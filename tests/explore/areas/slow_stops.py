@@ -70,7 +70,7 @@ class SlowStops(Area):
         world, faults = self.world, self.world.area(Faults)
         with world.disturbed.during([node]), world.dismissed.during([node]):
             if way == "offline":
-                await world.area(Commands).run(other, f"node offline --wait --timeout 120s {node}")
+                await world.area(Commands).run(other, f"node offline --timeout 120s {node}")
             else:
                 await faults.stop_daemon(node, None)
 
