@@ -40,6 +40,7 @@ from .plans import Plans
 from .private_data import PrivateData
 from .procedures import Procedures
 from .queues import Queues
+from .quorum import Quorum
 from .recorders import Recorders
 from .removals import Removals
 from .replicas import Replicas
@@ -48,6 +49,7 @@ from .services import Services
 from .short_pauses import ShortPauses
 from .slow_stops import SlowStops
 from .streams import Streams
+from .successes import Successes
 from .waiting import Waiting
 
 AREAS = (
@@ -62,6 +64,7 @@ AREAS = (
     Owners,
     Services,
     Hazards,
+    Quorum,
     Interruptions,
     ShortPauses,
     LostOwners,
@@ -73,6 +76,7 @@ AREAS = (
     Plans,
     Removals,
     Databases,
+    Successes,
     Files,
     Actors,
     Keys,
