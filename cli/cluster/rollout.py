@@ -15,6 +15,7 @@ from ..core.output import Block, Table, print_blocks, print_note, print_warning
 from ..core.session import Session, run_query
 
 if TYPE_CHECKING:
+    from ...components.client.operations.operation import Operation
     from ...components.interfaces.cluster_file import Applied
     from ...components.interfaces.rollouts import RolloutStatus
 
@@ -99,7 +100,7 @@ def run_with_rollout(
     render: Callable[[Applied], Iterator[Block]],
     wait: bool,
     timeout: float,
-    wait_for_removals: Callable[[Session], Awaitable[None]] | None = None,
+    wait_for_removals: Callable[[Operation], Awaitable[None]] | None = None,
 ) -> int:
     """Apply settings and print the result. As text, the changes come before the wait, which may be long or fail."""
     from ...components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, follow_rollout

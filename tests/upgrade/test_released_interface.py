@@ -22,8 +22,6 @@ PRIVATE_METHODS = {
 """The methods that return users' data, and that the previous release served to every user."""
 
 RESTRICTED = {
-    # `--hold` remains, but has become the default.
-    *(f"covey registry {name}: lost --hold" for name in ("accept-rollback", "adopt", "restore")),
     "covey.verb: lost $1 role=0",
     *(
         f"method {service} {name}: lost role LOOK"

@@ -68,8 +68,8 @@ async def test_the_handlers_of_an_app(node, kind):
     app = covey.App("users")
     received = asyncio.Queue()
 
-    @app.on("user.seen")
-    @app.on("user.changed", queue="changes")
+    @app.event("user.seen")
+    @app.event("user.changed", queue="changes")
     async def handle(patch: Patch) -> None:
         received.put_nowait(patch)
 
