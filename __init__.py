@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from . import errors as errors
     from . import testing as testing
     from .apps.app import App as App
+    from .apps.job_handler import JobHandler as JobHandler
     from .bus.backoff import backoff as backoff
     from .bus.lease_clock import lease_clock as lease_clock
     from .bus.messages import NodeInfo as NodeInfo
@@ -156,6 +157,7 @@ __version__ = "0.10.0"
 
 _HOMES: dict[str, str] = {
     "App": "apps.app",
+    "JobHandler": "apps.job_handler",
     "HandlerSignature": "components.client.handler_signature",
     "to_seconds": "config.fields.quantity_text",
     "HandlerThreads": "bus.rpc.services.handler_threads",

@@ -179,6 +179,8 @@ def _kinds(info: inspect.Type) -> Iterator[str]:
             yield f"struct {tag}" if tag else "struct"
         case inspect.CollectionType() | inspect.TupleType() | inspect.NamedTupleType():
             yield "list"
+        case inspect.RawType():
+            yield from ("raw", "any")
         case inspect.UnionType() | inspect.Metadata():
             pass
         case _:

@@ -133,13 +133,14 @@ class Changer:
     def release(self, path: str, is_declared_absent: bool) -> None:
         """Remove a path, and end covey's charge of it. Raises ResourceStays if it is not covey's to remove."""
         with self._changing(path) as location:
-            self._require_known(path, location.read())
+            found = location.read()
             try:
-                self._require_removable(path, location.read(), is_declared_absent)
+                self._require_removable(path, found, is_declared_absent)
             except ResourceStays:
                 if self._store.history(path).original:  # Giving it back would replace somebody else's content.
                     self._store.update_history(path, original=None)
                 raise
+            self._require_known(path, found)
             self._remove(path, location, is_release=True)
 
     def find_objection(

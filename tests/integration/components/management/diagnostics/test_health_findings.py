@@ -92,6 +92,7 @@ def test_the_built_in_conditions_test_only_codes_of_the_brief_report() -> None:
         "declaration",
         "events_not_durable",
         "fence_device",
+        "held",
         "jobs_failed",
         "jobs_failing",
         "jobs_stalled",

@@ -411,7 +411,7 @@ def test_a_change_whose_action_fails_is_undone_without_a_rollout_key() -> None:
     assert host.resources["site"]["Text"] == "old"
     assert [(each.failed, each.is_final) for each in host.outcomes] == [("site", True)]
     host.assign(declare("File", "site", "new"), "t2")
-    host.run(2)
+    host.run(4)
     assert (host.outcomes[-1], host.items()) == (Outcome(), {})
 
 
