@@ -404,7 +404,7 @@ from the first `WELCOME`, inclusive. `hello?` is not counted and resets the tota
 above what was sent are ignored.
 """
 
-FEATURES = ("cancel", "workers", "uncompressed", "cluster", "streams", "first_cluster")
+FEATURES = ("cancel", "workers", "uncompressed", "cluster", "streams", "first_cluster", "call_sockets")
 """What this broker announces in a `Welcome`. Clients of 0.9.0, and those that follow its manual, look for these."""
 
 # The topics of the events that every broker publishes about itself.

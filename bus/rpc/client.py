@@ -153,6 +153,9 @@ class _Deferred:
 class Client:
     """A connection to the bus, created by `connect`. Use it only on the event loop that created it."""
 
+    _is_direct = False  # It is true in a stand-in that runs `call` on another thread.
+    _remaining_seconds = staticmethod(remaining_seconds)
+
     def __init__(self, endpoint: str, name: str = "", component: bool = False, read_only: bool = False) -> None:
         self.name = name
         self.read_only = False
@@ -182,6 +185,7 @@ class Client:
         self._is_registered = False
         self._is_reregistering = False  # The broker has forgotten this client, and its welcome is outstanding.
         self._proof = b""
+        self._features: tuple[str, ...] = ()
         self._hello_retry: asyncio.TimerHandle | None = None
         self._last_message_at = 0.0  # The time of the last message from a broker that knew this client.
         self._closed = self._is_inherited = False
@@ -334,7 +338,7 @@ class Client:
             call = partial(Client.call, self, service, verb, arguments, **keywords)
             return await send_wrapped(self, self._outgoing, message, call, timeout)
         budget = timeout
-        if executions and (remaining := remaining_seconds()) < timeout:
+        if (executions or self._is_direct) and (remaining := self._remaining_seconds()) < timeout:
             if remaining <= 0:
                 raise not_run(Timeout(f"'{topic}' was not called: the caller of this handler has given up"))
             # `budget` is the time that the service is given, and `timeout` the time for which this client waits.
@@ -876,6 +880,7 @@ class Client:
             welcome = _welcome_decoder.decode(body)
             self.name, self.node, self._proof = welcome.name, welcome.node, welcome.proof
             self.read_only = bool(welcome.read_only)
+            self._features = welcome.features or ()
             self._registrar.awaited = welcome.awaited or ()
             if isinstance(self._outbox.connection, IpcConnection):
                 self._outbox.connection.channel = welcome.channel or b""
@@ -921,7 +926,7 @@ class Client:
         was_bound = bool(self.binding.cluster_id)
         was_suspended = self.binding.is_suspended
         self.binding.follow(welcome.node, has_changed=bool(welcome.unsolicited))
-        if self.binding.cluster_id and not was_bound and "first_cluster" not in (welcome.features or ()):
+        if self.binding.cluster_id and not was_bound and "first_cluster" not in self._features:
             self._send_hello()  # A broker of 0.9.0 binds a client only to the cluster that its hello names.
         if self.binding.has_left:
             self._subscriptions.reject_all(self.binding.error())

@@ -51,7 +51,7 @@ def prepare_send(
         destination = bus._destination(service, node)
         cause = cause or current_cause.get()
         message = OneWay(REQUEST, destination, topic, item, cause, bus.binding.cluster_id, current_headers.get())
-        bus._outbox.check(message)
+        bus._outbox.check(message.destination, topic, message.cluster, message.cause)
     except CoveyError as error:
         _mark_unsent(error, topic)
         raise
@@ -74,7 +74,7 @@ def prepare_publish(
     try:
         item = encode_body(topic, body, allows_secrets=True)
         message = OneWay(EVENT, "", topic, item, cause or current_cause.get(), "", explicit_headers.get())
-        bus._outbox.check(message)
+        bus._outbox.check(message.destination, topic, message.cluster, message.cause)
     except CoveyError as error:
         _mark_unsent(error, topic)
         raise

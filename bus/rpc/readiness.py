@@ -25,6 +25,11 @@ HANDLER_MARGIN_SECONDS = 0.05
 """How long before its deadline a handler gets the refusal. At the deadline, it is cancelled."""
 
 
+def is_refusal(error: CoveyError) -> bool:
+    """Return whether an operation that has failed with this error may be repeated."""
+    return error.is_transient and not error.may_have_run
+
+
 async def until_ready(
     attempt: Callable[[float], Awaitable[T]], timeout: float, is_closed: Callable[[], bool] = lambda: False
 ) -> T:
@@ -44,7 +49,7 @@ async def until_ready(
         try:
             return await attempt(timeout)
         except CoveyError as error:
-            if error.may_have_run or not error.is_transient or is_closed():
+            if not is_refusal(error) or is_closed():
                 raise
             if refusal is None or not isinstance(error, Timeout):  # A Timeout does not name what was missing.
                 refusal = error

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
-from ...errors import Malformed
+from ...errors import Malformed, Overloaded
 from .. import codec
 from ..messages import (
     BACKLOG,
@@ -65,7 +65,13 @@ class LocalSide:
         self._open_files = OpenFiles()
         self._open_files.raise_limit()
         self.sockets = LocalSockets(
-            directory, self._on_message, self._count_malformed, outlet.flush, self._on_client_gone, self._admit_plain
+            directory,
+            self._on_message,
+            self._count_malformed,
+            outlet.flush,
+            self._on_client_gone,
+            self._admit_plain,
+            self._on_diverted,
         )
 
     @property
@@ -101,7 +107,14 @@ class LocalSide:
 
     def log_shortage(self) -> None:
         """Log a shortage of file descriptors, even one that plain sockets have caused."""
-        self._open_files.shortage(len(self._router.clients))
+        self._find_shortage()
+
+    def _find_shortage(self, reclaimable: int = 0) -> Overloaded | None:
+        return self._open_files.shortage(len(self._router.clients) + len(self.sockets.call_sockets), reclaimable)
+
+    def _on_diverted(self, key: int, size: int) -> None:
+        if (client := self._router.clients.get(key)) and client.window:
+            client.window.release(size)
 
     def _on_message(self, key: int, envelope_frame: bytes, body: bytes | memoryview) -> None:
         try:
@@ -171,7 +184,7 @@ class LocalSide:
         # A shortage never refuses a component, a registered client, or one in this process (pid 0), which needs no
         # descriptor.
         is_new = not is_component and pid != 0 and key not in self._router.clients
-        if is_new and (shortage := self._open_files.shortage(len(self._router.clients), self.sockets.reclaimable)):
+        if is_new and (shortage := self._find_shortage(self.sockets.reclaimable)):
             self._outlet.queued += self._router.connections.reject_hello(key, shortage)
             return
         self._outlet.queued += self._router.connections.hello(key, hello, role, uid, pid, self.sockets.channel(key))

@@ -103,6 +103,18 @@ class IpcConnection:
         self._deferring = False
         return self.sent_bytes - self._confirmed_bytes > MAX_UNCONFIRMED_BYTES
 
+    def has_handled(self, position: int) -> bool:
+        """Return whether the broker's messages up to a position have been handled. Any thread may ask."""
+        return self._handled > position or (self._handled == position and not self.draining)
+
+    def open_dealer(self) -> zmq.Socket[bytes]:
+        """Return another socket that connects to the same broker, and never to its successor; raises zmq.ZMQError."""
+        dealer = _context(self._pid).socket(zmq.DEALER)
+        dealer.linger = 0
+        dealer.reconnect_ivl = NEVER_RECONNECT_MS
+        dealer.connect(self._endpoint)
+        return dealer
+
     def put(self, envelope: bytes, body: Any) -> None:
         """Send a message. A large body is not copied and must not change."""
         if self._dealer and self._dealer.ready:
@@ -174,9 +186,10 @@ class IpcConnection:
             return
         self._resources.enter_context(thread_policy.get().connected())
         try:
+            self._endpoint = self._resources.enter_context(ipc_endpoint(self._path))
             self._dealer = Dealer(
                 _context(self._pid),
-                self._resources.enter_context(ipc_endpoint(self._path)),
+                self._endpoint,
                 on_ready=self._on_ready,
                 on_message=self._on_dealer_message,
                 on_drained=self._deliver,

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import count
 from typing import Any
 
@@ -22,11 +21,11 @@ from covey.bus.messages import Kind
 from covey.bus.rpc.services.service import current_cause
 from covey.components.client.blocking import send_queue
 from covey.components.client.blocking.send_queue import BURST_MESSAGES, MAX_QUEUED_ITEM_BYTES, MAX_QUEUED_MESSAGES
+from support.blocking import PATIENCE, held, stopped
 from support.waiting import block_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("blocking-bursts")]
 
-PATIENCE = 60
 _topics = count()
 
 
@@ -64,37 +63,6 @@ def start_burst(bus: covey.SyncConnection) -> covey.SyncConnection:
     for _ in range(BURST_MESSAGES):
         bus.publish("warm.up", None)
     return bus
-
-
-@contextmanager
-def held(bus: covey.SyncConnection, then: Callable[[], object] = lambda: None) -> Iterator[threading.Event]:
-    """Block the connection's thread until the block ends or the event is set, so that messages stay in the queue."""
-    is_held, released = threading.Event(), threading.Event()
-
-    def hold() -> None:
-        is_held.set()
-        released.wait(PATIENCE)
-        then()
-
-    bus._loop.call_soon(hold)
-    assert is_held.wait(PATIENCE)
-    try:
-        yield released
-    finally:
-        released.set()
-
-
-@contextmanager
-def stopped(node: testing.Node) -> Iterator[None]:
-    pids = list(node.processes())
-    for pid in pids:
-        os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        for pid in pids:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGCONT)
 
 
 def bodies(events: covey.SyncSubscription, number: int) -> list[Any]:

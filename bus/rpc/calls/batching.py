@@ -241,20 +241,8 @@ class Outbox:
                 self._validate(destination, topic, cluster)
                 if cause or request_id:
                     _checked_text_size(topic, cause, request_id)
-            envelope = Envelope(
-                kind,
-                (number,) if number else (),
-                "",
-                destination,
-                topic,
-                cluster=cluster,
-                budget=timeout,
-                causes=(cause,) if cause else (),
-                request_ids=(request_id,) if request_id else (),
-                headers=(headers,) if headers else (),
-            )
             try:
-                frame = codec.encode_envelope(envelope)
+                frame = encode_single(kind, destination, topic, number, cause, request_id, cluster, timeout, headers)
             except (TooLarge, UsageError):
                 pass  # `_send` deals with a response whose envelope cannot be encoded.
             else:
@@ -295,11 +283,11 @@ class Outbox:
         if batch.size >= MAX_BATCH_BYTES:
             self._send_full_batch(batch)
 
-    def check(self, message: OneWay) -> None:
+    def check(self, destination: str, topic: str, cluster: str, cause: str, request_id: str = "") -> None:
         """Raise TooLarge or UsageError if a message's names do not fit into an envelope. Any thread may call this."""
-        self._validate_names(message.destination, message.topic, message.cluster)
-        if message.cause:
-            _checked_text_size(message.topic, message.cause)
+        self._validate_names(destination, topic, cluster)
+        if cause or request_id:
+            _checked_text_size(topic, cause, request_id)
 
     def send_in_order(self, messages: Iterable[OneWay]) -> None:
         """Send checked messages now, even if the connection is full. Only neighbours share a batch."""
@@ -482,6 +470,33 @@ class Outbox:
             last = len(batch.ids) - 1 - batch.ids[::-1].index(0)
             _, topic, _, _ = list(batch.variants)[batch.variant_indexes[last]]
             self.unconfirmed_sends.add(batch.ids.count(0), topic)
+
+
+def encode_single(
+    kind: Kind,
+    destination: str,
+    topic: str,
+    number: int,
+    cause: str,
+    request_id: str,
+    cluster: str,
+    timeout: float,
+    headers: dict[str, str],
+) -> bytes:
+    """Return the envelope of a request or a response that is sent alone; raises TooLarge, UsageError."""
+    envelope = Envelope(
+        kind,
+        (number,) if number else (),
+        "",
+        destination,
+        topic,
+        cluster=cluster,
+        budget=timeout,
+        causes=(cause,) if cause else (),
+        request_ids=(request_id,) if request_id else (),
+        headers=(headers,) if headers else (),
+    )
+    return codec.encode_envelope(envelope)
 
 
 def _retained_size(envelope: Envelope, item: bytes) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -11,7 +12,7 @@ import msgspec
 
 from ....errors import ConnectionLost, CoveyError, Malformed, Overloaded
 from ... import codec
-from ...messages import Envelope
+from ...messages import Envelope, Kind
 from ..timing.deadlines import Deadlines
 from .kept_replies import KeptReply, current_keeper
 
@@ -26,23 +27,24 @@ class PendingCalls:
     """Futures by request id. An expired call gets a plain TimeoutError; `on_undecodable` counts invalid responses."""
 
     def __init__(self, on_undecodable: Callable[[int], None] = lambda count: None) -> None:
+        self.on_lost: Callable[[str], None] = lambda reason: None
+        """Called when the broker will respond to no earlier call."""
         self._loop = asyncio.get_running_loop()
         self._on_undecodable = on_undecodable
         self._futures: dict[int, asyncio.Future[Any]] = {}
         self._keepers: dict[int, KeptReply] = {}
         # A random start keeps a restarted client from accepting responses to its predecessor's calls.
-        self._last_id = random.randrange(1 << 31)
+        self._ids = itertools.count(random.randrange(1, 1 << 31))
         self._deadlines = Deadlines(self._loop, self._futures, self._on_expired)
 
     def __len__(self) -> int:
         return len(self._futures)
 
     def next_id(self) -> int:
-        """Return a new request id; raises Overloaded."""
+        """Return a new request id; raises Overloaded. Any thread may call this."""
         if len(self._futures) >= MAX_PENDING_CALLS:
             raise Overloaded(f"{MAX_PENDING_CALLS} calls are already in flight", "reduce concurrency")
-        self._last_id += 1
-        return self._last_id
+        return next(self._ids)
 
     def expect(self, call_id: int, timeout: float) -> asyncio.Future[Any]:
         """Return the future of a response. Call this after sending the request, and before the loop runs again."""
@@ -63,10 +65,8 @@ class PendingCalls:
         try:
             data = codec.unpack_body(body, envelope.compressed)
             try:
-                results = [_item_decoder.decode(data)] if envelope.count == 1 else _batch_decoder.decode(data)
-            except codec.DECODE_ERRORS as error:
-                if envelope.count == 1:
-                    raise Malformed(f"invalid response: {error}") from None
+                results = [_decode_result(data)] if envelope.count == 1 else _batch_decoder.decode(data)
+            except codec.DECODE_ERRORS:
                 for item_envelope, item in codec.split_message(envelope, body):  # Only the invalid ones must fail.
                     self.handle_replies(item_envelope, item)
                 return
@@ -106,13 +106,9 @@ class PendingCalls:
 
     def fail_all(self, reason: str) -> None:
         """Fail all calls with ConnectionLost."""
+        self.on_lost(reason)
         for call_id in list(self._futures):
-            self._fail(
-                call_id,
-                ConnectionLost(
-                    f"{reason} before the response arrived", "the request may have taken effect; check before retrying"
-                ),
-            )
+            self._fail(call_id, lost_call_error(reason))
 
     def close(self) -> None:
         """Fail all calls and cancel the timer."""
@@ -128,3 +124,30 @@ class PendingCalls:
         future = self._futures.pop(call_id, None)
         if future is not None and not future.done():
             future.set_exception(error)
+
+
+def lost_call_error(reason: str) -> ConnectionLost:
+    """Return the error of a call whose connection has ended."""
+    return ConnectionLost(
+        f"{reason} before the response arrived", "the request may have taken effect; check before retrying"
+    )
+
+
+def read_response(envelope: Envelope, body: bytes, call_id: int) -> Any:
+    """Return the result of one call from a message that has its response, or raise its error."""
+    if envelope.count > 1:
+        envelope, body = next(item for item in codec.split_message(envelope, body) if item[0].ids == (call_id,))
+    data = codec.unpack_body(body, envelope.compressed)
+    if envelope.kind is Kind.ERROR:
+        raise codec.decode_error(data)
+    result = _decode_result(data)
+    if keeper := current_keeper.get():
+        keeper.offer(result, data)
+    return result
+
+
+def _decode_result(data: bytes | memoryview) -> Any:
+    try:
+        return _item_decoder.decode(data)
+    except codec.DECODE_ERRORS as error:
+        raise Malformed(f"invalid response: {error}") from None

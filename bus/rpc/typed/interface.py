@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, cast, get_args, get_origin
@@ -41,11 +41,11 @@ class Caller(Protocol):
 
 
 class BlockingCaller(ABC):
-    """A connection whose calls block, since its event loop runs in another thread."""
+    """The blocking form of a connection, or of a part of it that makes calls."""
 
     @abstractmethod
-    def run_async(self, function: Callable[[Any], Awaitable[Result]], /) -> Result:
-        """Run a coroutine function with the asyncio connection behind this one, and return its result."""
+    def _run_calls(self, operation: Callable[[Any], Coroutine[Any, Any, Result]], /) -> Result:
+        """Run a coroutine function that awaits only calls with the asyncio form, and return its result."""
 
 
 class _Sender(Protocol):
@@ -138,7 +138,7 @@ class _Stub:
 
     def _call_blocking(self, caller: BlockingCaller, method: _Method, /, *positional: Any, **arguments: Any) -> Any:
         stub = partial(_Stub, self._methods, service=self._service, options=self._options)
-        return caller.run_async(lambda bus: stub(bus)._call(method, *positional, **arguments))
+        return caller._run_calls(lambda bus: stub(bus)._call(method, *positional, **arguments))
 
     async def _call(self, method: _Method, /, *positional: Any, **arguments: Any) -> Any:
         if positional:

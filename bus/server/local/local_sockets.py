@@ -9,7 +9,6 @@ drops without notice; a topic per client lets the router limit it in bytes and c
 from __future__ import annotations
 
 import os
-import secrets
 import socket
 import time
 from collections.abc import Callable
@@ -21,14 +20,16 @@ import zmq
 
 from ...codec import MAX_BODY_BYTES
 from ...messages import MAX_CLIENTS
+from ...transport.call_socket import ATTACH_ENVELOPE, MAX_SOCKETS, REQUEST_TRAILER
 from ...transport.dispatcher import BROKER_SLICE_SECONDS, Channel, Dispatcher
 from ...transport.ipc import FEED_SOCKET, SYNC_ENVELOPE
 from ...transport.listener import Incoming, Listener
 from ...transport.sockets import new_context
 from .admission import BATCH_CONNECTIONS, Admission
+from .client_sockets import ClientSockets
 from .json_gateway import JsonClient, is_request
 from .large_messages import LargeMessages
-from .open_files import LOW_LIMIT, file_limit
+from .open_files import LOW_LIMIT, file_limit, has_ample_descriptors
 from .publisher import SUBSCRIPTION_OPTIONS, Publisher
 
 MAX_UNREGISTERED = 256
@@ -50,20 +51,12 @@ _MALFORMED_KINDS = {
 }
 
 
-class _Client:
-    """A client that uses the full protocol over a DEALER, and over a SUB once it subscribes."""
-
-    def __init__(self, connection: Incoming) -> None:
-        self.connection = connection
-        self.channel = secrets.token_bytes(16)
-        self.feed: Incoming | None = None
-        # The number of messages sent on both sockets, by which the client restores their order.
-        self.position = 0
-
-
 class LocalSockets:
     """The local sockets in `folder`. `on_message(number, envelope, body)` receives each message, `on_end(number)` each
-    disconnect, and `on_malformed(kind)` each protocol error. `admit_plain(uid)` guards `events.sock`."""
+    disconnect, and `on_malformed(kind)` each protocol error. `admit_plain(uid)` guards `events.sock`.
+
+    `on_diverted(number, size)` reports a response that has gone to a call socket, and will not be acknowledged.
+    """
 
     def __init__(
         self,
@@ -73,6 +66,7 @@ class LocalSockets:
         on_drained: Callable[[], None],
         on_end: Callable[[int], None],
         admit_plain: Callable[[int], bool],
+        on_diverted: Callable[[int, int], None],
     ) -> None:
         self.path = str(directory / "bus.sock")
         self.dispatcher = Dispatcher(BROKER_SLICE_SECONDS)
@@ -80,10 +74,12 @@ class LocalSockets:
         self._on_message = on_message
         self._on_malformed = on_malformed
         self._on_end = on_end
-        self._clients: dict[int, _Client | JsonClient | Channel] = {}
+        self._on_diverted = on_diverted
+        self._clients: dict[int, ClientSockets | JsonClient | Channel] = {}
         self._connections: dict[int, tuple[Listener, Incoming]] = {}
-        self._channels: dict[bytes, _Client] = {}
-        self._feeds: dict[Incoming, _Client] = {}
+        self._channels: dict[bytes, ClientSockets] = {}
+        self._feeds: dict[Incoming, ClientSockets] = {}
+        self.call_sockets: dict[Incoming, ClientSockets] = {}
         self._large_messages = LargeMessages(self._on_bus_message, on_drained)
         self._context = new_context()
         # No ZAP handler: a client that does not wait for the handshake would never get past its delay.
@@ -132,9 +128,12 @@ class LocalSockets:
     def put(self, number: int, envelope: bytes, body: Any, update: bool = False) -> None:
         """Send a message to a client, unless it has gone. An `update` is a live event, as opposed to a retained one."""
         client = self._clients.get(number)
-        if not isinstance(client, _Client):
+        if not isinstance(client, ClientSockets):
             if client is not None:
                 client.put(envelope, body)
+            return
+        if client.awaited and not update and client.divert(envelope, body):
+            self._on_diverted(number, len(envelope) + len(body))
             return
         client.position += 1
         if client.feed is None:
@@ -154,7 +153,7 @@ class LocalSockets:
     def channel(self, number: int) -> bytes:
         """Return a client's topic on the feed socket; empty if it cannot use one."""
         client = self._clients.get(number)
-        return client.channel if isinstance(client, _Client) else b""
+        return client.channel if isinstance(client, ClientSockets) else b""
 
     def admit(self, number: int, component: bool) -> None:
         """Record that a client has registered with the router."""
@@ -210,6 +209,11 @@ class LocalSockets:
         self._large_messages.finish(connection)
         for unregistered in self._unregistered.values():
             unregistered.pop(connection, None)
+        if owner := self.call_sockets.pop(connection, None):
+            owner.remove_call_socket(connection)
+            if connection.reason in ("", "truncated"):  # A thread has stopped waiting, perhaps for a large request.
+                return
+            self._bus.hang_up(owner.connection)  # Only this tells the waiting thread.
         if connection.reason in _MALFORMED_KINDS:
             self._on_malformed(_MALFORMED_KINDS[connection.reason])
         if subscriber := self._feeds.pop(connection, None):
@@ -217,10 +221,12 @@ class LocalSockets:
             self._bus.hang_up(subscriber.connection)
         self._connections.pop(connection.number, None)
         client = self._clients.pop(connection.number, None)
-        if isinstance(client, _Client):
+        if isinstance(client, ClientSockets):
             del self._channels[client.channel]
             if client.feed:
                 self._feed.disconnect(client.feed)
+            for call_socket in list(client.call_sockets.values()):
+                self._bus.disconnect(call_socket)
         elif isinstance(client, JsonClient):
             client.close()
         if client is not None:
@@ -229,15 +235,42 @@ class LocalSockets:
     def _on_bus_message(self, connection: Incoming, frames: list[Any]) -> None:
         client = self._clients.get(connection.number)
         if client is None:
+            if connection in self.call_sockets or frames[0] == ATTACH_ENVELOPE:
+                self._on_call_socket_message(connection, frames)
+                return
             client = self._add_client(self._bus, connection, json=is_request(frames))
-        if isinstance(client, JsonClient):
+        if not isinstance(client, ClientSockets):
+            assert isinstance(client, JsonClient)
             client.request(frames)
         elif len(frames) != 2:
             self._on_malformed("frames")
         elif frames[0] == SYNC_ENVELOPE:
             self._bus.send(connection, [SYNC_ENVELOPE, bytes(frames[1][:8])])
         else:
-            self._on_message(connection.number, frames[0], frames[1])
+            client.receive(frames[0], frames[1])
+
+    def _on_call_socket_message(self, connection: Incoming, frames: list[Any]) -> None:
+        """Attach a call socket, or pass on its request. Close it on any other message."""
+        if client := self.call_sockets.get(connection):
+            if len(frames) == 3 and len(frames[2]) == REQUEST_TRAILER.size:
+                client.receive_call(connection, *frames)
+            else:
+                self._on_malformed("frames")
+            return
+        client = self._channels.get(bytes(frames[-1][:32]))
+        # The channel proves whose socket this is. A forked child knows it too, but may have become another user.
+        if (
+            client is None
+            or (client.connection.uid, client.connection.pid) != (connection.uid, connection.pid)
+            or len(client.call_sockets) >= 2 * MAX_SOCKETS  # A socket can overtake the end of its predecessor.
+            or not has_ample_descriptors(len(self._clients) + len(self.call_sockets))
+        ):
+            self._bus.disconnect(connection)
+            return
+        self.call_sockets[connection] = client
+        client.call_sockets[connection.name] = connection
+        self._unregistered[self._bus].pop(connection, None)
+        self._bus.send(connection, [ATTACH_ENVELOPE, connection.name])
 
     def _on_publish_message(self, connection: Incoming, frames: list[Any]) -> None:
         client = self._clients.get(connection.number) or self._add_client(self._publish, connection, json=True)
@@ -257,9 +290,9 @@ class LocalSockets:
         client.feed, self._feeds[connection] = connection, client
         self._unregistered[self._feed].pop(connection, None)
 
-    def _add_client(self, listener: Listener, connection: Incoming, json: bool) -> _Client | JsonClient:
+    def _add_client(self, listener: Listener, connection: Incoming, json: bool) -> ClientSockets | JsonClient:
         number = connection.number
-        client: _Client | JsonClient
+        client: ClientSockets | JsonClient
         if json:
             client = JsonClient(
                 partial(self._on_message, number),
@@ -268,7 +301,7 @@ class LocalSockets:
                 self._on_malformed,
             )
         else:
-            client = _Client(connection)
+            client = ClientSockets(self._bus, connection, partial(self._on_message, number))
             self._channels[client.channel] = client
         self._clients[number], self._connections[number] = client, (listener, connection)
         return client

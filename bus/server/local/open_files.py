@@ -41,9 +41,9 @@ class OpenFiles:
 
         `reclaimable` descriptors are open but count as free.
         """
-        limit = file_limit()
-        if limit >= LOW_LIMIT + 4 * clients:  # Counting is slow with thousands of clients.
+        if has_ample_descriptors(clients):  # Counting is slow with thousands of clients.
             return None
+        limit = file_limit()
         used = limit - free_descriptors()
         if used - reclaimable < limit - RESERVED_DESCRIPTORS:
             return None
@@ -52,6 +52,11 @@ class OpenFiles:
             self._warned_at = time.monotonic()
             log.warning("%s; %s", message, HINT)
         return Overloaded(message, f"disconnect some clients, or {HINT}", open_files=limit)
+
+
+def has_ample_descriptors(clients: int) -> bool:
+    """Return whether the limit is far away with this many clients, among which call sockets are counted."""
+    return file_limit() >= LOW_LIMIT + 4 * clients
 
 
 def file_limit() -> int:

@@ -17,7 +17,7 @@ from concurrent.futures import CancelledError
 from contextlib import closing, contextmanager, suppress
 from functools import partial, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, NamedTuple, ParamSpec, Self, TypeVar
 
 from ....bus.messages import NodeInfo
 from ....bus.rpc.calls.batching import OneWay
@@ -36,10 +36,11 @@ from ....errors import ConnectionLost, CoveyError, Denied, Overloaded
 from ..connection import Connection, check_hosted_node, make_connection
 from ..registry.api import Registry
 from ..resources import Resources
+from .direct_calls import DirectCalls
 from .iterators import SyncGroup, SyncGroupEvents, SyncSubscription
 from .locks import SyncLease, SyncLock
 from .loop_thread import LoopThread, SharedLoop
-from .methods import Forwarded, SyncForm, SyncPart, make_blocking, make_iterating
+from .methods import Forwarded, SyncForm, SyncPart, make_blocking, make_calling, make_iterating
 from .queues import SyncQueue, logging_loss_in_method
 from .send_queue import SendQueue
 from .streams import SyncStream
@@ -59,17 +60,24 @@ DROPPED_POLL_SECONDS = 1.0
 """Seconds between checks whether a dropped connection still holds a lease."""
 
 
-class SyncRegistry(SyncPart):
+class SyncRegistry(SyncPart, BlockingCaller):
     """The blocking form of `covey.Registry`."""
 
     HOLD_KEY = Registry.HOLD_KEY
-    get = make_blocking(Registry.get)
+    get = make_calling(Registry.get)
     ls = make_blocking(Registry.ls)
-    put = make_blocking(Registry.put)
-    delete = make_blocking(Registry.delete)
+    put = make_calling(Registry.put)
+    delete = make_calling(Registry.delete)
     delete_prefix = make_blocking(Registry.delete_prefix)
-    txn = make_blocking(Registry.txn)
+    txn = make_calling(Registry.txn)
     watch = make_iterating(Registry.watch)
+
+    def __init__(self, session: _Session) -> None:
+        super().__init__(session.current, lambda bus: bus.registry)
+        self._session = session
+
+    def _run_calls(self, operation: Callable[[Registry], Coroutine[Any, Any, T]], /) -> T:
+        return self._session.run_calls(lambda bus: operation(bus.registry))
 
 
 class SyncResources(SyncPart):
@@ -84,6 +92,14 @@ class SyncResources(SyncPart):
     watch = make_iterating(Resources.watch)
 
 
+class _Parts(NamedTuple):
+    """What an open connection needs besides its asyncio client."""
+
+    loop: LoopThread
+    queue: SendQueue
+    direct_calls: DirectCalls
+
+
 class _Process:
     """What the blocking connections of this process share."""
 
@@ -95,7 +111,7 @@ class _Process:
     def reset(self, is_child: bool = True) -> None:
         """Start afresh in a forked child, where another thread may have held the lock."""
         self._reconnect_locks: dict[int, threading.RLock] = {}
-        self.open_connections: dict[Connection, tuple[LoopThread, SendQueue]] = {}
+        self.open_connections: dict[Connection, _Parts] = {}
         self.is_exiting = False
         self.is_child = is_child
 
@@ -104,20 +120,16 @@ class _Process:
         """The lock is made on first use, because gunicorn lets gevent replace its class only after the fork."""
         return self._reconnect_locks.setdefault(os.getpid(), threading.RLock())
 
-    def queue_of(self, bus: Connection) -> SendQueue:
-        """Return the queue of an open connection."""
-        return self.open_connections[bus][1]
-
     def deliver_before_fork(self) -> None:
         """Deliver what may still be queued, because the parent of a daemon ends with `os._exit`."""
-        for bus, (loop, queue) in list(self.open_connections.items()):
+        for bus, (loop, queue, _) in list(self.open_connections.items()):
             if queue.is_in_use and not loop.is_current:
                 _deliver(loop, bus)
 
     def deliver_before_exit(self) -> None:
         """Deliver what is buffered. The connections stay open, because later exit hooks may use them."""
         self.is_exiting = True
-        for bus, (loop, _) in list(self.open_connections.items()):
+        for bus, (loop, *_) in list(self.open_connections.items()):
             _deliver(loop, bus)
             if bus.closed:  # It was dropped, and is delivering its last messages by itself.
                 loop.join(EXIT_TIMEOUT_SECONDS)
@@ -132,7 +144,7 @@ before_child_exits.append(_process.deliver_before_exit)
 def close_connections() -> None:
     """Deliver what is buffered, let middleware finish, and end the threads. A forked child still connects again."""
     _process.deliver_before_exit()
-    for bus, (loop, _) in list(_process.open_connections.items()):
+    for bus, (loop, *_) in list(_process.open_connections.items()):
         with suppress(CoveyError):
             loop.run(bus.close)
         loop.stop()
@@ -150,21 +162,6 @@ def _deliver(loop: LoopThread, bus: Connection) -> None:
         log.warning("messages may be lost: %s", error)
     except (CoveyError, CancelledError) as error:
         log.debug("cannot reach the broker to deliver the last messages: %s", error)
-
-
-def _make_calling(
-    method: Callable[Concatenate[Connection, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[SyncConnection, P], T]:
-    """Return the blocking form of a method that makes one call."""
-
-    @wraps(method)
-    def calling(self: SyncConnection, /, *arguments: P.args, **keywords: P.kwargs) -> T:
-        loop, bus = self._current()
-        call = partial(getattr(bus, method.__name__), *arguments, **keywords)
-        result: T = loop.run(call) if bus.middleware or bus.waits_for_ready else loop.run_call(call)
-        return result
-
-    return calling
 
 
 def _make_sending(
@@ -210,7 +207,7 @@ class _Session:
 
     def __init__(self, loop: LoopThread, bus: Connection) -> None:
         self.opened = loop, bus
-        self.queue = _process.queue_of(bus)
+        _, self.queue, self._direct_calls = _process.open_connections[bus]
         self.is_closed = False
 
     def current(self) -> tuple[LoopThread, Connection]:
@@ -231,9 +228,15 @@ class _Session:
                     )
                     new.binding.inherit(old.binding)
                     opened = _open(new)
-                    self.queue = _process.queue_of(new)  # Other threads use it as soon as they see `opened`.
+                    # Other threads use these as soon as they see `opened`.
+                    _, self.queue, self._direct_calls = _process.open_connections[new]
                     self.opened = opened
         return self.opened
+
+    def run_calls(self, operation: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
+        """Run an operation that awaits only calls."""
+        self.current()
+        return self._direct_calls.run(operation)
 
 
 class SyncConnection(SyncForm, BlockingCaller):
@@ -247,8 +250,8 @@ class SyncConnection(SyncForm, BlockingCaller):
     node = Forwarded[NodeInfo]()
     closed = Forwarded[bool]()
     state_directory = Forwarded[Path]()
-    call = _make_calling(Connection.call)
-    call_as = _make_calling(Connection.call_as)
+    call = make_calling(Connection.call)
+    call_as = make_calling(Connection.call_as)
     call_all = make_blocking(Connection.call_all)
     stream = _make_streaming(Connection.stream)
     send = _make_sending(Connection.send, prepare_send)
@@ -261,7 +264,7 @@ class SyncConnection(SyncForm, BlockingCaller):
     def __init__(self, loop: LoopThread, bus: Connection) -> None:
         self._session = _Session(loop, bus)
         self._current = self._session.current
-        self.registry = SyncRegistry(self._current, lambda bus: bus.registry)
+        self.registry = SyncRegistry(self._session)
         self.resources = SyncResources(self._current, lambda bus: bus.resources)
 
     def __enter__(self) -> Self:
@@ -286,6 +289,9 @@ class SyncConnection(SyncForm, BlockingCaller):
 
     def _resolve(self) -> tuple[LoopThread, Connection]:
         return self._current()
+
+    def _run_calls(self, operation: Callable[[Connection], Coroutine[Any, Any, T]], /) -> T:
+        return self._session.run_calls(operation)
 
     @property
     def _loop(self) -> LoopThread:
@@ -412,7 +418,8 @@ def _open(bus: Connection, shared: asyncio.AbstractEventLoop | None = None) -> t
     except BaseException:
         loop.close()
         raise
-    _process.open_connections[bus] = loop, SendQueue(loop, bus, is_enabled=not _process.is_child)
+    queue = SendQueue(loop, bus, is_enabled=not _process.is_child)
+    _process.open_connections[bus] = _Parts(loop, queue, DirectCalls(loop, bus))
     return loop.make_handle(partial(_close_dropped, loop, bus)), bus
 
 

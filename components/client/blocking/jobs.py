@@ -23,6 +23,7 @@ class Job(ABC):
     """Only `wait` is for the waiting thread. The job is in the set `running` from its start to its end."""
 
     def __init__(self, function: Callable[[], Any], running: set[Job]) -> None:
+        self.is_finished = False
         self._function = function
         self._running = running
         self._awaited: asyncio.Future[Any] | None = None
@@ -56,6 +57,7 @@ class Job(ABC):
         self._running.discard(self)
         self._result = result
         self._error = error
+        self.is_finished = True
         self._unfinished.release()
 
 

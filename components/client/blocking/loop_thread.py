@@ -72,6 +72,7 @@ class LoopThread:
         self._closed = threading.Event()
         self._pid = os.getpid()
         self._running: set[Job] = set()
+        self._callbacks: set[object] = set()  # A token for each unfinished callback of `call_soon`.
         self._finalizing: asyncio.Task[None] | None = None
         self._start()
 
@@ -107,6 +108,11 @@ class LoopThread:
         """Whether the calling thread is the loop's."""
         return threading.get_ident() == self._thread.ident
 
+    @property
+    def has_callbacks(self) -> bool:
+        """Whether a callback that was passed to `call_soon` has not finished yet."""
+        return bool(self._callbacks)
+
     def check_process(self) -> None:
         """Raise ConnectionLost if the thread cannot run in this process."""
         if self.is_inherited:
@@ -128,11 +134,20 @@ class LoopThread:
         """Schedule a callback, unless the loop has ended or is the parent's."""
         if self.is_inherited:
             return
+        token = object()
         try:
-            self._loop.call_soon_threadsafe(callback)
-        except RuntimeError:
-            if not self._loop.is_closed():  # A signal handler has raised.
+            self._callbacks.add(token)
+            self._loop.call_soon_threadsafe(self._run_callback, callback, token)
+        except BaseException as error:
+            self._callbacks.discard(token)
+            if not (isinstance(error, RuntimeError) and self._loop.is_closed()):  # A signal handler has raised.
                 raise
+
+    def _run_callback(self, callback: Callable[[], object], token: object) -> None:
+        try:
+            callback()
+        finally:
+            self._callbacks.discard(token)
 
     def submit(self, function: Callable[[], Any]) -> Future[Any]:
         """Start a function on the loop; raises ConnectionLost."""
@@ -171,7 +186,8 @@ class LoopThread:
         except asyncio.CancelledError:
             raise ConnectionLost(CLOSED_MESSAGE) from None
         except BaseException:
-            self.call_soon(job.cancel)  # This matters only if a signal handler has raised, as for Ctrl-C.
+            if not job.is_finished:  # A signal handler has raised, as for Ctrl-C.
+                self.call_soon(job.cancel)
             raise
 
     def wait(self, signal: threading.Lock, seconds: float) -> None:

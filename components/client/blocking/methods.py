@@ -6,10 +6,11 @@ A blocking class writes a method out only if it must wrap a result or an argumen
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, overload
 
+from ....bus.rpc.typed.interface import BlockingCaller
 from ..connection import Connection
 from .loop_thread import ClosableIterator, LoopThread, SyncIterator
 
@@ -71,6 +72,19 @@ def make_blocking(method: Callable[..., Any]) -> Callable[..., Any]:
         return loop.run(getattr(target, method.__name__), *arguments, **keywords)
 
     return blocking
+
+
+def make_calling(
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[BlockingCaller, P], T]:
+    """Like `make_blocking`, but faster, for a method that awaits only calls."""
+
+    @wraps(method)
+    def calling(self: BlockingCaller, /, *arguments: P.args, **keywords: P.kwargs) -> T:
+        result: T = self._run_calls(lambda target: getattr(target, method.__name__)(*arguments, **keywords))
+        return result
+
+    return calling
 
 
 def make_iterating(

@@ -1,0 +1,73 @@
+"""A further DEALER of a client, on which a thread makes one call at a time without the client's event loop.
+
+The socket *attaches* to its client with that client's channel. The broker treats its requests as the client's, and
+sends their responses back on it. Each message says how far the client's own connection had got, which keeps the order:
+
+- A request has the bytes that the client has sent. The broker routes it only after those.
+- A response has the position of the last message for the client. The thread returns only once that is handled.
+- A thread that stops waiting closes the socket, and the client *detaches* it. A request that has not been routed by
+  then never is, so it cannot follow the thread's later messages.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from typing import Any
+
+import zmq
+
+from .. import codec
+from ..messages import Envelope, Kind
+from .sockets import ZERO_COPY_BYTES
+
+MAX_SOCKETS = 4
+"""Sockets for one client. Further threads call through the event loop, which combines their requests."""
+
+ATTACH_ENVELOPE = codec.encode_envelope(Envelope(Kind.CONTROL, topic="attach"))
+DETACH_ENVELOPE = codec.encode_envelope(Envelope(Kind.CONTROL, topic="detach"))
+
+REQUEST_TRAILER = struct.Struct(">QQ")
+"""The third frame of a request: the bytes that the client has sent on its own connection, and the request's id."""
+
+_MORE = int(zmq.SNDMORE)  # Operations on pyzmq's flag enums cost more than the calls that take them.
+
+
+class CallSocket:
+    """Takes over a DEALER that is connecting to the broker. Only one thread at a time may use it."""
+
+    def __init__(self, dealer: zmq.Socket[bytes], channel: bytes) -> None:
+        self.name = b""
+        """What the broker calls this socket, once it has confirmed that it is attached."""
+        self._dealer = dealer
+        self._timeout_ms = -1
+        dealer.send_multipart([ATTACH_ENVELOPE, channel])
+
+    def is_attached(self) -> bool:
+        """Return whether the socket can be used. That never happens if the broker is short of descriptors."""
+        if not self.name and self._dealer.poll(0):
+            _, self.name = self._dealer.recv_multipart()
+        return bool(self.name)
+
+    def send(self, envelope: bytes, body: bytes, sent_bytes: int, call_id: int) -> None:
+        """Send a request, which follows the first `sent_bytes` of the client's own connection."""
+        send = self._dealer.send
+        send(envelope, _MORE)
+        send(body, _MORE, len(body) < ZERO_COPY_BYTES)
+        send(REQUEST_TRAILER.pack(sent_bytes, call_id))
+
+    def receive(self, seconds: float) -> tuple[bytes, Any, int] | None:
+        """Return the envelope, body and position of the response, or None if it has not come within `seconds`."""
+        timeout_ms = math.ceil(seconds * 1000)
+        if timeout_ms != self._timeout_ms:
+            self._dealer.rcvtimeo = self._timeout_ms = timeout_ms
+        receive = self._dealer.recv
+        try:
+            envelope = receive()
+        except zmq.Again:
+            return None
+        return envelope, receive(), int.from_bytes(receive(), "big")
+
+    def close(self) -> None:
+        """Close the socket. May be called again."""
+        self._dealer.close()

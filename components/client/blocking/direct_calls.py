@@ -1,0 +1,246 @@
+"""Lets a blocking call stay on the calling thread, which saves two changes of thread.
+
+The thread borrows one of the connection's call sockets, and runs the asyncio client's own coroutine. That suspends only
+to wait for a response, and the thread then waits on the socket. Whatever needs the event loop runs there as before:
+middleware, gevent, a connection that is down or behind, and a call for which no socket is free.
+"""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections import deque
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+from types import coroutine as awaitable_generator
+from typing import Any, TypeVar, cast
+
+import zmq
+
+from ....bus import codec
+from ....bus.messages import MAX_TIMEOUT_SECONDS, Kind
+from ....bus.rpc.calls.batching import encode_single
+from ....bus.rpc.calls.pending_calls import lost_call_error, read_response
+from ....bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
+from ....bus.rpc.one_way import can_prepare
+from ....bus.rpc.readiness import SHORTEST_ATTEMPT_SECONDS, is_refusal
+from ....bus.rpc.services.execution import thread_execution
+from ....bus.transport import call_socket
+from ....bus.transport.call_socket import CallSocket
+from ....bus.transport.ipc import IpcConnection
+from ....config.fields.quantity_text import DurationLike, to_seconds
+from ....errors import CoveyError
+from ..connection import Connection
+from ..registry.api import Registry
+from .loop_thread import LoopThread, threads_are_greenlets
+
+T = TypeVar("T")
+
+CHECK_SECONDS = 0.1
+"""Seconds between a waiting thread's checks whether the connection has ended."""
+
+
+class DirectCaller:
+    """Stands in for a connection, and for its outbox and pending calls, while a thread runs one operation."""
+
+    call_as = Client.call_as
+    waits_for_ready = False
+    _outgoing = ()
+    _is_direct = True
+
+    def __init__(self, loop: LoopThread, bus: Connection, connection: IpcConnection) -> None:
+        self.socket = CallSocket(connection.open_dealer(), connection.channel)
+        weakref.finalize(self, self.socket.close).atexit = False  # An interrupt can keep it from being given back.
+        self.loss = ""
+        """Why the broker will not respond, once the connection has ended."""
+        self.is_waiting = False
+        """Whether a request may have been sent, and its response has not been received."""
+        self.has_timed_out = False
+        self.binding = bus.binding
+        self.registry = Registry(cast(Client, self))
+        self._loop = loop
+        self._bus = bus
+        self._connection = connection
+        self._outbox = self._calls = self
+        self._destination = bus._destination
+        self._encode = bus._encode
+        self.next_id = bus._calls.next_id
+        self.call_id = 0
+        self._request = b"", b""
+        self._response: tuple[bytes, Any, int] | None = None
+
+    def run(self, operation: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
+        """Run an operation that awaits only calls. What a signal handler raises during a wait does not enter it."""
+        coroutine = operation(cast(Connection, self))
+        try:
+            while True:
+                self._exchange(coroutine.send(None))
+        except StopIteration as end:
+            return cast(T, end.value)
+        finally:
+            coroutine.close()
+
+    def _exchange(self, timeout: float) -> None:
+        deadline = monotonic() + timeout
+        self._response = None
+        self.is_waiting = True
+        self.socket.send(*self._request, self._connection.sent_bytes, self.call_id)
+        self._request = b"", b""
+        while self._response is None:
+            self.has_timed_out = not timeout > 0
+            if self.loss or self.has_timed_out:
+                return
+            self._response = self.socket.receive(min(timeout, CHECK_SECONDS))
+            timeout = deadline - monotonic()
+        self.is_waiting = False
+        while not (self._connection.has_handled(self._response[2]) or self.loss) and monotonic() < deadline:
+            self._loop.wait_for_turn()
+
+    async def call(
+        self,
+        service: str,
+        verb: str,
+        /,
+        *arguments: Any,
+        timeout: DurationLike | None = DEFAULT_TIMEOUT_SECONDS,
+        **keywords: Any,
+    ) -> Any:
+        """Make the first attempt of `Client.call`. With `wait_for_ready`, the loop makes the others."""
+        started_at = monotonic()
+        try:
+            return await Client.call(cast(Client, self), service, verb, *arguments, timeout=timeout, **keywords)
+        except CoveyError as error:
+            if not (self._bus.waits_for_ready and is_refusal(error)):
+                raise
+            timeout = (MAX_TIMEOUT_SECONDS if timeout is None else to_seconds(timeout)) - (monotonic() - started_at)
+            if timeout < SHORTEST_ATTEMPT_SECONDS:
+                raise
+        return self._loop.run(self._bus.call, service, verb, *arguments, timeout=timeout, **keywords)
+
+    # --- what `Client.call` uses ---
+
+    def _remaining_seconds(self) -> float:
+        execution = thread_execution.get()
+        return execution.deadline - self._bus._loop.time() if execution else math.inf
+
+    async def _name_other_nodes(self, error: CoveyError, service: str, seconds: float) -> None:
+        self._loop.run(self._bus._name_other_nodes, error, service, seconds)
+
+    def add(
+        self,
+        kind: Kind,
+        destination: str,
+        topic: str,
+        item: bytes,
+        call_id: int,
+        cause: str,
+        request_id: str,
+        cluster: str,
+        timeout: float,
+        headers: dict[str, str],
+    ) -> None:
+        """Prepare a request; raises TooLarge, UsageError."""
+        self._bus._outbox.check(destination, topic, cluster, cause, request_id)
+        self._request = (
+            encode_single(kind, destination, topic, call_id, cause, request_id, cluster, timeout, headers),
+            item,
+        )
+        self.call_id = call_id
+
+    @awaitable_generator
+    def expect(self, call_id: int, timeout: float) -> Generator[float, None, Any]:
+        """Have `run` send the request, and return its result."""
+        yield timeout
+        response, self._response = self._response, None
+        if response is None:
+            raise lost_call_error(self.loss) if self.loss else TimeoutError()
+        return read_response(codec.decode_envelope(response[0]), response[1], call_id)
+
+    def drop(self, call_id: int) -> None:
+        """Do nothing, since `is_waiting` says whether the call was abandoned."""
+
+
+class DirectCalls:
+    """The call sockets of an open connection. The loop opens one whenever a thread has found none."""
+
+    def __init__(self, loop: LoopThread, bus: Connection) -> None:
+        self._loop = loop
+        self._bus = bus
+        self._callers: weakref.WeakSet[DirectCaller] = weakref.WeakSet()  # Only the loop adds and removes them.
+        self._free: deque[DirectCaller] = deque()
+        bus._calls.on_lost = self._end_all
+
+    def run(self, operation: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
+        """Run an operation that awaits only calls, on this thread if that is possible."""
+        caller = self._borrow()
+        if caller is None:
+            call = partial(operation, self._bus)
+            needs_task = self._bus.middleware or self._bus.waits_for_ready
+            return cast(T, self._loop.run(call)) if needs_task else self._loop.run_call(call)
+        try:
+            return caller.run(operation)
+        finally:
+            if caller.is_waiting:
+                caller.socket.close()
+                self._loop.call_soon(partial(self._detach, caller))
+            else:
+                self._give_back(caller)
+
+    def _borrow(self) -> DirectCaller | None:
+        self._loop.check_usable()
+        # A callback that the loop has yet to run may have earlier messages of this thread.
+        if self._loop.has_callbacks or not can_prepare(self._bus) or threads_are_greenlets():
+            return None
+        try:
+            caller = self._free.pop()
+        except IndexError:
+            if len(self._callers) < call_socket.MAX_SOCKETS and "call_sockets" in self._bus._features:
+                self._loop.call_soon(self._open)
+            return None
+        if caller.socket.is_attached():
+            return caller
+        self._give_back(caller)
+        return None
+
+    def _give_back(self, caller: DirectCaller) -> None:
+        if caller.socket.name:
+            self._free.append(caller)
+        else:  # It must not hide the attached ones.
+            self._free.appendleft(caller)
+        if caller.loss:
+            self._close_free()
+
+    def _open(self) -> None:
+        connection = self._bus._outbox.connection
+        is_needed = not self._free and len(self._callers) < call_socket.MAX_SOCKETS and not self._bus.closed
+        if is_needed and isinstance(connection, IpcConnection) and connection.channel:
+            with suppress(zmq.ZMQError):  # The process may be out of descriptors.
+                caller = DirectCaller(self._loop, self._bus, connection)
+                self._callers.add(caller)
+                self._free.appendleft(caller)
+
+    def _detach(self, caller: DirectCaller) -> None:
+        """Tell the broker that a thread has stopped waiting. Unlike a timeout, an interrupt cancels the call."""
+        self._callers.discard(caller)
+        if not caller.loss:
+            self._bus._outbox.connection.put(call_socket.DETACH_ENVELOPE, caller.socket.name)
+            if not caller.has_timed_out:
+                self._bus._send_cancel(caller.call_id)
+
+    def _end_all(self, reason: str) -> None:
+        """End the waits, and close the free sockets. The others are closed when they are given back."""
+        for caller in self._callers:
+            caller.loss = reason
+        self._callers.clear()
+        self._close_free()
+
+    def _close_free(self) -> None:
+        with suppress(IndexError):
+            for _ in range(len(self._free)):
+                caller = self._free.popleft()
+                if caller.loss:
+                    caller.socket.close()
+                else:
+                    self._give_back(caller)
