@@ -5,6 +5,7 @@ pydantic and numpy are never imported here unless the program has already loaded
 
 from __future__ import annotations
 
+import inspect
 import os
 import sys
 import zlib
@@ -76,6 +77,8 @@ def register_type(cls: type[T], encode: Callable[[T], object], decode: Callable[
     if is_container or not isinstance(msgspec.inspect.type_info(cls), msgspec.inspect.CustomType):
         raise UsageError(f"{cls.__name__} already has a fixed form on the bus", "convert it yourself, or wrap it")
     _conversions[cls] = _Conversion(encode, decode)
+    _find_model_encoder.cache_clear()
+    _find_model_validator.cache_clear()
 
 
 def convert(value: Any, annotation: type[T], subject: str) -> T:
@@ -95,14 +98,38 @@ def adapt(annotation: Any) -> Any:
 
 def encode(value: Any, sends_secrets: bool = False) -> Any:
     """Return the plain form of an object, which for a model is the mapping of its fields; raises TypeError."""
+    if (encode_model := _find_model_encoder(value.__class__, sends_secrets)) is not None:
+        return encode_model(value)
     if (convert_to_plain := _find_encoder(value)) is not None:
         return convert_to_plain(value)
-    if is_model(type(value)):
-        fields = unset_fields.mark(value, value.model_dump(by_alias=True, round_trip=True))
-        return msgspec.Raw(msgspec.msgpack.encode(fields, enc_hook=partial(_encode_field, sends_secrets)))
     if is_pydantics(type(value)):
         return _encode_field(sends_secrets, value)
     raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported; see covey.register_type")
+
+
+@lru_cache(pydantic_types.MAX_CACHED_ANNOTATIONS)
+def _find_model_encoder(cls: Any, sends_secrets: bool) -> Callable[[Any], msgspec.Raw] | None:
+    """Return the function that encodes the instances of a class, if that is a model without a registered form."""
+    if not is_model(cls) or not _conversions.keys().isdisjoint(cls.__mro__):
+        return None
+    dump = cls.model_dump if _overrides(cls, "model_dump") else cls.__pydantic_serializer__.to_python
+    encode_fields = msgspec.msgpack.Encoder(enc_hook=partial(_encode_field, sends_secrets)).encode
+    layout = unset_fields.read_layout(cls)
+
+    def encode_model(model: Any) -> msgspec.Raw:
+        fields = dump(model, by_alias=True, round_trip=True)
+        if layout.nested or (layout.optional and not layout.optional_names <= model.model_fields_set):
+            fields = unset_fields.mark(model, fields)
+        return msgspec.Raw(encode_fields(fields))
+
+    return encode_model
+
+
+def _overrides(model: type, method: str) -> bool:
+    """Return whether a model replaces one of pydantic's methods, which only pass their options on, and take long."""
+    return inspect.getattr_static(model, method) is not inspect.getattr_static(
+        sys.modules["pydantic"].BaseModel, method
+    )
 
 
 def _find_encoder(value: Any) -> Callable[[Any], object] | None:
@@ -153,6 +180,8 @@ def _encode_field(sends_secrets: bool, value: Any) -> Any:
 
 def decode(annotation: Any, value: Any) -> Any:
     """Build an instance of a type from plain data; raises ValueError or TypeError."""
+    if isinstance(annotation, type) and (validate_model := _find_model_validator(annotation)) is not None:
+        return validate_model(value)
     original = annotation.original if isinstance(annotation, StandIn) else annotation
     cls = get_origin(original) or original
     if cls in _conversions and (rebuild := _conversions[cls].decode):
@@ -163,21 +192,27 @@ def decode(annotation: Any, value: Any) -> Any:
         return cls(value)
     if _is_numpy(cls) and cls is sys.modules["numpy"].ndarray and isinstance(value, list):
         return sys.modules["numpy"].array(value)
-    if is_model(annotation):  # It is not strict, because tuples, enums and the like arrive as plain data.
-        return run_validator(annotation.__name__, partial(_validate_model, annotation), value)
     if isinstance(cls, type) and not issubclass(type(value), cls):
         validate = pydantic_types.find_validator(annotation, decode)
         return validate(value) if validate else value
     return value  # msgspec checks the type.
 
 
-def _validate_model(model: Any, data: Any) -> Any:
-    return _make_model_validator(model)(data, strict=False)
-
-
 @lru_cache(pydantic_types.MAX_CACHED_ANNOTATIONS)
-def _make_model_validator(model: Any) -> Callable[..., Any]:
-    return refusing_lost_fields(model.__pydantic_core_schema__, model.model_validate)
+def _find_model_validator(cls: Any) -> Callable[[Any], Any] | None:
+    """Return the function that builds the instances of a class, if that is a model without a registered decoder."""
+    if not is_model(cls) or (cls in _conversions and _conversions[cls].decode):
+        return None
+    validate = run_validator(cls.__name__, _make_model_validator, cls)  # An incomplete model fails here.
+    return partial(run_validator, cls.__name__, validate)
+
+
+def _make_model_validator(model: Any) -> Callable[[Any], Any]:
+    """The validator is not strict, because tuples, enums and the like arrive as plain data."""
+    validate = (
+        model.model_validate if _overrides(model, "model_validate") else model.__pydantic_validator__.validate_python
+    )
+    return partial(refusing_lost_fields(model.__pydantic_core_schema__, validate), strict=False)
 
 
 def _rebuild(cls: type, rebuild: Callable[[Any], object], value: Any) -> object:

@@ -23,6 +23,7 @@ _STRINGS = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
 _EXTENSIONS = {0xC7: 1, 0xC8: 2, 0xC9: 4}
 _ARRAYS = {0xDC: 2, 0xDD: 4}
 _MAPS = {0xDE: 2, 0xDF: 4}
+MAP_MARKERS = frozenset({*range(0x80, 0x90), *_MAPS})
 _LENGTH_BYTES = _STRINGS | _EXTENSIONS | _ARRAYS | _MAPS
 
 

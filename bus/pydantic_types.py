@@ -358,11 +358,9 @@ def _convert(data: Any, annotation: Any, hook: DecodeHook) -> Any:
 
 def run_validator(name: str, validate: Callable[[Any], Any], data: Any) -> Any:
     """Validate plain data with pydantic as the type `name`; raises ValueError, whose message omits the input."""
-    from pydantic import ValidationError
-
     try:
         return validate(data)
-    except ValidationError as error:
+    except sys.modules["pydantic"].ValidationError as error:
         problems = ((".".join(map(str, detail["loc"])), detail["msg"]) for detail in error.errors()[:5])
         messages = (f"{location}: {message}" if location else message for location, message in problems)
         raise ValueError("; ".join(messages)) from None

@@ -12,7 +12,7 @@ import re
 import sys
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -24,8 +24,13 @@ Encoded = bytes | memoryview | msgspec.Raw
 MAX_KEY_BYTES = 0xFF
 """A longer key has a 16-bit length anyway."""
 
+MAX_CACHED_SHAPES, MAX_CACHED_KEYS_BYTES = 1024, 4096
+"""The models of a long list have few *shapes*: combinations of class, keys and unset fields."""
+
 _MARK = b"\xda\x00"
+_ARRAY_32 = b"\xdd"
 _find_mark = re.compile(re.escape(_MARK)).search
+_split_array = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _split_container = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw] | list[msgspec.Raw]).decode
 
 
@@ -36,49 +41,53 @@ class MarkedKey:
         self.encoded = msgspec.Raw(_MARK + bytes([len(key)]) + key)
 
 
-class _OptionalField(NamedTuple):
-    name: str
-    key: str
-    marked_key: MarkedKey
+class Layout:
+    """Which fields of a class can be unset, and which can hold models. Both have the fields' names by their keys."""
+
+    def __init__(self, cls: Any) -> None:
+        self.is_model = is_model(cls)
+        self.is_root = self.is_model and issubclass(cls, sys.modules["pydantic"].RootModel)
+        self.optional: dict[str, str] = {}
+        self.nested = {field.encode_name: field.name for field in read_fields(cls) if has_models(field.annotation)}
+        for name, field in cls.model_fields.items() if self.is_model else ():
+            key = field.serialization_alias or name
+            if not field.is_required() and len(key.encode()) <= MAX_KEY_BYTES:
+                self.optional[key] = name
+            if has_models(field.annotation):
+                self.nested[key] = name
+        self.optional_names = frozenset(self.optional.values())
 
 
-class _Layout(NamedTuple):
-    """The fields of a class that can be unset, and the names of those that can hold models, by their keys."""
-
-    optional: list[_OptionalField]
-    nested: dict[str, str]
-
-
-@lru_cache(MAX_CACHED_ANNOTATIONS)
-def _read_layout(cls: Any) -> _Layout:
-    if not is_model(cls):
-        return _Layout(
-            [], {field.encode_name: field.name for field in read_fields(cls) if has_models(field.annotation)}
-        )
-    layout = _Layout([], {})
-    for name, field in cls.model_fields.items():
-        key = field.serialization_alias or name
-        if not field.is_required() and len(key.encode()) <= MAX_KEY_BYTES:
-            layout.optional.append(_OptionalField(name, key, MarkedKey(key.encode())))
-        if has_models(field.annotation):
-            layout.nested[key] = name
-    return layout
+read_layout = lru_cache(MAX_CACHED_ANNOTATIONS)(Layout)
 
 
 def mark(value: Any, dumped: Any) -> Any:
     """Return `dumped`, the result of `model_dump` for a value, with the keys of its unset fields marked."""
+    layout = read_layout(value.__class__)
+    if layout.is_root:  # Its content is sent in its place.
+        return mark(value.root, dumped)
+    if not (layout.is_model and isinstance(dumped, dict)):
+        return _mark_children(value, layout, dumped)
+    for key, name in layout.nested.items():
+        if dumped.get(key):
+            dumped[key] = mark(getattr(value, name, None), dumped[key])
+    if unset := layout.optional_names - value.model_fields_set:
+        return dict(zip(_mark_keys(layout, unset, tuple(dumped)), dumped.values(), strict=True))
+    return dumped
+
+
+def _mark_children(value: Any, layout: Layout, dumped: Any) -> Any:
     if not isinstance(dumped, dict | list | tuple):
         return dumped
-    value = _unwrap_root(value)
-    layout = _read_layout(value.__class__)
     parts = dumped if isinstance(dumped, dict) else list(dumped)
     for key, child in _list_children(value, layout, parts):
         parts[key] = mark(child, parts[key])
-    if not (layout.optional and isinstance(parts, dict)):
-        return parts
-    fields_set = value.model_fields_set
-    marked_keys = {key: marked_key for name, key, marked_key in layout.optional if name not in fields_set}
-    return {marked_keys.get(key, key): part for key, part in parts.items()} if marked_keys else parts
+    return parts
+
+
+@lru_cache(MAX_CACHED_SHAPES)
+def _mark_keys(layout: Layout, unset: frozenset[str], keys: tuple[Any, ...]) -> list[Any]:
+    return [MarkedKey(key.encode()) if layout.optional.get(key) in unset else key for key in keys]
 
 
 def may_have_marks(item: Encoded) -> bool:
@@ -88,41 +97,55 @@ def may_have_marks(item: Encoded) -> bool:
 
 def restore(value: Any, item: Encoded) -> None:
     """Remove the marked fields from `model_fields_set` of each model in a value, which was decoded from `item`."""
-    if not may_have_marks(item):
+    if may_have_marks(item):
+        _restore(value, item)
+
+
+def _restore(value: Any, item: Encoded) -> None:
+    layout = read_layout(value.__class__)
+    if layout.is_root:
+        _restore(value.root, item)
+    elif layout.is_model:
+        _restore_model(value, layout, bytes(item))
+    elif _find_mark(item):
+        try:
+            parts = _split_container(item)
+        except msgspec.ValidationError:  # It is a string, for example, that only looks like a mark.
+            return
+        for key, child in _list_children(value, layout, parts):
+            _restore(child, parts[key])
+
+
+def _restore_model(model: Any, layout: Layout, item: bytes) -> None:
+    if _MARK not in item or item[0] not in nesting.MAP_MARKERS:
         return
-    try:
-        parts = _split_container(item)
-    except msgspec.ValidationError:  # It is a string, for example, that only looks like a mark.
-        return
-    value = _unwrap_root(value)
-    layout = _read_layout(value.__class__)
-    for key, child in _list_children(value, layout, parts):
-        restore(child, parts[key])
-    if layout.optional and isinstance(parts, dict):
-        marked_keys = _list_marked_keys(bytes(item), parts)
-        value.model_fields_set.difference_update([name for name, key, _ in layout.optional if key in marked_keys])
+    # Read as an array, a map yields its keys and values in turn, each with its original bytes.
+    head_size, count = nesting.read_head(item, 0)
+    parts = _split_array(_ARRAY_32 + count.to_bytes(4, "big") + item[head_size:])
+    keys = b"".join(parts[::2])
+    read_keys = _read_keys if len(keys) <= MAX_CACHED_KEYS_BYTES else _read_keys.__wrapped__
+    unset, nested = read_keys(layout, count // 2, keys)
+    model.model_fields_set.difference_update(unset)
+    for index, name in nested:
+        _restore(getattr(model, name, None), parts[2 * index + 1])
 
 
-def _list_marked_keys(item: bytes, parts: dict[Any, msgspec.Raw]) -> list[Any]:
-    """Return the marked keys of an encoded map, whose values are `parts`."""
-    marked_keys = []
-    offset, _ = nesting.read_head(item, 0)
-    for key, part in parts.items():
-        if item.startswith(_MARK, offset):
-            marked_keys.append(key)
-        key_size, _ = nesting.read_head(item, offset)
-        offset += key_size + len(part)
-    return marked_keys
+@lru_cache(MAX_CACHED_SHAPES)
+def _read_keys(layout: Layout, count: int, encoded_keys: bytes) -> tuple[list[str], list[tuple[int, str]]]:
+    """Return the names of the marked fields, and the index and name of each field that can hold models."""
+    unset, nested = [], []
+    for index, encoded in enumerate(_split_array(_ARRAY_32 + count.to_bytes(4, "big") + encoded_keys)):
+        key = msgspec.msgpack.decode(encoded)
+        if not isinstance(key, str):
+            continue
+        if key in layout.optional and bytes(encoded).startswith(_MARK):
+            unset.append(layout.optional[key])
+        if key in layout.nested:
+            nested.append((index, layout.nested[key]))
+    return unset, nested
 
 
-def _unwrap_root(value: Any) -> Any:
-    """Return the content of a `RootModel`, which is sent in its place. Any other value stays."""
-    while isinstance(value, sys.modules["pydantic"].RootModel):
-        value = value.root
-    return value
-
-
-def _list_children(value: Any, layout: _Layout, parts: dict[Any, Any] | list[Any]) -> Iterable[tuple[Any, Any]]:
+def _list_children(value: Any, layout: Layout, parts: dict[Any, Any] | list[Any]) -> Iterable[tuple[Any, Any]]:
     """Return the children of a value that can hold models, each with its key or index in `parts`, its plain form.
 
     A custom serializer or validator can give the two different shapes. Children that cannot be paired are left out.

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import math
 import time
+from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import aclosing, closing, suppress
 from contextvars import copy_context
@@ -62,6 +63,8 @@ class Producer:
         self._interruption: asyncio.Timeout | None = None  # Set while a generator runs on the loop.
         self._stop_reason: CoveyError | None = None
         self._has_reader_left = False
+        self._handed_over: deque[bytes] = deque()  # The thread's items. Waking the loop for each would cost far more.
+        self._is_take_scheduled = False
 
     @property
     def is_stopped(self) -> bool:
@@ -196,7 +199,9 @@ class Producer:
         async for item in generator:
             if self.is_stopped or task.cancelling():  # The generator has suppressed its cancellation.
                 return
-            self._put(self._encode(item))
+            self.outflow.put(self._encode(item))
+            if self.outflow.is_awaited:
+                self.advance()
             if self.outflow.is_full:
                 await self._wait_for_capacity()
             elif time.monotonic() >= turn_ends_at:
@@ -211,7 +216,10 @@ class Producer:
         try:
             for item in generator:
                 encoded = self._encode(item)
-                self._loop.call_soon_threadsafe(self._put, encoded)
+                self._handed_over.append(encoded)
+                if not self._is_take_scheduled:
+                    self._is_take_scheduled = True
+                    self._loop.call_soon_threadsafe(self._take_handed_over)
                 count += 1
                 size += len(encoded)
                 if count >= FULL_ITEMS or size >= FULL_BYTES:
@@ -236,10 +244,13 @@ class Producer:
             raise report_unsendable(self._request, error) from None
         return encoded
 
-    def _put(self, item: bytes) -> None:
+    def _take_handed_over(self) -> None:
+        self._is_take_scheduled = False
+        items = [self._handed_over.popleft() for _ in range(len(self._handed_over))]
         if self.is_stopped:
             return
-        self.outflow.put(item)
+        for item in items:
+            self.outflow.put(item)
         if self.outflow.is_awaited:
             self.advance()
 
