@@ -252,7 +252,7 @@ def _print_event(stream: Stream, event: Event, node_names: NodeFormatter) -> Non
     remark = f"  ({event.missed} missed)" if event.missed else "  (retained)" if event.welcome else ""
     text = f"{event.topic}  {node_names.address(event.source)}  {to_json(to_plain(event.body))}{remark}"
     line = asdict(event) | binary_field("body", event.body)
-    del line["at"]
+    del line["at"], line["encoded_body"]
     line["published_at"] = format_time(event.published_at)
     if headers := dict(line.pop("headers")):
         line["headers"] = headers

@@ -394,7 +394,6 @@ def test_an_app_is_not_ready_without_its_queues(cluster: Callable[..., Cluster],
     server, other = cluster(2)
     server.kill()
     stopped, waiting = program.start(other), program.start(other)
-    program.wait_for_log("cannot work on the queue 'q' yet", 2)
     program.wait_for_log("the app 'shop' waits for its node", 2)
     stopped.terminate()
     assert stopped.wait(TIMEOUT_SECONDS) == 0

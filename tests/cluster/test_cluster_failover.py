@@ -192,7 +192,7 @@ def renamed_service_waits_for_the_stop_under_its_old_name(flags: Flags) -> None:
     first, second = flags.cluster
     return_to_second(flags, "www", stop_timeout="5m")
     (flags.folder / "delay-stop.n2.b").touch()
-    assert first.covey("cluster", "apply", flags.file("web", nodes=["n1"]), "--prune", "--yes").code == 0
+    assert first.covey("cluster", "apply", flags.file("web", nodes=["n1"]), "--prune", "--yes", "--no-wait").code == 0
     second.kill()  # Its guard goes on stopping.
     flags.wait_absent(first, "n2")
     reason = "its resources may still be active as part of the service www"

@@ -210,8 +210,9 @@ def check_services(release: str, flags: Flags) -> None:
 
 
 def is_content(findings: Any) -> bool:
-    """Return whether `covey doctor` has no findings but those that depend on the tests' user or their isolation."""
-    return all(re.search("Delegate=yes|isolation: inline", finding["message"]) for finding in findings)
+    """Return whether `covey doctor` finds only the stored services' lack of fencing, and how the tests are run."""
+    expected = "there is no fence device and no watchdog|Delegate=yes|isolation: inline"
+    return all(re.search(expected, finding["message"]) for finding in findings)
 
 
 def start_and_check(release: str, flags: Flags, *, roll_back: bool) -> None:

@@ -165,7 +165,7 @@ def test_no_data_is_lost_and_a_declaration_brings_it_back(
 
     before = deepcopy(stores)
     (folder / "cluster.yaml").write_text(json.dumps(cluster_file({"other": "small", "shop": "small"})))
-    applied = node.run(node.bus.cluster.apply(folder / "cluster.yaml", yes=True))
+    applied = node.run(node.bus.cluster.apply(folder / "cluster.yaml", yes=True, if_reversible=False))
     marked = {row.cls for row in applied.node_changes or () if row.is_irreversible}
     for cls in CLASSES:
         check_declared_again(before[cls], stores[cls], is_marked=cls in marked)

@@ -290,10 +290,10 @@ def test_the_queues_page_starts_nothing_and_shows_jobs_as_text(page: Page, conso
 def test_the_configuration_page_shows_versions_the_rollout_and_drift(
     lab: Cluster, page: Page, console: Console, tmp_path: Path
 ) -> None:
-    def apply(resources: dict[str, Any]) -> None:
+    def apply(resources: dict[str, Any], code: int = 0) -> None:
         (tmp_path / "cluster.yaml").write_text(json.dumps({"covey": 1, "resources": resources}))
         applied = lab[2].covey("cluster", "apply", str(tmp_path / "cluster.yaml"), "--prune", "--yes")
-        assert applied.code == 0, applied.err
+        assert applied.code == code, applied.err
 
     def lamp(label: str) -> dict[str, Any]:
         values = {"Name": "lamp-09", "Label": "first line\nfor the others\n"}
@@ -305,7 +305,7 @@ def test_the_configuration_page_shows_versions_the_rollout_and_drift(
     changes = page.get_by_role("region", name="Changes in version")
     expect(changes).to_contain_text(re.compile("create.*resources/desk"))
 
-    apply({"desk": lamp(f"first line\n{MARKUP}\n")})  # The controller refuses this label.
+    apply({"desk": lamp(f"first line\n{MARKUP}\n")}, code=1)  # The controller refuses this label.
     page.reload()
     expect(panel(page, "Rollout").get_by_role("row", name="n1")).to_contain_text(f"set failed: {MARKUP}")
     expect(panel(page, "Drift")).to_contain_text("resources/desk")

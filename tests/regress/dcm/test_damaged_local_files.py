@@ -111,7 +111,7 @@ def test_the_target_of_a_move_cannot_be_forgotten(in_two: Node) -> None:
 
 def test_an_online_request_during_a_bootstrap_joins_the_new_cluster(one: Node) -> None:
     async def bootstrap_and_go_online() -> None:
-        async with one.connect() as bus:
+        async with covey.connect(one.state, cluster="any") as bus:
             define = asyncio.ensure_future(bus.call("dcm", "cluster_define", name="night"))
             while not define.done() and len(list(one.state.glob("?" * 32))) < 2:  # noqa: ASYNC110 (there is no event for this)
                 await asyncio.sleep(0)

@@ -9,7 +9,7 @@ covey failover ls
 covey failover why web
 covey failover move web --to n2
 covey failover restart web
-covey failover standby n2 --if-safe
+covey failover standby n2
 covey failover unstandby n2
 covey failover pause web
 covey failover resume web

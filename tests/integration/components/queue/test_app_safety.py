@@ -136,7 +136,7 @@ async def test_a_second_app_is_refused_until_the_last_copy_of_the_first_has_stop
         assert [queue.topics for queue in (await call_queue(node.bus).stats()).queues] == [["order.placed"]]
     started_at = now()
     async with make_subscriber("shipping").running(node.state):
-        assert now() - started_at < 1
+        assert now() - started_at < 2 * RENEW_SECONDS  # It has not waited for a lease to end.
 
 
 @on_node

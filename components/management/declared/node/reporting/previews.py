@@ -132,7 +132,8 @@ class NodePreview:
         releases = [
             row for row in reports.preview_releases(old, new, observation, maintained) if row.name not in exempt
         ]
-        self._note_shown([old.entries[row.name] for row in releases if row.action == "release"], observation)
+        shown = [old.identify(old.entries[row.name]) for row in releases if row.action == "release"]
+        self._note_shown(cls, [identity.id for identity in shown if identity], observation)
         if new.restores_deleted:
             changes = await self._mark_passed_copies(changes, new)
             releases = await self._mark_replaced_copies(releases, old)
@@ -142,15 +143,14 @@ class NodePreview:
             releases = await self._with_ability(releases, observation.description)
         return changes + releases
 
-    def _note_shown(self, released: Iterable[Entry], observation: Observation) -> None:
+    def _note_shown(self, cls: str, resource_ids: Iterable[str], observation: Observation) -> None:
         """Note the values of the resources whose removal a user may confirm. A pending removal keeps its own."""
-        for entry in released:
-            running = self._workload.classes.get(entry.declaration.cls)
-            if running is None:
-                continue
-            present = running.entry_of(entry.id)
+        if (running := self._workload.classes.get(cls)) is None:
+            return
+        for resource_id in resource_ids:
+            present = running.entry_of(resource_id)
             if present is None or not present.declaration.tombstone:
-                note_known_values(running, entry.id, observation)
+                note_known_values(running, resource_id, observation)
 
     def _list_maintained(self, cls: str) -> set[str]:
         """Return the ids of the applied resources that this node would recreate if they went missing."""

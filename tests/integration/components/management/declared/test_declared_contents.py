@@ -192,6 +192,8 @@ def test_a_controller_follows_its_declarations_and_the_members(pages: Any, clust
     def call(method: Callable[..., Any], *arguments: Any) -> Any:
         return nodes[1].run(asyncio.to_thread(method, *arguments))
 
+    for node in nodes:
+        (node.state / "target.page").touch()
     entries = page("a") | page("b", "other")
     entries["home"]["per_node"] = {"n1": {"Body": "mine"}}
     entries["home"]["on_change"] = [{"class": "Page", "key": "target", "action": "Touch"}]

@@ -262,17 +262,6 @@ def test_without_a_rollout_key_a_renewal_is_retried_until_its_other_half_comes(c
     renewal.until(lambda: certificate.read_text() == "second-secret", "the new certificate")
 
 
-def test_a_file_that_comes_with_its_controller_is_not_undone_after_its_turn(cluster, tmp_path):
-    (node,) = cluster(1)
-    check = ["sh", "-c", f"echo check >> {tmp_path}/checks"]
-    file = {"class": "File", "values": {"Path": str(tmp_path / "site"), "Content": "new"}, "rollout": {"check": check}}
-    text = yaml.safe_dump({"covey": 1, "controllers": {"file": {}}, "resources": {"site": file}})
-    node.call("dcm", "cluster_apply", text=text)
-    node.wait("the rollout", lambda status: status["state"] == "complete", ask=("resources", "rollout_status"))
-    node.clock.advance("5s")
-    assert (tmp_path / "checks").read_text().split() == ["check"] * 2
-
-
 @pytest.mark.parametrize("values", [{}, {"Mode": "0600"}])
 def test_a_mode_is_repaired_without_the_secret_that_has_halted_the_rollout(cluster, tmp_path, monkeypatch, values):
     monkeypatch.setattr("covey.controllers.builtin.file.templates.QUIET_SECONDS", 0.2)

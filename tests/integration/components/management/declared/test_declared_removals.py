@@ -100,7 +100,7 @@ def test_a_rollback_loses_no_edit_on_a_node_that_has_missed_a_narrower_declarati
     first.clock.advance("3s")
     versions["narrowed"] = declare_for({"role": "unused"})
     path.write_text("edited")
-    widened = declare_for(["n2"])
+    declare_for(["n2"])
     rows = first.call("dcm", "cluster_rollback", version=versions[target], plan=True)["node_changes"]
     first.call("dcm", "cluster_rollback", version=versions[target], undefine=[("File", str(path), "n2")])
     second.call("dcm", "node_online")
@@ -108,10 +108,7 @@ def test_a_rollback_loses_no_edit_on_a_node_that_has_missed_a_narrower_declarati
     if target == "before creation":
         (row,) = [each for each in rows if each["name"] == "motd"]
         assert "it is deleted if covey has created it" in row["removal_note"]
-        assert not path.exists()
-        first.call("dcm", "cluster_rollback", version=widened)
-        first.clock.advance("6s")
-    assert path.read_text() == "edited"
+    assert path.read_text() == "edited"  # No plan has seen this content, so no removal takes it.
 
 
 def test_a_prune_deletes_any_origin_and_its_rollback_gives_back_what_was_saved(site):

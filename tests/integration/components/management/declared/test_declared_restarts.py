@@ -184,8 +184,17 @@ def test_no_action_runs_in_a_controller_that_has_not_discovered(host, monkeypatc
     host.node.clock.advance("2s")
     monkeypatch.setattr(EffectRunner, "_discover", fail_for_exec)
     host.apply(controllers=host.controllers(attribute="Other"), resources=host.file("new", on_change=RELOAD))
-    assert host.outcome()[0] == "stuck"
+    assert host.outcome()[0] == "halted"
     assert not (host.root / "loaded").exists()
+
+
+def test_a_resource_that_comes_with_its_controller_is_not_undone_after_its_turn(host):
+    check = ["sh", "-c", f"echo check >> {host.root}/checks"]
+    note = {"class": "Note", "values": {"Name": "note", "Text": 1}, "rollout": {"check": check}}
+    host.apply(controllers=host.controllers(), resources={"note": note})
+    host.assert_completes()
+    host.node.clock.advance("5s")
+    assert (host.root / "checks").read_text().split() == ["check"] * 2
 
 
 def test_a_turn_waits_for_a_content_on_a_slow_line(host, monkeypatch):

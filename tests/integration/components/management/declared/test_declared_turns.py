@@ -185,12 +185,12 @@ def test_a_rollback_gives_back_what_covey_has_found(sites):
     assert ["the copy of the original" in row["message"] for row in sites.status["nodes"]] == [False, True]
 
 
-def test_the_rollback_of_a_stuck_rollout_is_a_turn_of_the_node_that_failed(sites):
+def test_the_rollback_of_a_halted_rollout_is_a_turn_of_the_node_that_failed(sites):
     version = sites.apply(sites.file("shop", "good", RESTART))["current_version"]
     sites.web.broken.add("n1")
     sites.apply(sites.file("shop", "other", RESTART), seconds=12)
     result = sites.run("dcm", "cluster_rollback", 12, version=version)
-    assert (sites.status["state"], [each["node"] for each in result["effects"]]) == ("stuck", ["n1"])
+    assert (sites.status["state"], [each["node"] for each in result["effects"]]) == ("halted", ["n1"])
     sites.web.broken.clear()
     sites.run("resources", "rollout_retry")
     assert (sites.status["state"], sites.web.running) == ("complete", set(sites.names))
@@ -202,7 +202,7 @@ def workers(count, **keys):
 
 def test_a_value_that_never_appears_fails_and_one_that_is_adjusted_is_named(sites):
     sites.apply(workers(20), seconds=40)
-    assert (sites.status["state"], sites.web.restarts) == ("stuck", [("n1",)])
+    assert (sites.status["state"], sites.web.restarts) == ("halted", [("n1",)] * 2)  # The undo restarts it again.
     assert "Workers is 8, not 20; if that is another form of the same value" in sites.status["message"]
     sites.apply(workers(99))
     assert sites.status["state"] == "complete"

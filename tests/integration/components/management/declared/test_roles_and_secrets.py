@@ -84,7 +84,7 @@ def test_on_change_runs_text_as_code_only_if_an_admin_has_declared_it(cluster, c
         apply(node, declare("admin"))
         node.wait("the action", lambda status: status["count"] and not status["items"], ask=("resources", "declared"))
         node.run(apply_as_operator())
-        node.wait("the refusal", lambda status: "run as code" in str(status), ask=("resources", "declared"))
+        node.wait("the refusal", lambda status: "run as code" in str(status), ask=("resources", "rollout_status"))
     assert (tmp_path / "said").read_text() == "admin\n"
 
 

@@ -122,7 +122,7 @@ def test_without_a_trusted_roster_the_most_recent_copy_is_promoted(ledger, clust
 def test_a_move_loses_no_asynchronous_write_although_the_old_primary_restarts_slowly(ledger, cluster):
     ledger.Ledger.replication = "asynchronous"
     ledger.create("n1", ["a"])
-    node = define(cluster, SERVICE + "    nodes: [n1, n2]\n", size=2)
+    node = define(cluster, SERVICE + "    nodes: [n1, n2]\n    fence: none\n", size=2)
     wait_until(node, lambda: all(each["in_sync"] for each in node.call("failover", "ls")[0]["instances"]))
     ledger.loading.add("n1")
     stop_instance = ledger.Ledger.stop_instance

@@ -184,7 +184,7 @@ def test_a_running_replica_takes_new_settings_only_if_they_name_its_data(ledger,
 @pytest.mark.slow
 def test_standby_does_not_promote_an_asynchronous_replica_that_lags(ledger, cluster):
     ledger.Ledger.replication = "asynchronous"
-    node = define(ledger, cluster, SERVICE + "    nodes: [n1, n2]\n", size=2)
+    node = define(ledger, cluster, SERVICE + "    nodes: [n1, n2]\n    fence: none\n", size=2)
     ledger.cut.add("n2")
     assert ledger.write("n1", "b")
     with pytest.raises(Refused, match="no replica of db has all of its writes"):

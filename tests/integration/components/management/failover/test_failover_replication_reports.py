@@ -124,7 +124,7 @@ def test_warnings_and_a_kept_database_are_reported(ledger, cluster):
 def test_an_asynchronous_service_states_what_it_may_lose(ledger, cluster):
     ledger.Ledger.replication = "asynchronous"
     ledger.create("n1", ["a"])
-    node, warnings = define(cluster, SERVICE.replace("main", "main, max_lag: 500"))
+    node, warnings = define(cluster, SERVICE.replace("main", "main, max_lag: 500") + "    fence: none\n")
     loss = "a failover may lose acknowledged writes: up to 500 bytes, besides those of the last 3 s"
     assert loss in " ".join(warnings)
     assert loss in " ".join(wait_until_complete(node)["explanation"])
