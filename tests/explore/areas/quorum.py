@@ -64,7 +64,7 @@ class Quorum(Area):
 
     async def check(self) -> None:
         """Keep the next step from ending an outage, or from excusing it, before it is judged."""
-        while self._find_suspects() and not await self._probe():  # noqa: ASYNC110
+        while not await self._probe() and self._find_suspects():  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
 
     async def _follow(self) -> None:
