@@ -30,18 +30,18 @@ PAYLOAD = "".join(random.Random(1).choices(string.ascii_letters, k=int(os.enviro
 that msgspec encodes and decodes.
 """
 
-WINDOW_EVENTS = 10_000
+WINDOW_EVENTS = min(10_000, max(8_000_000 // len(PAYLOAD), 8))
 """How far a publisher may be ahead of its subscriber: far enough to keep both busy, but not so far that events are
 dropped.
 """
 
-WINDOW_HANDLED_EVENTS = 1000
+WINDOW_HANDLED_EVENTS = min(1000, WINDOW_EVENTS)
 """The same for the handlers of apps and of FastStream, which would leave much of the larger window unhandled."""
 
 WINDOW_SENDS = 1000
 """How many one-way requests a client sends before it waits for the service."""
 
-BURST_EVENTS = 100
+BURST_EVENTS = min(100, WINDOW_EVENTS // 4)
 """A publisher yields to its event loop and checks the window after this many events."""
 
 WARM_UP_FRACTION = 0.25
@@ -148,7 +148,7 @@ class Meter:
         self._count += 1
         if self._count < self._next_check:
             return False
-        self._next_check = self._count + 250
+        self._next_check = self._count + min(250, WINDOW_EVENTS // 4)
         self._shared.write(0, number)
         now = clock()
         if self._baseline is None:

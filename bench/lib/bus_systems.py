@@ -5,7 +5,7 @@ Each system is restarted for every round and listens on loopback only.
 
 from __future__ import annotations
 
-import importlib.util
+import importlib.metadata
 import json
 import select
 import shutil
@@ -172,6 +172,16 @@ def start_nats(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem
     return RunningSystem("workers.bus_nats", lambda role: options)
 
 
+def start_nats_core(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
+    return start_nats(stack, directory, uvloop)._replace(module="workers.bus_nats_core")
+
+
+def start_zenoh(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
+    options = {"endpoint": f"tcp/127.0.0.1:{free_port()}", "shared": str(directory / "shared")}
+    start_worker(stack, "workers.bus_zenoh", "router", options)
+    return RunningSystem("workers.bus_zenoh", lambda role: options)
+
+
 def start_nats_pair(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
     """Start two servers with mutual TLS between them. As with covey, a client's own connection is not encrypted."""
     certificate, key = make_certificate(directory)
@@ -264,11 +274,13 @@ class System(NamedTuple):
     rows: tuple[str, ...] = COMPARED_ROWS
 
 
-def _requirement_check(program: str, package: str) -> Callable[[], str]:
+def _requirement_check(program: str | None, package: str) -> Callable[[], str]:
     def check() -> str:
-        if not find_program(program):
+        if program and not find_program(program):
             return f"{program} is not installed"
-        if importlib.util.find_spec(package) is None:
+        try:
+            importlib.metadata.version(package)
+        except importlib.metadata.PackageNotFoundError:
             return f"the Python package {package} is not installed (extra `bench`)"
         return ""
 
@@ -286,14 +298,18 @@ SYSTEMS = {
     "covey-2-curve": System("covey, two nodes, CURVE", partial(start_covey, nodes=2), lambda: ""),
     "limit": System("libzmq in C", start_libzmq, lambda: ""),
     "bare": System("bare Python", start_bare, lambda: "", ("round_trip",)),
-    "nats": System("NATS, nats-py", start_nats, _requirement_check("nats-server", "nats")),
-    "nats-2-tls": System("NATS, two servers, TLS", start_nats_pair, _requirement_check("nats-server", "nats")),
+    "nats": System("NATS, nats-py", start_nats, _requirement_check("nats-server", "nats-py")),
+    "nats-core": System(
+        "NATS, nats-core", start_nats_core, _requirement_check("nats-server", "nats-core"), ("pipelined", "events")
+    ),
+    "zenoh": System("Zenoh, through a router", start_zenoh, _requirement_check(None, "eclipse-zenoh"), BLOCKING_ROWS),
+    "nats-2-tls": System("NATS, two servers, TLS", start_nats_pair, _requirement_check("nats-server", "nats-py")),
     "faststream": System("NATS, FastStream", start_faststream, _requirement_check("nats-server", "faststream")),
     "redis": System("Redis, redis-py", start_redis, _requirement_check("redis-server", "redis")),
     "redis-blocking": System(
         "Redis, blocking redis-py", start_redis_blocking, _requirement_check("redis-server", "redis"), BLOCKING_ROWS
     ),
-    "mosquitto": System("Mosquitto, paho", start_mosquitto, _requirement_check("mosquitto", "paho")),
+    "mosquitto": System("Mosquitto, paho", start_mosquitto, _requirement_check("mosquitto", "paho-mqtt")),
 }
 
 
