@@ -17,6 +17,9 @@ from ...interfaces.registry_keys import pack_value
 from .lease_machine import Call, Enqueue, Grant, LeaseMachine, ListQueue, Outcome, Renew, WatchKeys
 from .queue import MAX_LOCK_VALUE_BYTES, LockHolder, contenders, holders, lock_prefix
 
+WATCH_DELAY_SECONDS = 0.05
+"""Seconds before a new holder watches its key. Most locks are released by then, and the watch misses no change."""
+
 
 class LockMachine(LeaseMachine):
     """A lease that counts as held only while its key is first in the lock's queue.
@@ -126,6 +129,8 @@ class LockMachine(LeaseMachine):
         self.token, self._watch_from = queue[position].mod_revision, result.revision + 1
         self._predecessor_key = queue[position - 1].key if position else ""
         self.holder = holders(queue)[0] if position else None
+        if not position and self.state == "waiting":
+            self._retry_at = now + WATCH_DELAY_SECONDS
 
     def _on_key_lost(self, now: float) -> None:
         """Give up the lock, or queue again, because this contender's key was deleted or overwritten."""
