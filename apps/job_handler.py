@@ -43,7 +43,10 @@ class _Bus(Protocol[Added_co]):
 
 
 class JobHandler(Protocol[Function_co]):
-    """A function that `@app.job` has decorated. Its body is its first parameter other than `bus`, if it has one."""
+    """A function that `@app.job` has decorated. Its body is its first parameter other than `bus`, if it has one.
+
+    `put(bus, body, **options)` checks the body and adds a job, with the options and the result of `Queue.put`.
+    """
 
     __name__: str
 

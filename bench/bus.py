@@ -49,7 +49,18 @@ ROW_TITLES = {
     "taps": "requests per second with a tap, relative to no tap",
 }
 MAIN_FIGURE = {"round_trip": "p50", "pipelined": "rate", "events": "rate"}
-BASELINES = ("limit", "bare", "nats", "nats-core", "zenoh", "nats-2-tls", "faststream", "redis", "redis-blocking", "mosquitto")
+BASELINES = (
+    "limit",
+    "bare",
+    "nats",
+    "nats-core",
+    "zenoh",
+    "nats-2-tls",
+    "faststream",
+    "redis",
+    "redis-blocking",
+    "mosquitto",
+)
 
 Results = dict[str, dict[str, list[dict[str, float]]]]
 

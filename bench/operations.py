@@ -60,7 +60,9 @@ def format_line(*cells: str) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--beside", type=os.path.abspath, metavar="PYTHON", help="the other installation's interpreter")
-    parser.add_argument("--only", type=name_list_parser(list(OPERATIONS)), default=OPERATIONS, help=",".join(OPERATIONS))
+    parser.add_argument(
+        "--only", type=name_list_parser(list(OPERATIONS)), default=OPERATIONS, help=",".join(OPERATIONS)
+    )
     parser.add_argument("--rounds", type=int, default=9, help="rounds per operation (default 9)")
     parser.add_argument("--seconds", type=float, default=0.2, help="duration of each measurement (default 0.2)")
     options = parser.parse_args()

@@ -238,9 +238,9 @@ def restore(file: str, node_file: str, number: int | None, check: bool, force: b
     """Restore a cluster from a backup, with this host as its only registry server.
 
     Use this when all registry servers are lost. Make sure that none is still running, or there will be two clusters
-    with the same name. If the configuration file has a `cluster.secret`, the old servers are asked, and the restore is
-    refused if one answers as a member of this cluster, even if it is offline or waits for a quorum. Its replica may be
-    newer than the backup: see `covey registry force`. A server that does not answer may still be running.
+    with the same name. The restore is refused if an old server answers as a member of this cluster, even if it is
+    offline or waits for a quorum. Without a `cluster.secret`, any answer counts. That server's replica may be newer
+    than the backup: see `covey registry force`. A server that does not answer may still be running.
 
     Requires a stopped daemon, an empty state directory, and a configuration file and key (see `covey node init`). With
     a `cluster` section, a missing key is generated. This node replaces the node with the same number; other nodes
@@ -375,7 +375,7 @@ def _plan_recovery(config: Any, backup: Any, number: int | None, dry_run: bool) 
 
 
 def _check_old_servers(config: Any, host: Any, plan: Any, *, force: bool, dry_run: bool) -> None:
-    """Raise Refused if an old registry server answers as a member of the cluster, and warn about those that may be.
+    """Raise Refused if an old registry server answers, unless it has left the cluster. Warn about the silent ones.
 
     With `force` or `dry_run`, the refusal is only a warning.
     """
@@ -401,12 +401,17 @@ def _check_old_servers(config: Any, host: Any, plan: Any, *, force: bool, dry_ru
 
 
 def _describe_surviving_servers(cluster_name: str, servers: Sequence[OldServer]) -> str:
-    """Name the old servers whose daemons still have the cluster's data, or return "" if there are none."""
+    """Name the old servers whose daemons may still have the cluster's data, or return "" if there are none."""
     clauses = []
     if running := ", ".join(sorted(server.name for server in servers if server.state == "running")):
         clauses.append(f"{cluster_name} is still running on {running}")
     if inactive := ", ".join(sorted(server.name for server in servers if server.state == "inactive")):
         clauses.append(f"{cluster_name} still has its data on {inactive}, where covey runs but is not online")
+    clauses += [
+        f"{server.name} accepts connections on its peer port, but {server.reason}"
+        for server in servers
+        if server.state == "listening"
+    ]
     return "; ".join(clauses)
 
 

@@ -174,6 +174,8 @@ class Applied(Result, frozen=True, kw_only=True):
     changes: list[Change]
     node_changes: list[NodeChange] = []
     kept: dict[str, list[str]]
+    services: Maybe[list[str]] = UNSET
+    """The failover services that the file has, changed or not."""
     revision: int | None
     warnings: Maybe[list[str]] = UNSET
     effects: list[Effect] = []

@@ -163,6 +163,8 @@ class Plan(msgspec.Struct):
     warnings: list[str] = []
     changes: list[Change] = []
     kept: dict[str, list[str]] = {}
+    listed: dict[str, list[str]] = {}
+    """By section, the objects that the file has."""
     role: Role = Role.OPERATOR
     compare: dict[str, int] = {}
     put: dict[str, Any] = {}
@@ -211,6 +213,7 @@ class Plan(msgspec.Struct):
         ]
         changes += [Change(section, name, "delete", entry) for name, entry in before.items() if name not in after]
         self.changes += changes
+        self.listed[section] = sorted(listed or ())
         if listed is not None and (omitted := sorted(after.keys() - set(listed))):
             self.kept[section] = omitted
         return changes
@@ -246,6 +249,7 @@ class Plan(msgspec.Struct):
         self.cancelled_removals += other.cancelled_removals
         self.follow_up += other.follow_up
         self.kept |= other.kept
+        self.listed |= other.listed
         self.unfinished |= other.unfinished
         if other.role > Role.OPERATOR:
             self.privileged += dict.fromkeys(change.section for change in other.changes)

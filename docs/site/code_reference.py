@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from importlib import import_module
 from importlib.util import find_spec
 from operator import attrgetter
-from typing import Any, Union, get_args, get_origin, is_typeddict
+from typing import Any, Protocol, Union, get_args, get_origin, is_typeddict
 
 import covey
 from covey.bus.messages import Role
@@ -98,6 +98,7 @@ def _describe_members(title: str, cls: type, level: str) -> Iterator[str]:
     members = {name: member for base in bases for name, member in vars(base).items() if not name.startswith("_")}
     members = {name: each.__func__ if isinstance(each, classmethod) else each for name, each in members.items()}
     functions = {name: member for name, member in members.items() if inspect.isfunction(member)}
+    functions = {name: each for name, each in functions.items() if each.__module__ != "typing"}  # Only overloads.
     own_modules = {base.__module__ for base in bases}
     methods = {name: function for name, function in functions.items() if function.__module__ in own_modules}
     forwarded = [name for name, member in members.items() if isinstance(member, Forwarded)]
@@ -132,7 +133,7 @@ def format_signature(name: str, function: Any) -> str:
     """Return a signature on one line or, if it is long, with one parameter per line."""
     if inspect.isclass(function) and issubclass(function, enum.Enum):
         return f"{name}: {', '.join(member.name for member in function)}"
-    if inspect.isclass(function) and issubclass(function, Exception):
+    if inspect.isclass(function) and (issubclass(function, Exception) or Protocol in function.__bases__):
         return name
     if is_typeddict(function):
         fields = (

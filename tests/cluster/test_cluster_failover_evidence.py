@@ -30,7 +30,10 @@ def apply_waits_for_its_services_and_fails_if_one_starts_nowhere(flags: Flags) -
     assert failed.code == 1 and "web has failed on every node that can run it: n1: " in failed.err
     assert {"start n1.a", "start n2.a"} <= set(flags.journal())
     repeated = first.covey("cluster", "apply", flags.file(restarts=0), "--wait")
-    assert repeated.code == 0 and "web has failed on every node" in repeated.err
+    assert repeated.code == 1 and "web has failed on every node" in repeated.err
+    (flags.folder / "other.yaml").write_text("covey: 1\n")
+    other = first.covey("cluster", "apply", str(flags.folder / "other.yaml"))
+    assert other.code == 0 and "web has failed on every node" in other.err
 
     corrected = flags.file(resources=[{"class": "Flag", "key": key} for key in ("a", "link")], nodes=["n2"])
     assert first.covey("cluster", "apply", corrected, "--wait").code == 0

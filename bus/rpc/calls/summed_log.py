@@ -1,4 +1,4 @@
-"""A warning about requests that can fail by the thousand."""
+"""A log line about requests that can fail by the thousand."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ QUIET_SECONDS = 10.0
 class SummedLog:
     """Logs the first request at once, and then a sum for each quiet period. Each line begins with `subject`."""
 
-    def __init__(self, log: logging.Logger, subject: str) -> None:
+    def __init__(self, log: logging.Logger, subject: str, level: int = logging.WARNING) -> None:
+        self._level = level
         self._logger = log
         # The sender has chosen the names in both texts, so they are quoted and cut.
         self._format = f"{subject}: %d; the last was for %.100r: %.300r"
@@ -42,5 +43,5 @@ class SummedLog:
             self._timer = asyncio.get_running_loop().call_later(QUIET_SECONDS, self._report)
 
     def _log(self) -> None:
-        self._logger.warning(self._format, self._count, *self._last)
+        self._logger.log(self._level, self._format, self._count, *self._last)
         self._count = 0

@@ -155,8 +155,8 @@ def report_returned_when_done(envelope: Envelope, verb: Verb, future: asyncio.Fu
 class TimeoutLog(SummedLog):
     """The handlers of a program that have run out of time. Under overload, all of them do."""
 
-    def __init__(self) -> None:
-        super().__init__(log, "handlers that ran out of time")
+    def __init__(self, subject: str, level: int = logging.WARNING) -> None:
+        super().__init__(log, subject, level)
 
     def add_if_expired(self, envelope: Envelope, cancellation: asyncio.CancelledError) -> None:
         """Record a handler's cancellation if its cause is that the handler was too slow."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from functools import partial
@@ -105,7 +106,8 @@ class RequestDispatcher:
         self._routine_topics: set[str] = set()  # Those of the routine methods that have been called.
         self._waiting = WaitingRequests()
         self._lost_sends = LostSends()
-        self._timeouts = TimeoutLog()
+        self._timeouts = TimeoutLog("handlers that ran out of time")
+        self._cut_short = TimeoutLog("methods that a timeout has ended with their work incomplete", logging.ERROR)
         self._deadlines = Deadlines(self._loop, self._running, self._on_expired)
         self._abandoned = AbandonedMethods(self._loop, self._interrupt)
 
@@ -223,6 +225,7 @@ class RequestDispatcher:
             future.cancel()
         await asyncio.gather(*futures, return_exceptions=True)
         self._timeouts.close()
+        self._cut_short.close()
 
     # --- waiting requests -----------------------------------------------------------------------------------
 
@@ -388,7 +391,7 @@ class RequestDispatcher:
         """Log the exception of a handler that ran in a task, and return the error for the caller."""
         is_abandoned = number in self._abandoned
         if isinstance(error, Timeout) and (error.failed_call or is_abandoned) and not self._is_component:
-            self._timeouts.add_failure(envelope, error)
+            (self._cut_short if is_abandoned else self._timeouts).add_failure(envelope, error)
             return error
         return report_error(envelope, error, self._is_component, is_abandoned)
 
@@ -489,7 +492,7 @@ class RequestDispatcher:
         if execution and (job := execution.thread_job):
             execution.deadline = CANCELLED_DEADLINE
             if execution.control:  # It was meant to run to its end.
-                asyncio.wrap_future(job).add_done_callback(partial(self._timeouts.add_late_failure, envelope))
+                asyncio.wrap_future(job).add_done_callback(partial(self._cut_short.add_late_failure, envelope))
             if not (job.cancel() or job.done()) and self.services[_service_of(envelope)].shared:
                 # The response frees a slot in the broker, so it has to wait for the thread.
                 self._track(next(self._numbers), envelope, position, result_after(job, error))

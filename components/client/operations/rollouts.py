@@ -56,7 +56,9 @@ async def follow_rollout(
     applied = await _wait_for_declarations(operation, applied, context)
     await wait_for_corrections(operation, applied, context)
     await wait_for_stops(operation, applied, context)
-    await wait_for_starts(operation, list_changed_services(applied), context)
+    # Another change may be the cure for a failed service, whose next start is still to come.
+    repeated = () if applied.changed else applied.services or ()
+    await wait_for_starts(operation, list_changed_services(applied), context, repeated)
     if wait_for_removals:
         await wait_for_removals(operation)
     return applied

@@ -32,11 +32,13 @@ def list_changed_services(applied: Applied) -> set[str]:
     return {each.name for each in applied.changes if each.section == "failover" and each.action != "delete"}
 
 
-async def wait_for_starts(operation: Operation, changed: Collection[str], context: str) -> None:
+async def wait_for_starts(
+    operation: Operation, changed: Collection[str], context: str, repeated: Collection[str] = ()
+) -> None:
     """Wait while a `changed` service is starting. Raise Failed if it has failed on every node that can run it.
 
-    Any other state than *running* is a warning. So is the failure of an unchanged service, as after a repeated apply.
-    The error's message starts with `context`.
+    Also raise that for the services of a `repeated` apply, so that a script cannot retry a failure into a success.
+    The failure of another one is a warning, as is any other state of a changed one. The error begins with `context`.
     """
     outcomes: list[StartOutcome] = []
     if changed:
@@ -46,13 +48,10 @@ async def wait_for_starts(operation: Operation, changed: Collection[str], contex
             outcomes = await query_failover(operation, timeout=GLANCE_TIMEOUT_SECONDS).start_outcomes()
     for each in outcomes:
         hint = f"see `covey failover why {each.name}`"
-        if each.outcome == "failed" and each.name in changed:
+        if each.outcome == "failed" and (each.name in changed or each.name in repeated):
             raise Failed(context + one_line(each.detail), hint)
-        if each.outcome != "running" and each.name in changed:
+        if each.outcome == "failed" or (each.outcome != "running" and each.name in changed):
             operation.warnings.append(f"{one_line(each.detail)}; {hint}")
-        elif each.outcome == "failed":
-            caveat = "its entry has not changed, so this did not wait for another attempt"
-            operation.warnings.append(f"{one_line(each.detail)}; {caveat}; {hint}")
 
 
 async def wait_for_stops(operation: Operation, applied: Applied, context: str) -> None:

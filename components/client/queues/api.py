@@ -23,9 +23,10 @@ from ....bus.rpc.services.service import check_concurrency
 from ....bus.rpc.timing.deadlines import clamp_wait
 from ....bus.rpc.timing.retry_delay import OUTAGES
 from ....config.fields.quantity_text import DurationLike, to_seconds
-from ....errors import JobFailed, JobNotFound, NoService, ResultDropped, Timeout, UsageError, from_wire
+from ....errors import JobFailed, JobNotFound, NoService, ResultDropped, Timeout, UsageError, from_wire, not_run
 from ...interfaces.queue import (
     DEFAULT_ATTEMPTS,
+    MAX_SECONDS,
     MAX_WAIT_SECONDS,
     STATES,
     JobDefaults,
@@ -297,8 +298,12 @@ async def _query(bus: Client, call: Callable[[], Awaitable[T]]) -> T | None:
 
 def _seconds_until(moment: datetime) -> float:
     if moment.utcoffset() is None:
-        raise UsageError(f"the `delay` {moment} has no time zone", "pass an aware datetime, as from datetime.now(UTC)")
-    return (moment - datetime.now(UTC)).total_seconds()
+        hint = "pass an aware datetime, as from datetime.now(UTC)"
+        raise not_run(UsageError(f"the `delay` {moment} has no time zone", hint))
+    seconds = (moment - datetime.now(UTC)).total_seconds()
+    if seconds > MAX_SECONDS:
+        raise not_run(UsageError(f"the `delay` {moment} is more than {MAX_SECONDS / 86400:g} days ahead"))
+    return seconds
 
 
 def _given_options(attempts: int | None, timeout: DurationLike | None) -> dict[str, Any]:

@@ -55,7 +55,8 @@ def failure_outcome(claim: Claim, job: RunningJob, error: BaseException) -> Outc
     subject = f"attempt {job.attempt} of {job.attempts} at the job {job.id} of '{job.queue}'"
     shows_where_it_hung = error.__traceback__ is None and error.__cause__ is not None  # As an isolated job's timeout.
     unexpected = error if shows_where_it_hung or not isinstance(error, CoveyError) else None
-    log.log(level, "%s failed: %s", subject, description.message, exc_info=unexpected)
+    ending = "failed, and no other follows" if is_last and job.attempt < job.attempts else "failed"
+    log.log(level, "%s %s: %s", subject, ending, description.message, exc_info=unexpected)
     return Outcome(claim.id, claim.claim, error=description, retry_after=delay, final=is_final)
 
 

@@ -31,10 +31,11 @@ class OldServer(NamedTuple):
     """A server that is `running` the cluster, has `left` it, or whose state is `unknown` for a `reason`.
 
     The daemon of an `inactive` one runs and has the cluster's data, but waits for a quorum, is offline or has failed.
+    A `listening` one could not be asked, but its peer port accepts connections.
     """
 
     name: str
-    state: Literal["running", "inactive", "left", "unknown"]
+    state: Literal["running", "inactive", "listening", "left", "unknown"]
     reason: str = ""
 
 
@@ -65,8 +66,7 @@ async def probe_old_servers(config: Any, host: HostIdentity, plan: RestorePlan) 
 
     async def probe(name: str, addresses: list[Server]) -> OldServer:
         if section is None or not secrets:
-            sign = "accepts connections on its peer port, but " if await _accepts_connections(addresses) else ""
-            return OldServer(name, "unknown", sign + problem)
+            return OldServer(name, "listening" if await _accepts_connections(addresses) else "unknown", problem)
         if not addresses:
             return OldServer(name, "unknown", "could not be resolved")
         # A node listens for datagrams on its peer port + 1. The key is only a label in a `Hello`.

@@ -569,6 +569,7 @@ def _apply_result(planned: Plan, file: ClusterFile, revision: int | None, versio
         changes=planned.all_changes,
         node_changes=planned.node_changes,
         kept=planned.kept,
+        services=planned.listed.get("failover") or msgspec.UNSET,
         revision=revision,
         warnings=planned.warnings,
         effects=planned.effects,

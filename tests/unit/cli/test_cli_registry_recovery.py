@@ -119,11 +119,12 @@ def test_the_hold_is_part_of_the_forced_data(covey, restored, options, is_held) 
     assert (load_replica(restored / CLUSTER, CLUSTER).store.get("/hold") is not None) == is_held
 
 
-def test_restore_without_a_secret_names_the_servers_that_listen(covey, node_file, tmp_path) -> None:
+@pytest.mark.parametrize(("options", "code"), [(["--check"], 0), (["--yes"], 5), (["--yes", "--force"], 0)])
+def test_restore_without_a_secret_is_refused_while_a_server_listens(covey, node_file, tmp_path, options, code) -> None:
     with socket.create_server(("127.9.0.1", 0)) as listener:
         file = write_backup(tmp_path, port=listener.getsockname()[1])
-        result = covey("registry", "restore", str(file), "--node", str(node_file), "--check")
-    assert result.exit_code == 0, result.stderr
+        result = covey("registry", "restore", str(file), "--node", str(node_file), *options)
+    assert result.exit_code == code, result.stderr
     assert "old1 accepts connections on its peer port, but was not asked" in result.stderr
 
 

@@ -54,7 +54,8 @@ async def test_an_async_method_stores_its_messages_after_its_caller_has_given_up
     assert cancelled == [False, True]
     assert await count_ready(node.bus) == {"audit": 1, "mail": 1}
     assert "an event of 'order.plaecd' was not stored (id typo)" in caplog.text
-    assert "the last was for 'shop.order': \"it failed: 'bus.ping' was not called" in caplog.text
+    (cut_short,) = [record for record in caplog.records if "with their work incomplete" in record.message]
+    assert cut_short.levelname == "ERROR" and "'shop.order': \"it failed: 'bus.ping' was not" in cut_short.message
 
 
 @on_node

@@ -159,6 +159,8 @@ async def test_a_delay_can_be_an_aware_datetime(node, queue):
     job = await call_queue(node.bus).job(queue=queue.name, id=(await queue.put(delay=moment)).id)
     assert job.due - job.created == pytest.approx(3600, abs=60)
     assert await (await queue.put(delay=datetime(2000, 1, 1, tzinfo=UTC))).state() == "ready"
+    with pytest.raises(covey.UsageError, match="more than 366 days ahead"):
+        await queue.put(delay=datetime(9000, 1, 1, tzinfo=UTC))
     with pytest.raises(covey.UsageError, match="has no time zone"):
         await queue.put(delay=moment.replace(tzinfo=None))
 
