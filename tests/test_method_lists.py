@@ -122,7 +122,7 @@ CHANGING_METHODS = {
     "failover": "clear fence move pause pause_for_restart promote restart resume standby start stop undefine unstandby",
     "groups": "await_vote broadcast expel join leave propose set_state vote",
     "registry": """
-        accept_rollback define_server delete hand_over lease_grant lease_renew lease_revoke put server_offline
+        accept_rollback define_server delete enqueue hand_over lease_grant lease_renew lease_revoke put server_offline
         server_online txn undefine_server
     """,
     "resources": """

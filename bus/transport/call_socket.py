@@ -27,8 +27,11 @@ MAX_SOCKETS = 4
 ATTACH_ENVELOPE = codec.encode_envelope(Envelope(Kind.CONTROL, topic="attach"))
 DETACH_ENVELOPE = codec.encode_envelope(Envelope(Kind.CONTROL, topic="detach"))
 
-REQUEST_TRAILER = struct.Struct(">QQ")
-"""The third frame of a request: the bytes that the client has sent on its own connection, and the request's id."""
+REQUEST_PREFIX = struct.Struct(">QQ")
+"""Precedes a request's envelope: the bytes that the client has sent on its own connection, and the request's id."""
+
+POSITION_BYTES = 8
+"""The size of the position that precedes a response's envelope."""
 
 _MORE = int(zmq.SNDMORE)  # Operations on pyzmq's flag enums cost more than the calls that take them.
 
@@ -52,9 +55,8 @@ class CallSocket:
     def send(self, envelope: bytes, body: bytes, sent_bytes: int, call_id: int) -> None:
         """Send a request, which follows the first `sent_bytes` of the client's own connection."""
         send = self._dealer.send
-        send(envelope, _MORE)
-        send(body, _MORE, len(body) < ZERO_COPY_BYTES)
-        send(REQUEST_TRAILER.pack(sent_bytes, call_id))
+        send(REQUEST_PREFIX.pack(sent_bytes, call_id) + envelope, _MORE)
+        send(body, 0, len(body) < ZERO_COPY_BYTES)
 
     def receive(self, seconds: float) -> tuple[bytes, Any, int] | None:
         """Return the envelope, body and position of the response, or None if it has not come within `seconds`."""
@@ -63,10 +65,10 @@ class CallSocket:
             self._dealer.rcvtimeo = self._timeout_ms = timeout_ms
         receive = self._dealer.recv
         try:
-            envelope = receive()
+            head = receive()
         except zmq.Again:
             return None
-        return envelope, receive(), int.from_bytes(receive(), "big")
+        return head[POSITION_BYTES:], receive(), int.from_bytes(head[:POSITION_BYTES], "big")
 
     def close(self) -> None:
         """Close the socket. May be called again."""

@@ -19,10 +19,11 @@ from ...config.fields.quantity_text import DurationLike, to_seconds
 from ...errors import ConnectionLost, CoveyError, ServiceDied, Timeout, UsageError
 from ..interfaces.registry_keys import LOCKS_PREFIX
 from .groups import Group, GroupEvents
-from .locks.client import Lease, Lock, Renewal, describe_contender, read_holders
+from .locks.client import Lease, Lock, LockRenewal, Renewal, describe_contender, read_holders
 from .locks.lease_machine import LeaseMachine
 from .locks.lock_machine import LockMachine
 from .locks.queue import LockHolder, escape_name, lock_prefix
+from .locks.spare_leases import SpareLeases
 from .many_nodes import call_all
 from .providers import Providers
 from .readiness import NeverWaiting, wait_for_node
@@ -61,6 +62,7 @@ class Connection(Client):
         self.registry = Registry(self)
         self.resources = Resources(self._never_waiting)
         self._renewals: set[Renewal] = set()
+        self._spare_leases = SpareLeases()
         self._event_producer: EventProducer | None = None
         self._providers = Providers()
 
@@ -104,7 +106,10 @@ class Connection(Client):
             renewal.skip_revoke = True
             renewal.stop(ConnectionLost("the connection was closed"))
         self._providers.close()
-        await super().close()
+        try:
+            await self._spare_leases.close()
+        finally:
+            await super().close()
 
     async def call_all(
         self,
@@ -203,7 +208,8 @@ class Connection(Client):
         """
         margin = None if margin is None else to_seconds(margin)
         machine = LockMachine(name, describe_contender(self, value), to_seconds(ttl), margin, lease)
-        return Lock(Renewal(self._never_waiting, machine, on_renew, self._renewals), to_seconds(wait))
+        renewal = LockRenewal(self._never_waiting, machine, on_renew, self._renewals, self._spare_leases)
+        return Lock(renewal, to_seconds(wait))
 
     async def lock_holder(self, name: str) -> LockHolder | None:
         """Return who holds a lock, or None if it is free."""

@@ -349,6 +349,12 @@ class RegistryService:
             request, messages.RevokeLease(request.request_id, lease, _resolve_caller(request, caller))
         )
 
+    @verb(Role.OPERATOR)
+    async def enqueue(self, request: Request, *, key: str, value: Any, lease: str) -> ListResult:
+        """Write a key under a lease unless it exists, and then list the keys beside it, as a lock's contender does."""
+        await self._put_one(request, Put(key, value, 0, lease))
+        return await self.ls(request, prefix=key[: key.rfind("/") + 1])
+
     @verb(Role.LOOK)
     async def lease_ttl(self, request: Request, *, lease: str) -> LeaseDetails:
         """Return a lease's time to live, its remaining seconds, its owner and its keys."""

@@ -12,7 +12,7 @@ from typing import Any
 
 from ... import codec
 from ...messages import RESPONSE_KINDS
-from ...transport.call_socket import DETACH_ENVELOPE, REQUEST_TRAILER
+from ...transport.call_socket import DETACH_ENVELOPE, POSITION_BYTES, REQUEST_PREFIX
 from ...transport.listener import Incoming, Listener
 
 
@@ -43,19 +43,18 @@ class ClientSockets:
         elif socket := self.call_sockets.get(bytes(body[:32])):
             self._bus.disconnect(socket)
         if self._early:
-            for socket in list(self._early):
-                self._route_if_due(socket)
+            due = [socket for socket, (sent_bytes, *_) in self._early.items() if sent_bytes <= self._received_bytes]
+            for _, early_envelope, early_body in [self._early.pop(socket) for socket in due]:
+                self._route(early_envelope, early_body)
 
-    def receive_call(self, socket: Incoming, envelope: bytes, body: Any, trailer: bytes) -> None:
+    def receive_call(self, socket: Incoming, head: bytes, body: Any) -> None:
         """Route the request of a call socket, now or after the client's earlier messages."""
-        sent_bytes, self.awaited[socket] = REQUEST_TRAILER.unpack(trailer)
-        self._early[socket] = sent_bytes, envelope, body
-        self._route_if_due(socket)
-
-    def _route_if_due(self, socket: Incoming) -> None:
-        if socket in self._early and self._early[socket][0] <= self._received_bytes:
-            _, envelope, body = self._early.pop(socket)
+        sent_bytes, self.awaited[socket] = REQUEST_PREFIX.unpack_from(head)
+        envelope = head[REQUEST_PREFIX.size :]
+        if sent_bytes <= self._received_bytes:
             self._route(envelope, body)
+        else:
+            self._early[socket] = sent_bytes, envelope, body
 
     def remove_call_socket(self, socket: Incoming) -> None:
         """Forget a closed socket. A response for it then goes to the DEALER, where nobody expects it."""
@@ -71,5 +70,5 @@ class ClientSockets:
         sockets = [socket for socket, call_id in self.awaited.items() if call_id in envelope.ids]
         for socket in sockets:
             del self.awaited[socket]
-            self._bus.send(socket, [envelope_frame, body, self.position.to_bytes(8, "big")])
+            self._bus.send(socket, [self.position.to_bytes(POSITION_BYTES, "big") + envelope_frame, body])
         return len(sockets) == envelope.count

@@ -20,7 +20,7 @@ import zmq
 
 from ...codec import MAX_BODY_BYTES
 from ...messages import MAX_CLIENTS
-from ...transport.call_socket import ATTACH_ENVELOPE, MAX_SOCKETS, REQUEST_TRAILER
+from ...transport.call_socket import ATTACH_ENVELOPE, MAX_SOCKETS, REQUEST_PREFIX
 from ...transport.dispatcher import BROKER_SLICE_SECONDS, Channel, Dispatcher
 from ...transport.ipc import FEED_SOCKET, SYNC_ENVELOPE
 from ...transport.listener import Incoming, Listener
@@ -250,9 +250,9 @@ class LocalSockets:
             client.receive(frames[0], frames[1])
 
     def _on_call_socket_message(self, connection: Incoming, frames: list[Any]) -> None:
-        """Attach a call socket, or pass on its request. Close it on any other message."""
+        """Attach a call socket, or pass on its request."""
         if client := self.call_sockets.get(connection):
-            if len(frames) == 3 and len(frames[2]) == REQUEST_TRAILER.size:
+            if len(frames) == 2 and len(frames[0]) > REQUEST_PREFIX.size:
                 client.receive_call(connection, *frames)
             else:
                 self._on_malformed("frames")

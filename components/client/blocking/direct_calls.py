@@ -41,6 +41,9 @@ T = TypeVar("T")
 CHECK_SECONDS = 0.1
 """Seconds between a waiting thread's checks whether the connection has ended."""
 
+CROWDED_SECONDS = 0.25
+"""For how long all calls go through the loop after the sockets have run out. It combines those of many threads."""
+
 
 class DirectCaller:
     """Stands in for a connection, and for its outbox and pending calls, while a thread runs one operation."""
@@ -58,6 +61,7 @@ class DirectCaller:
         self.is_waiting = False
         """Whether a request may have been sent, and its response has not been received."""
         self.has_timed_out = False
+        self.call = self._call_when_ready if bus.waits_for_ready else partial(Client.call, cast(Client, self))
         self.binding = bus.binding
         self.registry = Registry(cast(Client, self))
         self._loop = loop
@@ -71,14 +75,15 @@ class DirectCaller:
         self._request = b"", b""
         self._response: tuple[bytes, Any, int] | None = None
 
-    def run(self, operation: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
+    def run(self, operation: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
         """Run an operation that awaits only calls. What a signal handler raises during a wait does not enter it."""
-        coroutine = operation(cast(Connection, self))
+        coroutine = operation(self)
         try:
             while True:
                 self._exchange(coroutine.send(None))
         except StopIteration as end:
-            return cast(T, end.value)
+            result: T = end.value
+            return result
         finally:
             coroutine.close()
 
@@ -98,7 +103,7 @@ class DirectCaller:
         while not (self._connection.has_handled(self._response[2]) or self.loss) and monotonic() < deadline:
             self._loop.wait_for_turn()
 
-    async def call(
+    async def _call_when_ready(
         self,
         service: str,
         verb: str,
@@ -107,12 +112,12 @@ class DirectCaller:
         timeout: DurationLike | None = DEFAULT_TIMEOUT_SECONDS,
         **keywords: Any,
     ) -> Any:
-        """Make the first attempt of `Client.call`. With `wait_for_ready`, the loop makes the others."""
+        """Make the first attempt of a call with `wait_for_ready`. The loop makes the others."""
         started_at = monotonic()
         try:
             return await Client.call(cast(Client, self), service, verb, *arguments, timeout=timeout, **keywords)
         except CoveyError as error:
-            if not (self._bus.waits_for_ready and is_refusal(error)):
+            if not is_refusal(error):
                 raise
             timeout = (MAX_TIMEOUT_SECONDS if timeout is None else to_seconds(timeout)) - (monotonic() - started_at)
             if timeout < SHORTEST_ATTEMPT_SECONDS:
@@ -170,6 +175,7 @@ class DirectCalls:
         self._bus = bus
         self._callers: weakref.WeakSet[DirectCaller] = weakref.WeakSet()  # Only the loop adds and removes them.
         self._free: deque[DirectCaller] = deque()
+        self._crowded_until = 0.0
         bus._calls.on_lost = self._end_all
 
     def run(self, operation: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
@@ -189,6 +195,8 @@ class DirectCalls:
                 self._give_back(caller)
 
     def _borrow(self) -> DirectCaller | None:
+        if monotonic() < self._crowded_until:
+            return None
         self._loop.check_usable()
         # A callback that the loop has yet to run may have earlier messages of this thread.
         if self._loop.has_callbacks or not can_prepare(self._bus) or threads_are_greenlets():
@@ -196,7 +204,9 @@ class DirectCalls:
         try:
             caller = self._free.pop()
         except IndexError:
-            if len(self._callers) < call_socket.MAX_SOCKETS and "call_sockets" in self._bus._features:
+            if len(self._callers) >= call_socket.MAX_SOCKETS:
+                self._crowded_until = monotonic() + CROWDED_SECONDS
+            elif "call_sockets" in self._bus._features:
                 self._loop.call_soon(self._open)
             return None
         if caller.socket.is_attached():

@@ -8,6 +8,7 @@ import logging
 import os
 from collections.abc import Callable
 from contextvars import Context, copy_context
+from functools import cached_property
 from math import inf
 from types import TracebackType
 from typing import Any, Self
@@ -18,7 +19,7 @@ from ....bus.rpc.header_context import context_without_headers, housekeeping
 from ....bus.rpc.services.execution import run_cleanup, wait_within_deadline
 from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....bus.rpc.timing.wakeups import Timer
-from ....errors import BadArguments, CoveyError, LeaseLost, LockLost, UsageError
+from ....errors import BadArguments, CoveyError, LeaseLost, LockLost, NoVerb, UsageError
 from ...interfaces.registry import RegistryMethods, call_registry
 from ..registry.listing import read_prefix
 from .lease_machine import (
@@ -39,6 +40,7 @@ from .lease_machine import (
 )
 from .lock_machine import LockMachine
 from .queue import LockHolder, holders
+from .spare_leases import Spare, SpareLeases
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +63,8 @@ class Renewal:
         self.started = False
         self.was_held = False
         self.skip_revoke = False
+        self.is_reusable = not machine.adopted
+        """Whether nothing but the lock's key can be attached to the lease, now or by a late request."""
         self.on_loss: list[Callable[[], object]] = []
         self.ended = asyncio.Event()
         self._held_or_ended = asyncio.Event()
@@ -145,6 +149,7 @@ class Renewal:
             result = await _send(self.registry(call.timeout), call)
         except CoveyError as error:
             result = error
+            self.is_reusable = False
         if self.machine.state == "held" or not isinstance(result, CoveyError):
             self._retry.reset()  # A holder has little time to renew, so its retries have jitter but do not slow down.
         if isinstance(result, CoveyError):
@@ -169,7 +174,10 @@ class Renewal:
         if self.skip_revoke or not self.machine.lease or (self.was_held and self.machine.error):
             return
         self.skip_revoke = True
-        await run_cleanup(self._revoke())
+        await run_cleanup(self._give_back())
+
+    async def _give_back(self) -> None:
+        await self._revoke()
 
     async def _revoke(self) -> None:
         with contextlib.suppress(TimeoutError):
@@ -187,6 +195,46 @@ class Renewal:
             await self._retry.wait()
 
 
+class LockRenewal(Renewal):
+    """Drives a `LockMachine`, which in a burst of locks gets the lease of its predecessor."""
+
+    machine: LockMachine
+
+    def __init__(
+        self,
+        bus: Client,
+        machine: LockMachine,
+        on_renew: OnRenew | None,
+        active_renewals: set[Renewal],
+        spares: SpareLeases,
+    ) -> None:
+        super().__init__(bus, machine, on_renew, active_renewals)
+        self._spares = spares
+
+    async def start(self, timeout: float) -> None:
+        self.is_reusable &= self._spares.note_start()
+        is_new = not (self.started or self.machine.adopted)
+        if is_new and (spare := self._spares.take(self.bus.node.cluster_id, self.machine.ttl)):
+            self._cluster = spare.cluster
+            self.machine.reuse(spare.lease, spare.expires)
+        await super().start(timeout)
+
+    async def _give_back(self) -> None:
+        machine = self.machine
+        if self.is_reusable and self.was_held and machine.is_fresh(lease_clock()) and await self._delete_key():
+            self._spares.note_release(Spare(self._cluster, machine.ttl, machine.lease, machine.expires, self._revoke))
+        else:
+            await self._revoke()
+            self._spares.note_release(None)
+
+    async def _delete_key(self) -> bool:
+        try:
+            await self.registry(RESEND_SECONDS).delete(key=self.machine.key)
+        except CoveyError:
+            return False
+        return True
+
+
 async def _send(registry: RegistryMethods, call: Call) -> Outcome:
     match call:
         case Grant():
@@ -194,6 +242,8 @@ async def _send(registry: RegistryMethods, call: Call) -> Outcome:
         case Renew():
             return await registry.lease_renew(lease=call.lease)
         case Enqueue():
+            with contextlib.suppress(NoVerb):  # A node of 0.9.0 needs a separate call for the listing.
+                return await registry.enqueue(key=call.key, value=call.value, lease=call.lease)
             return await registry.put(key=call.key, value=call.value, lease=call.lease, if_revision=0)
         case ListQueue():
             return await registry.ls(prefix=call.prefix)
@@ -318,8 +368,12 @@ class Lock(Held):
         if not isinstance(wait, int | float) or not wait >= 0:
             raise BadArguments(f"wait must be True, False or a number of seconds, not {wait!r}")
         self._wait = inf if wait is True else float(wait)
-        self.lease = Lease(renewal)
+
+    @cached_property
+    def lease(self) -> Lease:
         """The lock's lease. Keys attached to it are deleted when the lock is released or expires."""
+        self._renewal.is_reusable = False
+        return Lease(self._renewal)
 
     @property
     def name(self) -> str:

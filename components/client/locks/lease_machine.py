@@ -72,7 +72,7 @@ class Renew(_Call, frozen=True):
 
 
 class Enqueue(_Call, frozen=True):
-    """Write a contender's key under the lease, unless it exists."""
+    """Write a contender's key under the lease, unless it exists. The result may be the listing that follows."""
 
     key: str
     value: Any
@@ -168,6 +168,15 @@ class LeaseMachine:
             self._send_requests(now)
         calls, self._calls = self._calls, []
         return calls
+
+    def reuse(self, lease: str, expires: float) -> None:
+        """Begin with a lease of the same `ttl` that this process has obtained earlier, instead of a new one."""
+        self.lease, self.expires = lease, expires
+        self._renew_at = expires - self.ttl + self._renewal_interval
+
+    def is_fresh(self, now: float) -> bool:
+        """Return whether no renewal is due."""
+        return now < self.expires - self.ttl + self._renewal_interval
 
     def end(self, error: CoveyError | None = None) -> None:
         """Stop renewing."""

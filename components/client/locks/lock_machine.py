@@ -108,6 +108,7 @@ class LockMachine(LeaseMachine):
             self._retry_at = now + self.retry_delay
             self._handle_error(now, result)
         elif isinstance(result, ListResult):
+            self._written = True
             self._handle_listing(now, result)
         elif isinstance(result, WatchResult):
             self._handle_changes(now, result)

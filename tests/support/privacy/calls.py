@@ -137,6 +137,7 @@ def _registry(site: Site) -> dict[str, Arguments]:
     return {
         "registry.backup_part": each(token=backup["token"], part=0),
         "registry.delete": each(key=foreign, if_revision=1),
+        "registry.enqueue": each(key=("/app/shop", "/app/shop/lock", foreign), value=0, lease=leases),
         "registry.get": each(key=keys) + each(key=foreign, consistency="stale"),
         "registry.lease_grant": each(ttl=60),
         "registry.lease_renew": each(lease=leases),

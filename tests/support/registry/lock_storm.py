@@ -134,9 +134,13 @@ class Contender:
     def _on_call_done(self, machine: LockMachine, call: Call, sent: float, finished: clients.Call) -> None:
         result = Timeout("no response") if finished.result is None else finished.result
         if isinstance(result, dict):
-            result = msgspec.convert(result, RESULT_TYPES[type(call)])
+            result = msgspec.convert(result, ListResult if "items" in result else RESULT_TYPES[type(call)])
         if isinstance(result, LeaseResult):
             self.locks.record_promise(result.lease, sent + result.ttl / FASTEST_RATE)
+        if isinstance(result, WriteResult) and self.node % 2:  # The other nodes are of 0.9.0, and lack `enqueue`.
+            done = partial(self._on_call_done, machine, call, sent)
+            self.locks.clients.call(self.node, messages.List(machine.prefix), done, remember=False)
+            return
         self.world.after(0.0, partial(self._step, machine, CallResult(call, result)))
 
     def _to_request(self, call: Call) -> Any:

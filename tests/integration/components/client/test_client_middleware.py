@@ -432,6 +432,7 @@ def test_renewals_and_polls_have_neither_headers_nor_middleware(node, monkeypatc
     monkeypatch.setattr(Outbox, "add", spy)
     bus.middleware = [recorder("outgoing", outcomes)]
     node.run(program())
-    own = {"bus.ping", "groups.join", "groups.leave", "registry.put", "registry.lease_grant", "registry.lease_revoke"}
+    own = {"bus.ping", "groups.join", "groups.leave", "registry.put"}
+    own |= {"registry.lease_grant", "registry.enqueue", "registry.lease_revoke"}
     assert {topic for _, topic, _ in outcomes} == with_headers == own
     assert without_headers >= {"registry.lease_renew", "registry.watch", "groups.poll", "groups.await_vote"}

@@ -11,8 +11,10 @@ from typing import Any
 
 import covey
 import pytest
+from covey.components.client.locks import spare_leases
 from covey.components.daemon.process.test_harness import Clock, hosted_cluster
 from support.registry.real_nodes import free_port, server_and_client, three_nodes
+from support.waiting import wait_until
 
 LONG = 600.0
 """A time to live that no test outlasts."""
@@ -123,6 +125,61 @@ async def test_a_lock_is_fair_and_its_token_fences_transactions(folder: Path) ->
         assert [number for number, _ in order] == list(range(5)) and tokens == sorted(set(tokens))
         assert not (await local_client.call("registry", "txn", compare=[first.guard]))["succeeded"]
         assert await local_client.lock_holder("a/b") is None and await local_client.call("registry", "leases") == []
+
+
+@pytest.fixture
+def endless_bursts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(spare_leases, "BURST_GAP_SECONDS", LONG)
+    monkeypatch.setattr(spare_leases, "BURST_LOCKS", 1)
+
+
+async def lock_once(bus: covey.Connection, name: str = "x", ttl: float = LONG) -> tuple[str, int]:
+    """Return the lease and the token of a lock that was taken and released."""
+    async with bus.lock(name, ttl) as lock:
+        holder = await bus.lock_holder(name)
+        assert holder and holder.token == lock.token
+    assert await bus.lock_holder(name) is None
+    assert not await bus.registry.txn([lock.guard])
+    return holder.lease, lock.token
+
+
+async def test_a_burst_of_locks_shares_a_lease_that_ends_with_the_connection(
+    folder: Path, endless_bursts: None
+) -> None:
+    async with two_clients(folder) as (local_client, remote_client):
+        leases, tokens = zip(*[await lock_once(remote_client, name) for name in "xxxy"], strict=True)
+        assert leases[0] != leases[1] == leases[2] == leases[3]
+        assert list(tokens) == sorted(set(tokens))
+        assert (await lock_once(remote_client, ttl=LONG / 2))[0] not in leases
+        await remote_client.close()
+        assert await local_client.call("registry", "leases") == []
+
+
+async def test_a_spare_lease_is_revoked_after_its_burst(folder: Path) -> None:
+    async with two_clients(folder) as (bus, _):
+        await lock_once(bus)
+        assert await bus.call("registry", "leases") == []
+        for _ in range(2 * spare_leases.BURST_LOCKS):
+            await lock_once(bus)
+
+        async def has_no_lease() -> bool:
+            return not await bus.call("registry", "leases")
+
+        await wait_until(has_no_lease)
+
+
+async def test_a_lease_with_other_keys_or_one_that_was_revoked_is_not_reused(
+    folder: Path, endless_bursts: None
+) -> None:
+    async with two_clients(folder) as (bus, _):
+        await lock_once(bus)
+        revoked, _ = await lock_once(bus)
+        await bus.call("registry", "lease_revoke", lease=revoked)
+        assert (await lock_once(bus))[0] != revoked
+        await lock_once(bus)
+        async with bus.lock("x", LONG) as lock:
+            await lock.lease.put("/app/note", 1)
+        assert await bus.registry.ls("/app/") == await bus.call("registry", "leases") == []
 
 
 async def test_a_waiter_that_gives_up_leaves_the_queue(folder: Path) -> None:
