@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import threading
 from typing import Any
 
 import zenoh
@@ -63,20 +62,12 @@ def client(options: dict[str, Any]) -> None:
 
 
 def subscriber(options: dict[str, Any]) -> None:
-    meter: Meter | None = None
-    done = threading.Event()
-
-    def on_sample(sample: zenoh.Sample) -> None:
-        if meter and not done.is_set() and meter.record(unpack(sample.payload.to_bytes())["number"]):
-            done.set()
-
-    # A direct callback runs on Zenoh's thread, which is faster than a channel.
-    handler = zenoh.handlers.Callback(on_sample, indirect=False)
-    with open_session(options) as session, session.declare_subscriber(TOPIC, handler):
+    with open_session(options) as session, session.declare_subscriber(TOPIC) as samples:
         for command in read_commands_sync():
-            done.clear()
             meter = Meter(SharedProgress(options["shared"]), command["seconds"])
-            done.wait()
+            for sample in samples:
+                if meter.record(unpack(sample.payload.to_bytes())["number"]):
+                    break
             respond(**meter.result)
 
 

@@ -19,7 +19,7 @@ import zmq
 
 from .. import codec
 from ..messages import Envelope, Kind
-from .sockets import ZERO_COPY_BYTES
+from .sockets import ZERO_COPY_SEND_BYTES
 
 MAX_SOCKETS = 4
 """Sockets for one client. Further threads call through the event loop, which combines their requests."""
@@ -56,7 +56,7 @@ class CallSocket:
         """Send a request, which follows the first `sent_bytes` of the client's own connection."""
         send = self._dealer.send
         send(REQUEST_PREFIX.pack(sent_bytes, call_id) + envelope, _MORE)
-        send(body, 0, len(body) < ZERO_COPY_BYTES)
+        send(body, 0, len(body) < ZERO_COPY_SEND_BYTES)
 
     def receive(self, seconds: float) -> tuple[bytes, Any, int] | None:
         """Return the envelope, body and position of the response, or None if it has not come within `seconds`."""

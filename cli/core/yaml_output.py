@@ -3,29 +3,33 @@
 from __future__ import annotations
 
 import re
-import sys
 from typing import Any
 
 import yaml
 
+MAX_WIDTH = 2**31 - 1
+"""The most that libyaml takes, so that no line is folded."""
+
 
 def dump_yaml(data: Any, *, unicode: bool = True) -> str:
     """Return one document, with keys in the order of the data and unprintable characters escaped."""
-    return str(yaml.dump(data, Dumper=_Dumper, sort_keys=False, allow_unicode=unicode, width=sys.maxsize))
+    return str(yaml.dump(data, Dumper=_Dumper, sort_keys=False, allow_unicode=unicode, width=MAX_WIDTH))
 
 
-class _Dumper(yaml.SafeDumper):
+class _Dumper(getattr(yaml, "CSafeDumper", yaml.SafeDumper)):  # type: ignore[misc]
     """Quotes strings that YAML 1.1 or YAML 1.2 would read as another type."""
 
     def ignore_aliases(self, data: Any) -> bool:
         return True
 
 
-def _represent_string(dumper: yaml.SafeDumper, text: str) -> yaml.Node:
+def _represent_string(dumper: _Dumper, text: str) -> yaml.Node:
     lines = text.split("\n")
     block = len(lines) > 1 and all(line == line.strip() and line.isprintable() for line in lines) and lines[0]
     style = "|" if block else None if text.isprintable() else '"'
-    return dumper.represent_scalar("tag:yaml.org,2002:str", text, style=style)
+    valid = text.encode(errors="backslashreplace").decode()  # A file's name need not be Unicode.
+    node: yaml.Node = dumper.represent_scalar("tag:yaml.org,2002:str", valid, style=style)
+    return node
 
 
 _Dumper.add_representer(str, _represent_string)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from itertools import compress
 from typing import Any, TypeVar
 
 import msgspec
@@ -184,10 +185,12 @@ class ConditionStatus:
     async def definitions(self) -> dict[str, dict[str, Any]]:
         """Return the stored and the built-in definitions by name."""
         stored = (await read_stored(self._bus, CONDITIONS_PREFIX)).values
+        conditions = built_in_conditions(stored.get(NODE_DOWN))
+        health_classes = await self._select_health_classes({condition.cls for condition in conditions.values()})
         built_in = {
             name: {**msgspec.to_builtins(condition), "built_in": True}
-            for name, condition in built_in_conditions(stored.get(NODE_DOWN)).items()
-            if condition.cls == EVERY_CLASS or await self._health.includes(condition.cls)
+            for name, condition in conditions.items()
+            if condition.cls == EVERY_CLASS or condition.cls in health_classes
         }
         definitions = dict(sorted((built_in | stored).items()))
         stored_responses = (await read_stored(self._bus, RESPONSES_PREFIX)).values
@@ -212,7 +215,8 @@ class ConditionStatus:
         recorded_classes = {record.cls for group in records.values() for record in group}
         cluster.orphans = await self._orphans.find((defined_classes | recorded_classes) - {EVERY_CLASS}, plugins)
         orphaned = {(orphan.cls, orphan.node) for orphan in cluster.orphans}
-        absences = {cls: await self._find_absences(cls, cluster) for cls in defined_classes}
+        health_classes = await self._select_health_classes(defined_classes)
+        absences = {cls: await self._find_absences(cls, cluster) for cls in defined_classes - health_classes}
         reports, silences = [], await read_silences(self._bus, self._health.monitor.clock)
         for name, definition in definitions.items():
             try:
@@ -222,11 +226,11 @@ class ConditionStatus:
                 reports.append(ConditionReport(name, definition, None, records[name], [problem], orphaned))
                 continue
             variants = await self._variants.fetch_variants(condition.cls)
-            if await self._health.includes(condition.cls):
+            if condition.cls in health_classes:
                 variants = [Variant(self._health.descriptions[condition.cls], [])]
             problems = [
                 *find_incompatibilities(condition, variants),
-                *absences[condition.cls],
+                *absences.get(condition.cls, ()),
                 *_undecided_problems(name, cluster),
             ]
             entries = [entry for group in cluster.undecided.values() for entry in group if entry.condition == name]
@@ -235,6 +239,11 @@ class ConditionStatus:
                 ConditionReport(name, definition, condition, records[name], problems, orphaned, undecided, silences)
             )
         return reports
+
+    async def _select_health_classes(self, classes: set[str]) -> set[str]:
+        """Look up each class once, and all at the same time, since each lookup is a call of the registry."""
+        are_included = await asyncio.gather(*map(self._health.includes, classes))
+        return set(compress(classes, are_included))
 
     async def _without_moved(self, numbers: list[int]) -> list[int]:
         moved = {node.number for node in await call_dcm(self._bus).node_ls() if node.other_cluster}
@@ -260,8 +269,6 @@ class ConditionStatus:
 
     async def _find_absences(self, cls: str, cluster: _NodeReports) -> list[Problem]:
         """Find the nodes that have resources of a class but do not evaluate it."""
-        if await self._health.includes(cls):
-            return []
         orphans = [orphan for orphan in cluster.orphans if orphan.cls == cls]
         nodes_with_class = cluster.nodes if cls == EVERY_CLASS else self._variants.nodes(cls)
         offline, missing = [], []
