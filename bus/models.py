@@ -22,7 +22,7 @@ from ..errors import Malformed, TooLarge, UsageError
 from . import pydantic_types, secret_values, unset_fields
 from .annotations import unresolved_error
 from .pydantic_aliases import refusing_lost_fields
-from .pydantic_types import StandIn, is_model, is_pydantics, run_validator
+from .pydantic_types import StandIn, explain_failure, is_model, is_pydantics
 
 T = TypeVar("T")
 
@@ -77,7 +77,7 @@ def register_type(cls: type[T], encode: Callable[[T], object], decode: Callable[
     if is_container or not isinstance(msgspec.inspect.type_info(cls), msgspec.inspect.CustomType):
         raise UsageError(f"{cls.__name__} already has a fixed form on the bus", "convert it yourself, or wrap it")
     _conversions[cls] = _Conversion(encode, decode)
-    _find_model_encoder.cache_clear()
+    _find_dump.cache_clear()
     _find_model_validator.cache_clear()
 
 
@@ -98,8 +98,12 @@ def adapt(annotation: Any) -> Any:
 
 def encode(value: Any, sends_secrets: bool = False) -> Any:
     """Return the plain form of an object, which for a model is the mapping of its fields; raises TypeError."""
-    if (encode_model := _find_model_encoder(value.__class__, sends_secrets)) is not None:
-        return encode_model(value)
+    if found := _find_dump(value.__class__):  # This runs for each model of a long list, so it calls little.
+        dump, layout = found
+        fields = dump(value, by_alias=True, round_trip=True)
+        if layout.nested or (layout.optional and not layout.optional_names <= value.model_fields_set):
+            fields = unset_fields.mark(value, fields)
+        return msgspec.Raw(_encode_secret_fields(fields) if sends_secrets else _encode_fields(fields))
     if (convert_to_plain := _find_encoder(value)) is not None:
         return convert_to_plain(value)
     if is_pydantics(type(value)):
@@ -108,21 +112,12 @@ def encode(value: Any, sends_secrets: bool = False) -> Any:
 
 
 @lru_cache(pydantic_types.MAX_CACHED_ANNOTATIONS)
-def _find_model_encoder(cls: Any, sends_secrets: bool) -> Callable[[Any], msgspec.Raw] | None:
-    """Return the function that encodes the instances of a class, if that is a model without a registered form."""
+def _find_dump(cls: Any) -> tuple[Callable[..., Any], unset_fields.Layout] | None:
+    """Return how to dump the instances of a class, if that is a model without a registered form."""
     if not is_model(cls) or not _conversions.keys().isdisjoint(cls.__mro__):
         return None
     dump = cls.model_dump if _overrides(cls, "model_dump") else cls.__pydantic_serializer__.to_python
-    encode_fields = msgspec.msgpack.Encoder(enc_hook=partial(_encode_field, sends_secrets)).encode
-    layout = unset_fields.read_layout(cls)
-
-    def encode_model(model: Any) -> msgspec.Raw:
-        fields = dump(model, by_alias=True, round_trip=True)
-        if layout.nested or (layout.optional and not layout.optional_names <= model.model_fields_set):
-            fields = unset_fields.mark(model, fields)
-        return msgspec.Raw(encode_fields(fields))
-
-    return encode_model
+    return dump, unset_fields.read_layout(cls)
 
 
 def _overrides(model: type, method: str) -> bool:
@@ -178,10 +173,17 @@ def _encode_field(sends_secrets: bool, value: Any) -> Any:
         raise TypeError(str(error)) from None
 
 
+_encode_fields = msgspec.msgpack.Encoder(enc_hook=partial(_encode_field, False)).encode
+_encode_secret_fields = msgspec.msgpack.Encoder(enc_hook=partial(_encode_field, True)).encode
+
+
 def decode(annotation: Any, value: Any) -> Any:
     """Build an instance of a type from plain data; raises ValueError or TypeError."""
     if isinstance(annotation, type) and (validate_model := _find_model_validator(annotation)) is not None:
-        return validate_model(value)
+        try:  # It is not strict, because tuples, enums and the like arrive as plain data.
+            return validate_model(value, strict=False)
+        except Exception as error:
+            raise explain_failure(annotation.__name__, error) from None
     original = annotation.original if isinstance(annotation, StandIn) else annotation
     cls = get_origin(original) or original
     if cls in _conversions and (rebuild := _conversions[cls].decode):
@@ -199,20 +201,16 @@ def decode(annotation: Any, value: Any) -> Any:
 
 
 @lru_cache(pydantic_types.MAX_CACHED_ANNOTATIONS)
-def _find_model_validator(cls: Any) -> Callable[[Any], Any] | None:
+def _find_model_validator(cls: Any) -> Callable[..., Any] | None:
     """Return the function that builds the instances of a class, if that is a model without a registered decoder."""
     if not is_model(cls) or (cls in _conversions and _conversions[cls].decode):
         return None
-    validate = run_validator(cls.__name__, _make_model_validator, cls)  # An incomplete model fails here.
-    return partial(run_validator, cls.__name__, validate)
-
-
-def _make_model_validator(model: Any) -> Callable[[Any], Any]:
-    """The validator is not strict, because tuples, enums and the like arrive as plain data."""
-    validate = (
-        model.model_validate if _overrides(model, "model_validate") else model.__pydantic_validator__.validate_python
-    )
-    return partial(refusing_lost_fields(model.__pydantic_core_schema__, validate), strict=False)
+    try:
+        is_overridden = _overrides(cls, "model_validate")
+        validate = cls.model_validate if is_overridden else cls.__pydantic_validator__.validate_python
+        return refusing_lost_fields(cls.__pydantic_core_schema__, validate)
+    except Exception as error:  # The model may refer to a class that is not defined.
+        raise explain_failure(cls.__name__, error) from None
 
 
 def _rebuild(cls: type, rebuild: Callable[[Any], object], value: Any) -> object:

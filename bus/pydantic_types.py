@@ -315,7 +315,7 @@ def _make_validating_stand_in(annotation: Any, hook: DecodeHook) -> StandIn:
         by_name=any(map(dataclasses.is_dataclass, classes)) or None,
     )
     name = getattr(annotation, "__name__", "Union")
-    validate = partial(run_validator, name, validate_python)
+    validate = partial(_run_validator, name, validate_python)
     return StandIn(name, (), {"original": annotation, "validate": validate, "json_schema": adapter.json_schema})
 
 
@@ -356,16 +356,22 @@ def _convert(data: Any, annotation: Any, hook: DecodeHook) -> Any:
         raise ValueError(str(error)) from None
 
 
-def run_validator(name: str, validate: Callable[[Any], Any], data: Any) -> Any:
-    """Validate plain data with pydantic as the type `name`; raises ValueError, whose message omits the input."""
+def _run_validator(name: str, validate: Callable[[Any], Any], data: Any) -> Any:
     try:
         return validate(data)
-    except sys.modules["pydantic"].ValidationError as error:
+    except Exception as error:
+        raise explain_failure(name, error) from None
+
+
+def explain_failure(name: str, error: Exception) -> Exception:
+    """Return what to raise if validating the type `name` has failed. For bad data that is a ValueError without it."""
+    from pydantic import ValidationError
+
+    if isinstance(error, ValidationError):
         problems = ((".".join(map(str, detail["loc"])), detail["msg"]) for detail in error.errors()[:5])
         messages = (f"{location}: {message}" if location else message for location, message in problems)
-        raise ValueError("; ".join(messages)) from None
-    except CoveyError:
-        raise
-    except Exception as error:
-        log.exception("a validator of %s failed", name)
-        raise InternalError(f"a validator of {name} raised {type(error).__name__}") from None
+        return ValueError("; ".join(messages))
+    if isinstance(error, CoveyError):
+        return error
+    log.error("a validator of %s failed", name, exc_info=error)
+    return InternalError(f"a validator of {name} raised {type(error).__name__}")
