@@ -26,7 +26,7 @@ def progress(message: str, fraction: SupportsFloat | SupportsIndex | None = None
     if not isinstance(message, str) or not isinstance(fraction, (SupportsFloat, SupportsIndex, type(None))):
         raise TypeError('progress takes a message and an optional fraction: covey.progress("copying", 0.5)')
     control = current.get()
-    if control is None:
+    if control is None or control.report is None:
         return
     text = " ".join(scrub(message).split()).encode(errors="replace").decode()
     if len(text) > MAX_MESSAGE_LENGTH:
@@ -48,5 +48,5 @@ def cancelled(wait: float = 0.0) -> bool:
     if control is None:
         time.sleep(wait)
         return False
-    control.noticed = control.requested.wait(wait)
+    control.noticed = control.wait(wait)
     return control.noticed

@@ -84,9 +84,9 @@ class _Operation:
     def cancel(self, reason: str) -> None:
         """Ask the code to stop. A repeated request does not interrupt its clean-up."""
         with self._lock:
-            if not self.control.requested.is_set():
+            if not self.control.is_cancelled:
                 self.reason = reason
-                self.control.requested.set()
+                self.control.cancel()
                 if self._task is not None:
                     call_on_loop(self._task.get_loop(), self._task.cancel)
 
@@ -94,7 +94,7 @@ class _Operation:
         """Note that the executor's call has ended. The executor cancels a coroutine itself."""
         with self._lock:
             self.abandoned = True
-            self.control.requested.set()
+            self.control.cancel()
             if not self._is_running:
                 self.finished.set()
 
@@ -114,7 +114,7 @@ class _Operation:
     @contextmanager
     def _running(self, task: asyncio.Task[Any] | None) -> Iterator[None]:
         with self._lock:
-            if self.control.requested.is_set():
+            if self.control.is_cancelled:
                 raise Cancelled(f"{self.name} {self.reason}", "nothing was run")
             self._is_running = True
             self._task = task
@@ -122,7 +122,7 @@ class _Operation:
         try:
             yield
         except asyncio.CancelledError:
-            if not self.control.requested.is_set():
+            if not self.control.is_cancelled:
                 raise
             self.control.noticed = True
         finally:

@@ -115,13 +115,13 @@ class Tasks:
     def _launch(self, method: Callable[..., Any], run: TaskRun) -> tuple[Call, Callable[[], None]]:
         """Start one run of a task, and return it with the function that cancels it."""
         arguments = [Reporter(self._reports, run)] if takes_reporter(method) else []
-        control = Control(lambda _message, _fraction: None)
+        control = Control()
         context = copy_context()
         context.run(current.set, control)  # This makes `covey.cancelled` work in a plain task.
         call, cancel_coroutine = self._executor.start_background(method, lambda: context.run(method, *arguments))
 
         def cancel() -> None:
-            control.requested.set()
+            control.cancel()
             cancel_coroutine()
 
         return call, cancel

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import runpy
 import shutil
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -68,6 +69,14 @@ def test_bus_benchmark_measures_the_blocking_client(run: Bench) -> None:
     rows = run("bus.py", *SMALL, "--systems", "covey-blocking", "--only", "round_trip,events")["rows"]
     assert rows["round_trip"]["systems"]["covey-blocking"]["p50"]["median"] > 0
     assert rows["events"]["systems"]["covey-blocking"]["rate"]["median"] > 0
+
+
+@pytest.mark.cluster
+def test_operations_benchmark_times_each_operation_with_both_clients() -> None:
+    command = [sys.executable, BENCH / "operations.py", "--rounds", "1", "--seconds", "0.01"]
+    output = subprocess.run(command, capture_output=True, text=True, timeout=300, check=True).stdout
+    timed = {line.split()[0] for line in output.splitlines() if line.count(" µs") == 2}
+    assert timed >= {"call", "get", "put", "lock", "models", "stream", "job"}
 
 
 @pytest.mark.cluster

@@ -31,7 +31,7 @@ CALLER_CHECK_SECONDS = 0.1
 class Execution(msgspec.Struct):
     """One run of a handler. `deadline` is on the loop's clock. `thread_job` is set for a blocking handler.
 
-    `is_method` is false for the handler of a job. `control` is set once a method that runs to its end has started.
+    `is_method` is false for the handler of a job. `control` is set for a method that runs to its end.
     """
 
     deadline: float

@@ -10,15 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
-from collections.abc import Awaitable, Callable
-from typing import Any
+from collections.abc import Callable
 
 from ....errors import Cancelled, CoveyError
 from ...messages import MAX_CONCURRENT_REQUESTS
 from ..timing.deadlines import Deadlines
-from . import control
-from .execution import CANCELLED_DEADLINE, Execution, executions
+from .execution import CANCELLED_DEADLINE, Execution
 
 log = logging.getLogger(__name__)
 
@@ -29,21 +26,12 @@ OVERTIME_SECONDS = 30.0
 """How long any abandoned method may run. It is longer than a `put` tries by default."""
 
 
-async def run_to_end(topic: str, function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
-    """Await a method, and log it if it is cancelled after all."""
-    task = asyncio.current_task()
-    if task not in executions:
-        await asyncio.sleep(0)  # The request of a task that starts eagerly is not tracked yet.
-    execution = executions.get(task) or Execution(math.inf)
-    execution.control = control.Control(report=lambda message, fraction: None)
-    control.current.set(execution.control)
-    try:
-        return await function(*arguments)
-    except asyncio.CancelledError:
-        execution.control.requested.set()
+def report_interruption(topic: str, execution: Execution) -> None:
+    """Tell a method that was to run to its end that it is cancelled after all, and log that."""
+    if execution.control and not execution.waits_for_slot:
+        execution.control.cancel()
         if execution.thread_job is None:
             log.error("%s was cancelled before its end, so its work may be incomplete", topic)
-        raise
 
 
 class AbandonedMethods:
@@ -61,7 +49,7 @@ class AbandonedMethods:
         """Tell a method that its caller has given up."""
         if execution.control and number not in self._numbers:
             execution.deadline = CANCELLED_DEADLINE
-            execution.control.requested.set()
+            execution.control.cancel()
             self._numbers.add(number)
             self._deadlines.add(number, OVERTIME_SECONDS)
 

@@ -38,8 +38,10 @@ from ..calls.lost_sends import LostSends
 from ..header_context import NO_HEADERS, current_headers
 from ..middleware import Message, Wrapping
 from ..timing.deadlines import Deadlines
+from .control import Control
+from .control import current as current_control
 from .execution import CANCELLED_DEADLINE, Execution, executions
-from .finishing import AbandonedMethods
+from .finishing import AbandonedMethods, report_interruption
 from .forked_children import await_ending_children, call_ending_children
 from .handler_errors import (
     EXPIRED,
@@ -352,18 +354,33 @@ class RequestDispatcher:
                     report_returned(envelope, verb, result, self._is_component)
                 self._respond(envelope, position, result)
             else:
-                verb.is_async = True
-                number = next(self._numbers)
-                task = self._loop.create_task(self._await_handler(number, envelope, wrapped or verb, result))
-                if wrapped:
-                    task.add_done_callback(wrapped.on_task_done)
-                if not self._is_component:
-                    deadline = self._loop.time() + envelope.budget if envelope.budget > 0 else math.inf
-                    executions[task] = Execution(deadline, is_method=True)
-                self._respond_when_done(number, envelope, position, verb, task, result)
+                self._start_task(envelope, position, verb, wrapped, result)
+
+    def _start_task(
+        self, envelope: Envelope, position: Position, verb: Verb, wrapped: WrappedHandler | None, result: Awaitable[Any]
+    ) -> None:
+        """Await what a handler has returned in a task, and respond when that is done."""
+        verb.is_async = True
+        number = next(self._numbers)
+        deadline = self._loop.time() + envelope.budget if envelope.budget > 0 else math.inf
+        execution = Execution(deadline, is_method=True)
+        if verb.runs_to_end:
+            execution.control = Control()
+            current_control.set(execution.control)
+        task = self._loop.create_task(self._await_handler(number, envelope, wrapped or verb, result, execution))
+        if wrapped:
+            task.add_done_callback(wrapped.on_task_done)
+        if not self._is_component:
+            executions[task] = execution
+        self._respond_when_done(number, envelope, position, verb, task, result)
 
     async def _await_handler(
-        self, number: int, envelope: Envelope, handler: Verb | WrappedHandler, awaitable: Awaitable[Any]
+        self,
+        number: int,
+        envelope: Envelope,
+        handler: Verb | WrappedHandler,
+        awaitable: Awaitable[Any],
+        execution: Execution,
     ) -> Any:
         """Respond with a handler's result or error, one loop iteration before `_on_done`, which handles other ends.
 
@@ -373,6 +390,7 @@ class RequestDispatcher:
         try:
             result = await await_ending_children(awaitable)
         except asyncio.CancelledError as cancellation:
+            report_interruption(envelope.topic, execution)
             self._timeouts.add_if_expired(envelope, cancellation)
             raise
         except Exception as error:
@@ -476,7 +494,7 @@ class RequestDispatcher:
     def _abort(self, number: int, error: CoveyError) -> None:
         """Deal with a running handler whose caller has given up."""
         execution = executions.get(self._running[number].future)
-        if execution and execution.control and not execution.thread_job:
+        if execution and execution.control and not (execution.thread_job or execution.waits_for_slot):
             self._abandoned.add(number, execution)  # It responds at its end, which frees its slot in the broker.
         else:
             self._interrupt(number, error)

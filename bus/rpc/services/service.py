@@ -28,7 +28,6 @@ from ...streams import START_SUFFIX
 from ..header_context import NO_HEADERS, FrozenHeaders, context_without_headers
 from ..middleware import Middleware
 from .execution import take_slot
-from .finishing import run_to_end
 from .method_schemas import describe_arguments, describe_items, describe_result
 
 MAX_CACHED_METHODS = 1024
@@ -254,6 +253,7 @@ class Verb:
         self.handles_batches = _get_mark(function, "__covey_together__", None) is not None
         self.is_long_poll = _get_mark(function, "__covey_long_poll__", False) and not self.handles_batches
         self.is_routine = _get_mark(function, "__covey_routine__", False)
+        self.runs_to_end = False  # Whether it runs on after its caller has given up, although it is async.
         self.function = function
         method = getattr(function, "__func__", None)
         # The dispatcher also sets this when a plain function returns an awaitable.
@@ -368,6 +368,7 @@ class _WrappedVerb(Verb):
     def __init__(self, inner: Verb, wrapper: Callable[..., Awaitable[Any]]) -> None:
         super().__init__(inner.name, inner.function, inner.role)
         self.is_async = True
+        self.runs_to_end = inner.runs_to_end
         self._inner, self._wrapper = inner, wrapper
 
     def run(self, request: Request | None, arguments: Any) -> Any:
@@ -475,8 +476,8 @@ class Service:
                 self.verbs[key] = _WrappedVerb(method, partial(run_stream, offload))
             elif offload and not method.is_async:
                 self.verbs[key] = _WrappedVerb(method, offload)
-            elif not (cancels_async or method.is_long_poll):
-                self.verbs[key] = _WrappedVerb(method, partial(run_to_end, f"{name}.{key}"))
+            else:
+                method.runs_to_end = not (cancels_async or method.is_long_poll)
         if concurrency:
             limited = partial(_run_limited, asyncio.Semaphore(concurrency))
             self.verbs |= {key: _WrappedVerb(self.verbs[key], limited) for key in own}

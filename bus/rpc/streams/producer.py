@@ -57,7 +57,7 @@ class Producer:
         self._execution = execution
         self._respond = respond
         self._changed = asyncio.Event()
-        self._control = control.Control(report=lambda message, fraction: None)
+        self._control = control.Control()
         self._has_started = False
         self._task: asyncio.Task[None] | None = None  # Runs a generator that has no thread.
         self._interruption: asyncio.Timeout | None = None  # Set while a generator runs on the loop.
@@ -69,7 +69,7 @@ class Producer:
     @property
     def is_stopped(self) -> bool:
         """Whether no more items are wanted."""
-        return self._control.requested.is_set()
+        return self._control.is_cancelled
 
     def advance(self) -> None:
         """Answer the waiting pull if that is due, and let the generator continue."""
@@ -136,7 +136,7 @@ class Producer:
     def _stop_generator(self) -> None:
         if self.is_stopped:
             return
-        self._control.requested.set()
+        self._control.cancel()
         self._changed.set()
         if self.closed.done():
             return

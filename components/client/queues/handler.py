@@ -91,7 +91,7 @@ class Attempt:
         """The exception with which an isolated handler has ended after its cancellation."""
         self._handler = handler
         self._execution = Execution(math.inf)
-        self._control = progress.Control(report=lambda message, fraction: None)
+        self._control = progress.Control()
         run = self._run_in_middleware if handler.middleware else self._run
         self.context = handler.context.copy()
         """The context variables of the handler, in which its failure is logged."""
@@ -103,11 +103,11 @@ class Attempt:
 
         An isolated handler is then interrupted and killed, unless it returns at once.
         """
-        if self._control.requested.is_set():
+        if self._control.is_cancelled:
             return
         if self._execution.thread_job:
             self._execution.deadline = CANCELLED_DEADLINE
-        self._control.requested.set()
+        self._control.cancel()
         self.task.cancel()
 
     async def _run_in_middleware(self, job: RunningJob, assignment: Assignment) -> msgspec.Raw | None:
@@ -137,9 +137,9 @@ class Attempt:
     async def _wait_for_thread(self) -> None:
         """If the job was cancelled while its handler runs on a thread, wait until the handler returns.
 
-        Wait only after a call of `cancel`, which sets `_control.requested`. The event loop's shutdown also cancels the
+        Wait only after a call of `cancel`. The event loop's shutdown also cancels the
         task, but must not wait for the thread.
         """
         thread_job = self._execution.thread_job
-        if thread_job and not thread_job.done() and self._control.requested.is_set():
+        if thread_job and not thread_job.done() and self._control.is_cancelled:
             await asyncio.gather(asyncio.wrap_future(thread_job), return_exceptions=True)

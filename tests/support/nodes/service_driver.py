@@ -27,7 +27,7 @@ def cancel_start(controller: Any, resource: Resource) -> None:
     def cancel_when_starting() -> None:
         while not Path("starting").exists():
             time.sleep(0.01)
-        control.requested.set()
+        control.cancel()
 
     threading.Thread(target=cancel_when_starting).start()
     token = progress.current.set(control)

@@ -91,7 +91,7 @@ def _reseed_numpy() -> None:
 def _watch_for_cancellation(leash: socket.socket) -> None:
     """Once the worker shuts down the leash, make `covey.cancelled` true, and further calls raise Timeout."""
     execution = Execution(math.inf, thread_job=Future())  # Having a `thread_job` marks the handler as a blocking one.
-    control = progress.Control(report=lambda message, fraction: None)
+    control = progress.Control()
     thread_execution.set(execution)
     progress.current.set(control)
 
@@ -99,7 +99,7 @@ def _watch_for_cancellation(leash: socket.socket) -> None:
         with suppress(OSError):
             leash.recv(1)
         execution.deadline = CANCELLED_DEADLINE
-        control.requested.set()
+        control.cancel()
 
     threading.Thread(target=watch, name="covey-cancellation", daemon=True).start()
 
