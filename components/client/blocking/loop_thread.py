@@ -324,11 +324,11 @@ class SyncIterator(Generic[T]):
     """
 
     def __init__(
-        self, loop: LoopThread, events: ClosableIterator[T], take_following: Callable[[], list[T]] = list
+        self, loop: LoopThread, events: ClosableIterator[T], take_following: Callable[[], list[T]] | None = None
     ) -> None:
         self._loop = loop
         self._events = events
-        self._fetcher = _Fetcher(events, take_following)
+        self._fetcher = _Fetcher(events, take_following or list)
 
     def __del__(self) -> None:
         self._loop.call_soon(self._fetcher.cancel)
