@@ -47,11 +47,14 @@ SAFER_DEFAULTS = {
 }
 """These options still exist, and only their defaults have changed."""
 
+CONSTRUCTORS = {f"covey.SyncRegistry: {change}" for change in ("lost $1 current", "lost $2 part", "requires session")}
+"""Only a connection can create these objects, because their arguments are private."""
+
 
 def test_the_interface_of_the_previous_release_is_kept() -> None:
     released = yaml.load((FIXTURES / PREVIOUS / "interface.yaml").read_bytes(), yaml.CSafeLoader)
     assert len(released) > 500
-    assert set(breaks(released, current())) == REMOVED | RESTRICTED | SAFER_DEFAULTS
+    assert set(breaks(released, current())) == REMOVED | RESTRICTED | SAFER_DEFAULTS | CONSTRUCTORS
 
 
 def test_removals_and_new_requirements_are_breaks_but_additions_are_not() -> None:
