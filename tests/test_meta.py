@@ -49,8 +49,8 @@ BUILTIN_PLUGINS = Path("plugins/builtin")
 """The plugins that a third party could have written. They are outside the layers."""
 APPS = Path("apps")
 """`covey.App`, which a third party could have written too."""
-WIRE_TYPES = {"queue": "covey.components.interfaces.queue"}
-"""The one private module that a built-in plugin shares with its client."""
+WIRE_TYPES = {"queue": ("covey.components.interfaces.queue", "covey.components.interfaces.job_keys")}
+"""The private modules that a built-in plugin shares with its client."""
 IMPURE_MODULES = {
     "asyncio", "concurrent", "ctypes", "fcntl", "logging", "multiprocessing", "os", "psutil", "random", "secrets",
     "select", "selectors", "shutil", "signal", "socket", "subprocess", "tempfile", "threading", "time", "uuid", "zmq",
@@ -173,7 +173,7 @@ def find_private_uses(path: Path, module: ast.Module) -> Iterator[str]:
         match node:
             case ast.ImportFrom(level=level) if level > len(subpath):
                 yield f"{path}:{node.lineno}: a relative import leaves the plugin"
-            case ast.ImportFrom(level=level, module=source) if level or source == WIRE_TYPES.get(plugin):
+            case ast.ImportFrom(level=level, module=source) if level or source in WIRE_TYPES.get(plugin, ()):
                 continue
             case ast.Attribute(value=ast.Name(id="covey")):
                 names = [f"covey.{node.attr}"]

@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from ...bus.messages import MAX_NAME_LENGTH
+from ...bus.secret_values import SECRET_HEADER as SECRET_HEADER  # noqa: PLC0414
 from ...bus.rpc.typed.interface import Interface
 from ...bus.rpc.typed.results import Maybe, Result, one_of
 from ...config.utilities.routine import JOB_TRACE_PREFIX
@@ -19,6 +20,8 @@ from .health import Finding
 
 SERVICE = "covey-queue"
 PREFIX = "/queues/"
+FORMAT_FEATURE = "covey-queue.3"
+"""The node can read and dispatch jobs of format 3."""
 
 LEASE_SECONDS = 15.0
 """A worker that makes no `exchange` for this long loses its jobs."""
@@ -29,15 +32,15 @@ TIMEOUT_GRACE_SECONDS = 2.0
 MAX_WAIT_SECONDS = 20.0
 """A longer `wait` is shortened to this."""
 MAX_VALUE_BYTES = 256 * 1024
-"""The limit for a body with its headers, and for a result, as MessagePack."""
+"""The limit for a result, and for an event's body with its headers, as MessagePack."""
 MAX_JOBS_PER_CALL = 1000
 RECORDED_BATCH_BYTES = 48 * 1024
-"""A batch of new jobs or of errors ends at this size, so that a flight recorder keeps it for `covey tap --trace`."""
+"""A batch of errors ends at this size, so that a flight recorder keeps it for `covey tap --trace`."""
 MAX_SECONDS = 366 * 86_400
 MAX_TRACEBACK_CHARACTERS = 8000
 DEFAULT_ATTEMPTS = 5
 DURABLE_HEADER = "covey-durable"
-"""Marks the plain copy of a durable event, so that the dispatcher does not report it as a mistake."""
+"""Marks the plain copy of a durable event, so that the dispatcher does not store it again."""
 
 QueueName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$(?!\n)", max_length=100)]
 Identifier = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=128)]
@@ -49,6 +52,10 @@ Count = Annotated[int, Meta(ge=0, le=MAX_JOBS_PER_CALL)]
 SequenceNumber = Annotated[int, Meta(ge=1, le=2**53)]
 Attempts = Annotated[int, Meta(ge=1, le=1_000_000)]
 TimeoutSeconds = Annotated[float, Meta(gt=0, le=MAX_SECONDS)]
+Priority = Annotated[int, Meta(ge=0, le=9)]
+
+JobKey = tuple[str, str]
+"""A queue's name and a job's id."""
 
 State = Literal["ready", "delayed", "running", "failed", "done"]
 STATES: tuple[State, ...] = ("ready", "delayed", "running", "failed", "done")
@@ -59,7 +66,7 @@ NO_BODY = msgspec.Raw(msgspec.msgpack.encode(None))
 class NewJob(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The arguments of `put`. The caller chooses the id, at random if need be, so that it can repeat the call.
 
-    If `attempts` or `timeout` is omitted, a worker's `JobDefaults` apply.
+    If `attempts` or `timeout` is omitted, a worker's `JobDefaults` apply. A large body travels as `compressed_body`.
     """
 
     queue: QueueName
@@ -69,6 +76,8 @@ class NewJob(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     delay: Seconds = 0.0
     attempts: Maybe[Attempts] = msgspec.UNSET
     timeout: Maybe[TimeoutSeconds | None] = msgspec.UNSET
+    priority: Maybe[Priority] = msgspec.UNSET
+    compressed_body: Maybe[bytes] = msgspec.UNSET
 
 
 class JobDefaults(msgspec.Struct, frozen=True):
@@ -119,6 +128,12 @@ class Claim(Result, frozen=True):
 
     id: str
     claim: int
+
+
+class HeldClaim(Claim, frozen=True, omit_defaults=True):
+    """A job that a worker has not finished. If it `is_prefetched`, it has not begun, and so cannot stop the worker."""
+
+    is_prefetched: bool = False
 
 
 class Assignment(Claim, frozen=True):
@@ -190,9 +205,10 @@ class JobSummary(Result, frozen=True):
     due: float | None
     worker: str | None
     error: JobError | None
+    priority: int = 0
 
 
-class JobDetails(JobSummary, frozen=True):
+class JobDetails(JobSummary, frozen=True, kw_only=True):
     """A job with its data. Once it is done, it has a result instead of a body and headers. An event has a `topic`."""
 
     body: Any
@@ -230,7 +246,7 @@ class QueueStats(Result, frozen=True):
     or failed. They start from 0 with each dispatcher, and after the queue has not been listed.
 
     `topics` has the queue's subscriptions, if there are any. `failing` counts the ready, delayed and running jobs that
-    have used three or more attempts, and whose last error was not `Retry`.
+    have used three or more attempts, and whose last error was not `Retry`. A `paused` queue hands out no jobs.
     """
 
     name: str
@@ -247,15 +263,21 @@ class QueueStats(Result, frozen=True):
     failed_total: int
     failing: int
     topics: Maybe[list[str]] = msgspec.UNSET
+    paused: Maybe[bool] = msgspec.UNSET
 
 
 class Stats(Result, frozen=True):
-    """The queues that have jobs, workers or subscriptions. While the cluster is `held`, no job is handed out."""
+    """The queues that have jobs, workers or subscriptions. While the cluster is `held`, no job is handed out.
+
+    `bytes` is what the unfinished jobs take of their share, `limit_bytes`. The done jobs have a share of their own.
+    """
 
     queues: list[QueueStats]
     bytes: int
     limit_bytes: int
     held: bool
+    result_bytes: int = 0
+    result_limit_bytes: int = 0
 
 
 class QueueMethods(Protocol):
@@ -271,6 +293,8 @@ class QueueMethods(Protocol):
         delay: float = ...,
         attempts: Maybe[int] = ...,
         timeout: Maybe[float | None] = ...,
+        priority: Maybe[int] = ...,
+        compressed_body: Maybe[bytes] = ...,
     ) -> Added:
         """Add a job unless its id exists. Raises QueueFull or TooLarge."""
 
@@ -281,13 +305,16 @@ class QueueMethods(Protocol):
         """
 
     async def subscribe(self, *, queue: str, topic: str) -> bool:
-        """Make the later durable events of a topic or pattern jobs of the queue. Return whether that is a change."""
+        """Make the later events of a topic or pattern jobs of the queue. Return whether that is a change."""
 
     async def unsubscribe(self, *, queue: str, topic: str | None = ...) -> list[str]:
         """End one subscription of the queue, or else all, and return those that it had. Its jobs stay."""
 
+    async def pause(self, *, queue: str, paused: bool = ...) -> bool:
+        """Hand out no more jobs of the queue, or without `paused` do so again. Return whether that is a change."""
+
     async def forget(self) -> None:
-        """Forget the ended subscriptions and the owners of queues."""
+        """Forget the ended subscriptions, and the owners and pauses of queues."""
 
     async def publish(
         self, *, topic: str, id: str, body: msgspec.Raw = ..., job_headers: dict[str, str] = ...
@@ -306,7 +333,7 @@ class QueueMethods(Protocol):
         queue: str,
         worker: str,
         sequence: int,
-        running: tuple[Claim, ...] = ...,
+        running: tuple[HeldClaim, ...] = ...,
         outcomes: tuple[Outcome, ...] = ...,
         take: int = ...,
         leaving: bool = ...,

@@ -45,6 +45,7 @@ from .raft.states import AWAITING_COMMIT, ESTABLISHED, PHASE_BY_STATE, STALE_HIN
 from .requests import leases, queries, quota, status, validation
 from .requests.announcer import Announcer
 from .requests.held_locks import check_lock_request
+from .requests.job_admission import JobAdmission
 from .requests.leadership_transfer import PendingTransfers
 from .requests.lease_timers import LeaseTimers
 from .requests.pending_writes import (
@@ -84,6 +85,7 @@ class RegistryMachine:
         self._writes_opened_index = 0  # The entry that enabled writes in this epoch.
         self._pending = PendingWrites()
         self._write_queue = WriteQueue(self.raft, self._pending)
+        self._job_admission = JobAdmission()
         self._read_index = ReadIndex()
         self._reads = ReadQueue(settings.read_slice_bytes)
         self._lease_timers = LeaseTimers()
@@ -438,9 +440,10 @@ class RegistryMachine:
     def _handle_transaction(self, request: messages.Transact, waiter: Waiter) -> None:
         body, size = validation.transaction_entry(request)
         if self._must_wait(body, size):
-            self._write_queue.add(QueuedWrite(size, waiter, partial(self._batch_transaction, body, size, waiter)))
+            propose = partial(self._batch_transaction, request, body, size, waiter)
+            self._write_queue.add(QueuedWrite(size, waiter, propose))
         else:
-            self._batch_transaction(body, size, waiter)
+            self._batch_transaction(request, body, size, waiter)
 
     def _must_wait(self, body: entries.Transaction, size: int) -> bool:
         """Whether a transaction waits for its turn outside the log. A retry adds nothing to the log, and does not."""
@@ -455,12 +458,14 @@ class RegistryMachine:
             except CoveyError as error:
                 self._reply(write.waiter, error)
 
-    def _batch_transaction(self, body: entries.Transaction, size: int, waiter: Waiter) -> None:
+    def _batch_transaction(self, request: messages.Transact, body: entries.Transaction, size: int, waiter: Waiter) -> None:
         self._require_writable(body.id, body.system)
         if self._admit_write(body, waiter):
             growth = quota.admit(self.store, body, self._pending.growth)
             if 0 < self._pending.batch_bytes > self.settings.max_batch_bytes - size:
                 self._propose(*self._pending.close_batch())
+            if isinstance(request, messages.AddJob):
+                self._job_admission.admit(self.store, body, request.follow_up, self.raft.log.last_index + 1)
             self._pending.add_to_batch(body, size, waiter, growth)
 
     def _handle_transaction_batch(self, request: messages.TransactionBatch, waiter: Waiter) -> None:
@@ -749,6 +754,7 @@ class RegistryMachine:
     }
     _request_handlers: dict[type[Any], Callable[[RegistryMachine, Any, Waiter], None]] = {
         messages.Transact: _handle_transaction,
+        messages.AddJob: _handle_transaction,
         messages.TransactionBatch: _handle_transaction_batch,
         AppendSystem: _handle_append_system,
         messages.LeasedTransact: _handle_leased_transaction,

@@ -11,6 +11,7 @@ from typing import ClassVar, Generic, Literal, TypeVar
 import msgspec
 
 from ...bus.machine import Message
+from ..interfaces.job_keys import JobUsage
 from ..interfaces.registry import (
     AppendResult,
     Consistency,
@@ -224,6 +225,12 @@ class Transact(Write[WriteResult], frozen=True):
     since: int = 0
 
 
+class AddJob(Transact, frozen=True):
+    """A transaction that creates a job's key, if that fits. A `follow_up` comes from a running job."""
+
+    follow_up: bool = False
+
+
 class Caller(msgspec.Struct, frozen=True):
     """Who made a lease request, as verified by the node that received it."""
 
@@ -284,6 +291,12 @@ class TransactionBatch(msgspec.Struct, frozen=True):
     """A batch of transactions. Returns one result or `CoveyError` for each."""
 
     transactions: list[Transact]
+
+
+class ReadJobUsage(StoreQuery[JobUsage], frozen=True):
+    """Read how much of their shares the jobs take."""
+
+    method = "job_usage"
 
 
 class Get(StoreQuery[GetResult], frozen=True):

@@ -33,7 +33,7 @@ from .requests.validation import check_request_id
 from .runtime.forwarding import RequestRouter
 from .status_keys import is_status_listing, reduce_listing
 
-APPLICATION_METHODS = frozenset({"put", "delete", "txn", "enqueue", "lease_grant", "lease_renew", "lease_revoke"})
+APPLICATION_METHODS = frozenset({"put", "delete", "txn", "enqueue", "add_job", "lease_grant", "lease_renew", "lease_revoke"})
 """The methods for operators that also admit the read-only role. Each must check such a caller with `Permissions`."""
 
 FENCING_LOCKS = (failover.LOCKS + failover.FENCING, failover.LOCKS + failover.CHECKING)
@@ -146,6 +146,10 @@ class Permissions:
         for key in compared:
             _check_readable_key(grant, key)
         return _scope_request_id(grant, request.request_id)
+
+    async def fetch_write_grant(self, request: Request) -> Grant | None:
+        """Return what the caller may write, or None if it is an operator."""
+        return None if request.role >= _OPERATOR else await fetch_grant(self._bus, request)
 
     async def check_lease(self, request: Request, lease: str = "") -> str:
         """Check an application's use of a lease, and return the id under which it is deduplicated.

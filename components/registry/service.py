@@ -47,7 +47,9 @@ from ..interfaces.registry import (
     WriteResult,
 )
 from ..interfaces.registry_keys import check_key, check_user_keys, pack_value
-from . import messages
+from ..interfaces.job_keys import JobUsage
+from ..interfaces.queue import NewJob
+from . import job_writes, messages
 from .admin.backup_download import BackupDownload
 from .messages import SERVICE, Caller, Change
 from .permissions import APPLICATION_METHODS, Permissions, may_write_unchecked, needs_check
@@ -124,6 +126,7 @@ class RegistryService:
         self._engine = engine
         self._node = node
         self._backup_download = BackupDownload()
+        self._takes_jobs = False
 
     @verb(Role.LOOK)
     def get(self, request: Request, *, key: str, consistency: Consistency = "linear") -> Awaitable[GetResult]:
@@ -235,16 +238,20 @@ class RegistryService:
         system: bool = False,
         since: int = 0,
         caller: Caller | None = None,
+        follow_up: bool | None = None,
     ) -> Awaitable[WriteResult]:
         """Atomically apply `then` if all comparisons match, else `otherwise`.
 
         For components only: `system` allows the transaction before user writes are enabled, and `since` is an index
-        committed before the request id was first used. `caller` is the origin of a forwarded request.
+        committed before the request id was first used. `caller` is the origin of a forwarded request, and a forwarded
+        `add_job` has `follow_up`.
         """
-        if (system or since) and request.role < Role.COMPONENT:
+        if (system or since or follow_up is not None) and request.role < Role.COMPONENT:
             raise ReservedKey("a transaction with system=True or since= is reserved for covey's components")
         keys = [operation.key for operation in (*then, *otherwise)]
         fields = (request.request_id, compare, then, otherwise, system, since)
+        if follow_up is not None:
+            return self._engine.execute(messages.AddJob(*fields, follow_up), request)
         if any(operation.lease is not None for operation in (*then, *otherwise)):
             return self._transact(request, messages.LeasedTransact(*fields, _resolve_caller(request, caller)), keys)
         return self._transact(request, messages.Transact(*fields), keys)
@@ -323,6 +330,45 @@ class RegistryService:
         """Commit a component's entry if `epoch` is still current. Valid only on the primary's node."""
         registry_request = messages.AppendSystem(request.request_id, epoch, kind, slot, body, keep)
         return self._engine.execute(registry_request, request)
+
+    # --- jobs ---
+
+    @verb(Role.OPERATOR, together=NewJob)
+    async def add_job(self, requests: Requests[NewJob]) -> list[bool | CoveyError | None]:
+        """Create a job's key, and return whether its id was free. After None, call `covey-queue.put` instead."""
+        first = requests.request(0)  # A batch has only one caller.
+        grant = await self._permissions.fetch_write_grant(first)
+        if not self._takes_jobs:
+            self._takes_jobs = await job_writes.has_newest_format(self._engine, first)
+        results: list[bool | CoveyError | None] = [None] * len(requests.arguments)
+        transactions: dict[int, messages.Transact] = {}
+        for position, job in enumerate(requests.arguments):
+            try:
+                if grant is not None:
+                    grant.require("queues", job.queue)
+                if self._takes_jobs:
+                    transactions[position] = job_writes.build_transaction(job, requests.request(position))
+            except CoveyError as error:
+                results[position] = error
+        for position, written in zip(transactions, await self._write_jobs(requests, transactions), strict=True):
+            is_error = isinstance(written, CoveyError)
+            results[position] = written if is_error else models.convert(written, WriteResult, "a write").succeeded
+        return results
+
+    async def _write_jobs(self, requests: Requests[NewJob], transactions: dict[int, messages.Transact]) -> list[Any]:
+        if not transactions:
+            return []
+        calls = [requests.request(position) for position in transactions]
+        batch = self._engine.write_batch(list(transactions.values()), calls.__getitem__)
+        if batch is not None:
+            return list(await batch)
+        pairs = zip(transactions.values(), calls, strict=True)
+        return await _gather_results([partial(self._engine.execute, *pair) for pair in pairs])
+
+    @verb(Role.COMPONENT)
+    def job_usage(self, request: Request) -> Awaitable[JobUsage]:
+        """Return how much of their shares of the quota the jobs take."""
+        return self._engine.execute(messages.ReadJobUsage(), request)
 
     # --- leases ---
 

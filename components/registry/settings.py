@@ -20,6 +20,12 @@ RESERVED_LEASES = 4_096  # For components, so that failover works even if users 
 DEFAULT_QUOTA_BYTES = 1 * GIB
 MIN_QUOTA_BYTES = 1 * MIB
 MAX_QUOTA_BYTES = 3 * GIB  # A snapshot is one record, which holds less than 4 GiB.
+MAX_DATA_BYTES = 3 * GIB + 768 * MIB  # Jobs come on top of the quota, and must fit into the snapshot too.
+
+# The memory that a server needs in addition to the keys and values themselves, as measured on 64-bit CPython.
+KEY_OVERHEAD_BYTES = 320
+LEASE_OVERHEAD_BYTES = 768
+ATTACHMENT_OVERHEAD_BYTES = 128
 
 # A store has format 1 until its first lease, and then format 2. The format is part of the state hash, so every server
 # must change it at the same entry.

@@ -15,6 +15,7 @@ from .. import messages
 from ..messages import RegistryRequest
 from ..requests import leases, validation
 from ..requests.held_locks import check_lock_request
+from ..requests.job_admission import JobAdmission
 from ..state.entries import Transaction
 from . import large_writes, layout
 from .connection import EtcdLeaseNotFound
@@ -43,6 +44,7 @@ class Primary:
         self.watches = Watches(self.fence)
         self._session, self._etcd, self._mirror = session, session.etcd, session.mirror
         self._reads = SlicedReads(session.mirror.settings)
+        self._job_admission = JobAdmission()
         self._gate = large_writes.ReservedKeyGate()
         self._slot_locks: weakref.WeakValueDictionary[tuple[str, str], asyncio.Lock] = weakref.WeakValueDictionary()
 
@@ -100,6 +102,8 @@ class Primary:
             if isinstance(request, messages.LeasedTransact):
                 leases.check_attachments(request, mirror.leases)
                 check_lock_request(request, mirror)
+            elif isinstance(request, messages.AddJob):
+                self._job_admission.admit(mirror, body, request.follow_up, mirror.index + 1)
             try:
                 then, otherwise = self._to_etcd_operations(request, body)
             except LeaseNotFound:

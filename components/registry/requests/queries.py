@@ -20,7 +20,9 @@ from ...interfaces.registry import (
     WatchResult,
 )
 from ...interfaces.registry_keys import check_key, check_prefixes, unpack_value
-from ..messages import Get, List, ListSystem, StoreQuery
+from ..messages import Get, List, ListSystem, ReadJobUsage, StoreQuery
+from .quota import read_job_usage
+from ...interfaces.job_keys import JobUsage
 from ..state.store import Store, WatchBatch
 from ..state.watch_history import EVENT_OVERHEAD_BYTES
 
@@ -42,7 +44,7 @@ def prefix_of(request: object) -> Prefix:
 
 def execute(
     store: Store, request: StoreQuery[Any], epoch: int, max_bytes: int, count_row: CountRow
-) -> GetResult | ListResult | RetainedEntries:
+) -> GetResult | ListResult | RetainedEntries | JobUsage:
     """Execute a read request. Raises BadKey, KeyNotFound or TooLarge."""
     match request:
         case Get():
@@ -51,6 +53,8 @@ def execute(
             return _list(store, request, max_bytes, count_row)
         case ListSystem():
             return _list_system(store, request, epoch, min(max_bytes, SYSTEM_PAGE_BYTES), count_row)
+        case ReadJobUsage():
+            return read_job_usage(store)
     raise UsageError(f"unsupported registry request {type(request).__name__}")
 
 

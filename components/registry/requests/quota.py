@@ -10,15 +10,14 @@ from ....bus.messages import Role
 from ....errors import QuotaExceeded
 from ...client.locks.queue import MAX_LOCK_VALUE_BYTES
 from ...interfaces.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, QUOTA_KEY, USER_PREFIX, unpack_value
-from ..settings import DEFAULT_QUOTA_BYTES, MIB
+from ..settings import ATTACHMENT_OVERHEAD_BYTES, DEFAULT_QUOTA_BYTES, KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, MAX_DATA_BYTES, MIB
+from ...interfaces.job_keys import UPGRADE_KEY, JobUsage
 from ..state.entries import LeasedTransaction, Transaction
 from ..state.store import Store
 from .validation import PackedOperations
 
-# The memory that a server needs in addition to the keys and values themselves, as measured on 64-bit CPython.
-KEY_OVERHEAD_BYTES = 320
-LEASE_OVERHEAD_BYTES = 768
-ATTACHMENT_OVERHEAD_BYTES = 128
+MIN_UPGRADED_QUOTA_BYTES = 640 * MIB
+"""Its shares hold what the queues' own limit did before format 3."""
 
 
 def estimate_size(store: Store) -> int:
@@ -33,8 +32,8 @@ def estimate_size(store: Store) -> int:
 
 
 def count_usage(store: Store) -> int:
-    """Return the bytes that count against the quota. Job queues are excluded, since they have a limit of their own."""
-    return estimate_size(store) - store.queue_bytes - KEY_OVERHEAD_BYTES * store.queue_key_count
+    """Return the bytes that count against the quota. Jobs are excluded, since they have shares of their own."""
+    return estimate_size(store) - store.queue_bytes
 
 
 def read_quota(store: Store) -> int:
@@ -42,6 +41,20 @@ def read_quota(store: Store) -> int:
     item = store.get(QUOTA_KEY)
     stored = None if item is None else unpack_value(item.value)
     return stored if isinstance(stored, int) else DEFAULT_QUOTA_BYTES
+
+
+def read_job_usage(store: Store) -> JobUsage:
+    """Return what jobs take, and may take."""
+    is_older_quota = store.mod_revision(QUOTA_KEY) < store.mod_revision(UPGRADE_KEY)
+    store.job_usage.set_limits(max(read_quota(store), MIN_UPGRADED_QUOTA_BYTES if is_older_quota else 0))
+    return store.job_usage
+
+
+def check_snapshot_size(store: Store, growth: int) -> None:
+    """Raise QuotaExceeded if the users' keys and the jobs together would outgrow a snapshot."""
+    if store.data_bytes + growth > MAX_DATA_BYTES:
+        message = f"the registry is full, and nothing was written: keys and jobs take {MAX_DATA_BYTES // MIB:,} MiB"
+        raise QuotaExceeded(message, "remove jobs, or free space with `covey registry delete --prefix PREFIX`")
 
 
 def admit(store: Store, body: Transaction, pending_growth: int) -> int:
@@ -54,6 +67,8 @@ def admit(store: Store, body: Transaction, pending_growth: int) -> int:
         growth = max(growth, _measure_growth(store, body.otherwise))
     if growth <= 0:
         return 0
+    if not _requests_lock(store, body):
+        check_snapshot_size(store, growth)
     size, quota = count_usage(store) + pending_growth, read_quota(store)
     if size + growth > quota and not _requests_lock(store, body):
         raise QuotaExceeded(

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from ....errors import Overloaded
 from ...client.locks.queue import MAX_LOCK_VALUE_BYTES
+from ...interfaces.job_keys import JOBS_PREFIX
 from ...interfaces.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, USER_PREFIX
 from ..raft.byte_window import ByteWindow
 from ..raft.node import Raft
@@ -41,9 +42,10 @@ def goes_ahead(body: Transaction, size: int) -> bool:
     """Whether a transaction is a component's or changes a lock.
 
     The keys decide, because a forwarded request does not say who made it. Declared contents count as users' data.
+    So does the put of a job, which unlike the dispatcher's transactions begins with the job's key.
     """
     keys = [key for key, _ in (*body.then, *body.otherwise)]
-    if not keys:
+    if not keys or keys[0].startswith(JOBS_PREFIX):
         return False
     for key in keys:
         is_lock_change = key.startswith(LOCKS_PREFIX) and size <= MAX_LOCK_CHANGE_BYTES

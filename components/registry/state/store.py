@@ -20,7 +20,8 @@ import msgspec
 
 from ....errors import Compacted
 from ...interfaces.registry_keys import QUEUES_PREFIX, SERVERS_KEY, unpack_server_list
-from ..settings import BASE_FORMAT, LEASE_FORMAT, Settings
+from ..settings import BASE_FORMAT, KEY_OVERHEAD_BYTES, LEASE_FORMAT, Settings
+from ...interfaces.job_keys import JobUsage
 from .entries import (
     BatchedTransactions,
     Body,
@@ -135,8 +136,8 @@ class Store:
         self.format = BASE_FORMAT
         self.leases = LeaseTable()
         self.data_bytes = 0  # The total length of all keys and packed values.
-        self.queue_bytes = 0  # The part of `data_bytes` that is under `QUEUES_PREFIX`.
-        self.queue_key_count = 0
+        self.queue_bytes = 0  # What the keys under `QUEUES_PREFIX` take, with their overhead.
+        self.job_usage = JobUsage()
         self.change_count = 0  # The puts and deletes that this object has applied. It is not replicated.
         self._hash = 0  # The sum of the hashes of all items.
         self._checked_index = -1
@@ -313,8 +314,7 @@ class Store:
         size = len(key) + len(item.value)
         self.data_bytes += size
         if key.startswith(QUEUES_PREFIX):
-            self.queue_bytes += size
-            self.queue_key_count += 1
+            self._count_queue_key(key, size + KEY_OVERHEAD_BYTES)
 
     def _discount_item(self, key: str, item: Item) -> None:
         """Take an item that is about to be replaced or deleted out of the state hash and the size."""
@@ -323,8 +323,11 @@ class Store:
         size = len(key) + len(item.value)
         self.data_bytes -= size
         if key.startswith(QUEUES_PREFIX):
-            self.queue_bytes -= size
-            self.queue_key_count -= 1
+            self._count_queue_key(key, -size - KEY_OVERHEAD_BYTES)
+
+    def _count_queue_key(self, key: str, size: int) -> None:
+        self.queue_bytes += size
+        self.job_usage.count(key, size)
 
     def _retain_outcome(self, request_id: str, outcome: Outcome) -> Outcome:
         if request_id:

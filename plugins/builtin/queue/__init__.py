@@ -7,19 +7,22 @@ module only declares the component, so that importing it is cheap.
 from __future__ import annotations
 
 import covey
-from covey.components.interfaces.queue import PREFIX, SERVICE
+from covey.components.interfaces.queue import FORMAT_FEATURE, PREFIX, SERVICE
 
 FINDINGS = {
-    "doctor.events_not_durable": "In the last ten minutes, a program has published a plain event whose topic a queue "
-    "has subscribed to. No queue got it. Publish it with `durable=True`.",
+    "doctor.events_not_durable": "In the last ten minutes, a queue has missed plain events of a topic that it has "
+    "subscribed to, because they came too fast, were lost or found no room. Publish them with `durable=True`.",
     "doctor.jobs_failed": "A queue has jobs that will not be tried again. They are kept until you retry or remove "
     "them. See `covey queue ls QUEUE --failed`.",
     "doctor.jobs_failing": "A queue has jobs that are still being retried after three or more attempts, and whose last "
     "error was not `covey.Retry`. See `covey queue ls QUEUE --failing`.",
+    "doctor.jobs_paused": "A paused queue has ready jobs. `covey queue resume QUEUE` hands them out again.",
     "doctor.jobs_stalled": "A queue has workers and ready jobs, but no job has started for two minutes. See "
     "`covey queue ls QUEUE --running`.",
     "doctor.jobs_waiting": "A queue has no worker, and a job that has been ready for over a minute. Start a worker, or "
     "remove the jobs. End an abandoned subscription with `covey queue unsubscribe QUEUE`. See `covey queue ls`.",
+    "doctor.queues_full": "Jobs or their results have reached 80% of their share of the registry's quota, or there are "
+    "nearly too many queues. As an error, it means that puts are refused. See `covey queue ls`.",
 }
 
 
@@ -34,6 +37,7 @@ def covey_component() -> covey.Component:
         offers={SERVICE: needs, f"doctor.{SERVICE}": needs},
         data=("dcm", "registry"),
         on_demand=PREFIX,
+        features=(FORMAT_FEATURE,),
         findings=FINDINGS,
         in_use=(PREFIX,),
     )

@@ -10,21 +10,23 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Any, TypeVar
-from weakref import WeakValueDictionary
 
 import covey
-from covey.components.interfaces.queue import Exchanged
+from covey.components.interfaces.queue import RENEW_SECONDS, Exchanged, JobDetails, JobKey, Stats
 
-from .bursts import Burst
+from .bodies import Bodies
+from .done_jobs import DoneJobs
+from .follower import Follower
+from .loading import Loader, load_table
 from .machine import Admission, Delivery, QueueMachine
-from .offers import OFFER_SECONDS, Offers
-from .records import JobKey, Publication, Record, Submission
-from .storage import Storage
+from .offers import Offers
+from .polls import Polls, Subject, wait_up_to
+from .records import NO_DATA, Publication, Record, Submission, add_body
+from .storage import Entry, Storage
 
 T = TypeVar("T")
 Item = TypeVar("Item")
@@ -32,6 +34,8 @@ Item = TypeVar("Item")
 TICK_SECONDS = 0.25
 MAX_TICK_SECONDS = 1.0
 """A longer gap means that the dispatcher has stalled, which must not count against the workers' leases."""
+UPKEEP_SECONDS = 1.0
+UPGRADE_SECONDS = 10.0
 
 RESUBSCRIBE_SECONDS = 10.0
 """How long events wait after a restore, while running workers repeat the subscriptions that the backup may lack."""
@@ -42,11 +46,14 @@ LANE_BYTES = 512 * 1024
 Lane = tuple[str, str]
 """The names of a method and a queue or topic. A queue's workers thus do not wait behind its producers."""
 
-Subject = str | JobKey
-"""What a long poll waits for: a queue to have a ready job, or a job to finish."""
+Prepare = Callable[[], Awaitable[object]]
+"""Reads into the table what an operation needs. The operation follows without a pause."""
 
 WITHHELD_SECONDS = 0.25
 """The delay of a worker that gets none of the ready jobs. Its poll ends at once, so it would ask without a pause."""
+
+CONFIRMED_SECONDS = RENEW_SECONDS + 1.0
+"""How long after a commit an offer may be used. An idle worker's renewals keep confirming the fence."""
 
 
 class Dispatcher:
@@ -55,164 +62,279 @@ class Dispatcher:
     def __init__(self, storage: Storage, machine: QueueMachine, now: Callable[[], datetime]) -> None:
         self.on_patterns: Callable[[Collection[str]], None] = lambda patterns: None
         """Called with the subscribed patterns when `run` starts and whenever they change, and with none at its end."""
+        self.done_jobs = DoneJobs(storage, machine.table)
         self._storage = storage
         self._machine = machine
+        self._table = machine.table
         self._now = now
+        self._clock = asyncio.get_running_loop().time
         self._has_ended = False
         self._has_requests = asyncio.Event()
         self._uncommitted: list[asyncio.Future[None]] = []
-        self._committing: list[asyncio.Future[None]] | None = None  # Those who wait for the commit in progress.
+        self._committing: list[asyncio.Future[None]] = []  # Those who wait for the commit in progress.
+        self._committing_queues: Collection[str] = ()
         self._lane_bytes: Counter[Lane] = Counter()
         self._lanes_emptied = asyncio.Event()
-        self._polls: dict[Subject, dict[asyncio.Event, str]] = {}  # With each poll's worker, if it has named itself.
         self._offers = Offers(machine.table)
-        self._bursts: WeakValueDictionary[str, Burst] = WeakValueDictionary()
+        self._polls = Polls(machine, self._offers)
+        self._bodies = Bodies(storage)
+        self._loader = Loader(storage, machine.table, self._bodies, self._apply)
+        self._follower = Follower(storage, self._receive)
 
     @classmethod
     async def take_over(cls, storage: Storage, now: Callable[[], datetime]) -> Dispatcher:
-        """Shut out all earlier dispatchers, and load all that is stored. `now` gives the queues' time."""
+        """Shut out all earlier dispatchers. `run` then lists the jobs. `now` gives the queues' time."""
         await storage.take_over()
-        machine = QueueMachine(is_held=storage.is_held, last_number=storage.number_bound)
-        for notes in machine.table.notes:
-            notes.texts = await storage.read_notes(notes.kind)
-        async for queue, pattern in storage.read_subscriptions():
-            machine.table.load_subscription(queue, pattern)
-        async for key, record in storage.read_jobs():
-            machine.table.load_stored(key, record)
-        return cls(storage, machine, now)
+        return cls(storage, QueueMachine(await load_table(storage), is_held=storage.is_held), now)
+
+    # --- requests; each raises NoQuorum ---
 
     async def put(self, jobs: list[Submission]) -> list[Admission]:
-        """Add jobs in their order, over several commits if they are large. Raises NoQuorum."""
-        queue, _ = jobs[0].key
-        with self._bursts.setdefault(queue, Burst()).putting():
-            return await self._execute_each(QueueMachine.put, jobs, ("put", queue))
-
-    async def exchange(self, report: dict[str, Any]) -> Exchanged:
-        """Apply `QueueMachine.exchange` with these arguments. Raises its errors, or NoQuorum."""
-        queue, take = report["queue"], report["take"]
-
-        def apply(machine: QueueMachine) -> tuple[Exchanged, bool]:
-            return machine.exchange(**report), machine.can_hand_out(queue)
-
-        def is_stored(result: tuple[Exchanged, bool]) -> bool:
-            return not report["outcomes"] and self._offers.covers(queue, result[0])
-
-        if burst := self._bursts.get(queue):
-            await burst.gather(lambda: self._machine.count_ready(queue) >= take)
-        response, has_ready_jobs = await self.execute(apply, ("exchange", queue), is_stored)
-        if take and has_ready_jobs and not response.jobs:  # The jobs are withheld because one runs alone.
-            await asyncio.sleep(WITHHELD_SECONDS)
-        return response
+        """Add jobs in their order, as in the old format, over several commits if they are large."""
+        return await self._add_each(QueueMachine.put, jobs, ("put", jobs[0].key[0]), lambda job: [job.key])
 
     async def publish(self, events: list[Publication]) -> list[Delivery]:
-        """Add events in their order, over several commits if they are large. Raises NoQuorum."""
-        if self._machine.is_held and self._machine.table.uptime < RESUBSCRIBE_SECONDS:
+        """Add events in their order, over several commits if they are large."""
+        if self._machine.is_held and self._table.uptime < RESUBSCRIBE_SECONDS:
             raise covey.NoQuorum("after a restore, durable events wait for workers to subscribe again", "repeat it")
-        return await self._execute_each(QueueMachine.publish, events, ("publish", events[0].topic))
 
-    async def subscribe(self, queue: str, pattern: str) -> bool:
-        """Add a subscription, and return whether it is new. Raises NoQuorum or QueueFull."""
-        return await self.execute(lambda machine: machine.subscribe(queue, pattern))
+        def list_keys(event: Publication) -> list[JobKey]:
+            return [(queue, event.job_id) for queue in self._table.subscriptions.find_queues(event.topic)]
 
-    async def _execute_each(
-        self, operation: Callable[[QueueMachine, Item], T], items: Sequence[Item], lane: Lane
+        return await self._add_each(QueueMachine.publish, events, ("publish", events[0].topic), list_keys)
+
+    async def exchange(self, report: dict[str, Any]) -> Exchanged:
+        """Apply `QueueMachine.exchange` with these arguments, and add the jobs' bodies. Raises its errors."""
+        name, worker, take, outcomes = report["queue"], report["worker"], report["take"], report["outcomes"]
+        await self._loader.wait_for(name)
+
+        async def prepare() -> None:
+            if take and not outcomes and self._may_have_missed_put(name, worker):
+                await self._follower.catch_up()
+            await self.done_jobs.recall_keys((name, outcome.id) for outcome in outcomes)
+
+        await self._prepare(("exchange", name), prepare)
+        offered = self._offers.find_job(name, worker, report["sequence"]) if self._can_use_offer(name) else None
+        changes_before = len(self._table.changes)
+
+        def apply(machine: QueueMachine) -> tuple[Exchanged, list[Record], bool]:
+            response = machine.exchange(**report)
+            if self._storage.has_newest_format:
+                self._offers.update(name, worker, has_new_claims=bool(response.jobs))
+            return response, [self._table.jobs[name, job.id] for job in response.jobs], machine.can_hand_out(name)
+
+        def is_offered(result: tuple[Exchanged, list[Record], bool]) -> bool:
+            """Whether the exchange has only claimed the offered job, for an attempt that is not its last."""
+            response, _, _ = result
+            is_only_change = len(self._table.changes) == changes_before + 1 and not (outcomes or response.lost)
+            return is_only_change and [job.id for job in response.jobs if job.attempts > 1] == [offered]
+
+        response, records, has_ready_jobs = await self._apply(apply, ("exchange", name), is_offered)
+        if take and has_ready_jobs and not response.jobs:  # The jobs are withheld because one runs alone.
+            await asyncio.sleep(WITHHELD_SECONDS)
+        bodies = await self._read_bodies(name, [job.id for job in response.jobs], records)
+        jobs = [add_body(job, data) for job, data in zip(response.jobs, bodies, strict=True) if data]
+        return Exchanged(jobs, response.lost)
+
+    async def describe(self, key: JobKey, seconds: float) -> JobDetails:
+        """Wait up to `seconds` for a job to finish, and return it. Raises JobNotFound."""
+        await self.wait_for(key, seconds)
+        while True:
+            recall = partial(self.done_jobs.recall_keys, [key])
+            record = await self.execute(lambda machine: machine.find(*key), prepare=recall)
+            data = await _reading(self._bodies.read(key, record))
+            if record.data or self._is_current(key, record):
+                return record.describe(key, data or NO_DATA)
+
+    async def stats(self) -> Stats:
+        """Count the jobs and workers of each queue."""
+        await self._loader.wait_briefly_for_all()
+        return await self.query(QueueMachine.stats, prepare=self._refresh_usage)
+
+    async def query(
+        self, operation: Callable[[QueueMachine], T], lane: Lane = ("", ""), prepare: Prepare | None = None
+    ) -> T:
+        """Like `execute`, once the table has all jobs of the lane's queue, including those of the latest puts."""
+        await self._loader.wait_for(lane[1])
+        await _reading(self._follower.catch_up())
+        return await self.execute(operation, lane, prepare)
+
+    async def execute(
+        self, operation: Callable[[QueueMachine], T], lane: Lane = ("", ""), prepare: Prepare | None = None
+    ) -> T:
+        """Apply an operation, and return its result after the next commit."""
+        await self._prepare(lane, prepare)
+        return await self._apply(operation, lane)
+
+    async def wait_for(self, subject: Subject, seconds: float, worker: str = "") -> bool:
+        """Make a long poll, as `Polls.wait` does. Its result may rest on uncommitted state."""
+        await self._loader.wait_for(subject if isinstance(subject, str) else subject[0])
+        must_be_current = seconds == 0 if isinstance(subject, str) else subject not in self._table.jobs
+        if must_be_current:
+            await _reading(self._follower.catch_up())
+        return await self._polls.wait(subject, 0.0 if self._has_ended else seconds, worker)
+
+    async def _add_each(
+        self,
+        operation: Callable[[QueueMachine, Item], T],
+        items: Sequence[Item],
+        lane: Lane,
+        list_keys: Callable[[Item], list[JobKey]],
     ) -> list[T]:
         """Apply an operation to each item, with about `LANE_BYTES` of changes in a commit, and return the results."""
         results: list[T] = []
+
+        async def prepare() -> None:
+            keys = [key for item in items[len(results) :] for key in list_keys(item)]
+            for queue in {queue for queue, _ in keys}:
+                await self._loader.wait_for(queue)
+            if self._table.usage.jobs.total >= self._table.usage.jobs.limit:  # Workers may have made room since.
+                await self._refresh_usage()
+            if self._follower.is_pausing:  # The jobs of earlier puts come first.
+                await self._follower.catch_up()
+            await self.done_jobs.recall_keys(keys)
+
         while len(results) < len(items):
-            results += await self.execute(partial(_fill_lane, operation, items[len(results) :]), lane)
+            results += await self.execute(partial(_fill_lane, operation, items[len(results) :]), lane, prepare)
         return results
 
-    async def execute(
+    async def _prepare(self, lane: Lane, prepare: Prepare | None) -> None:
+        """Wait until the lane has space, and the table what an operation needs."""
+        while True:
+            while self._lane_bytes[lane] >= LANE_BYTES:
+                await self._lanes_emptied.wait()
+            if prepare:
+                await _reading(prepare())
+            if self._lane_bytes[lane] < LANE_BYTES:
+                self._table.now = self._now().timestamp()
+                return
+
+    async def _apply(
         self,
         operation: Callable[[QueueMachine], T],
         lane: Lane = ("", ""),
         is_stored: Callable[[T], bool] = lambda _: False,
     ) -> T:
-        """Apply an operation, and return its result after the next commit unless it `is_stored`. Raises NoQuorum."""
-        while self._lane_bytes[lane] >= LANE_BYTES:
-            await self._lanes_emptied.wait()
+        """Apply an operation now, and return its result after the next commit unless it `is_stored`."""
         if self._has_ended:
             raise _dispatcher_changed_error()
-        table = self._machine.table
-        table.now = self._now().timestamp()
-        changed_before = table.changed_bytes
-        waiters: list[asyncio.Future[None]] | None = self._uncommitted
+        changed_before = self._table.changed_bytes
+        must_wait = True  # An error such as "no such job" also reveals state.
         try:
             result = operation(self._machine)
-            if is_stored(result):
-                waiters = self._committing  # That commit may be the one that stores it.
+            must_wait = not is_stored(result)
             return result
         finally:
-            self._lane_bytes[lane] += table.changed_bytes - changed_before
-            if waiters is self._uncommitted:
+            self._lane_bytes[lane] += self._table.changed_bytes - changed_before
+            if must_wait:
                 self._has_requests.set()
-            if waiters is not None:  # An error such as "no such job" also reveals state.
-                waiters.append(asyncio.get_running_loop().create_future())
-                await waiters[-1]
+                self._uncommitted.append(asyncio.get_running_loop().create_future())
+                await self._uncommitted[-1]
 
-    async def wait_for(self, subject: Subject, seconds: float, worker: str = "") -> bool:
-        """Wait up to `seconds` for `_can_end_poll`, and return its result, which may rest on uncommitted state."""
-        if isinstance(subject, tuple) and (burst := self._bursts.get(subject[0])):
-            burst.end()  # A caller who waits for a result may put nothing more until then.
-        if seconds and not self._can_end_poll(subject):
-            event = asyncio.Event()
-            self._polls.setdefault(subject, {})[event] = worker
-            try:
-                await _wait(event, seconds)
-            finally:
-                del self._polls[subject][event]
-                if not self._polls[subject]:
-                    del self._polls[subject]
-        return self._can_end_poll(subject)
+    def _may_have_missed_put(self, name: str, worker: str) -> bool:
+        """Whether an exchange could overtake a put that has returned. An idle worker's poll tells it of the next."""
+        lease = self._table.queues[name].workers.get(worker) if name in self._table.queues else None
+        is_idle = lease is not None and lease.has_free_slot
+        return not is_idle or (self._follower.is_pausing and not self._machine.can_hand_out(name))
+
+    def _can_use_offer(self, name: str) -> bool:
+        return name not in self._committing_queues and self._clock() - self._storage.confirmed_at < CONFIRMED_SECONDS
+
+    async def _read_bodies(self, name: str, ids: list[str], records: list[Record]) -> list[bytes | None]:
+        """Return the data of jobs that were handed out. A job that was removed meanwhile has none."""
+        jobs = [((name, job_id), record) for job_id, record in zip(ids, records, strict=True)]
+        bodies = [self._bodies.take(*job) for job in jobs]
+        if missing := [position for position, data in enumerate(bodies) if not data]:
+            found = await _reading(asyncio.gather(*(self._bodies.read(*jobs[position]) for position in missing)))
+            for position, data in zip(missing, found, strict=True):
+                bodies[position] = data if self._is_current(*jobs[position]) else None
+        return bodies
+
+    def _is_current(self, key: JobKey, record: Record) -> bool:
+        """Whether a job is still unfinished, and so has had its key all along."""
+        current = self._table.jobs.get(key)
+        return current is not None and current.number == record.number and current.state != "done"
+
+    # --- the term ---
 
     async def run(self) -> None:
-        """Tick and commit until cancelled, or until a commit raises."""
-        clock = asyncio.get_running_loop().time
-        last_tick = clock()
-        self.on_patterns(self._machine.table.subscriptions.patterns)
+        """List the queues, follow the puts, tick and commit until cancelled, or until one of these raises."""
+        self._table.now = self._now().timestamp()
+        self.on_patterns(self._table.subscriptions.patterns)
+        parts = [self._commit_repeatedly(), self._follower.run(), self._keep_up()]
+        tasks = [asyncio.create_task(part) for part in parts]
         try:
-            while True:
-                await _wait(self._has_requests, OFFER_SECONDS if self._offers.stored else TICK_SECONDS)
-                self._has_requests.clear()
-                elapsed = clock() - last_tick
-                if elapsed >= TICK_SECONDS:
-                    last_tick += elapsed
-                    self._machine.table.now = self._now().timestamp()
-                    self._machine.tick(min(elapsed, MAX_TICK_SECONDS))
-                await self._commit(clock())
+            (first, *_), _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            first.result()
         finally:
+            for task in tasks:
+                task.cancel()
+                task.add_done_callback(lambda task: task.cancelled() or task.exception())  # Only the first one counts.
             self._end()
 
-    async def _commit(self, now: float) -> None:
-        changes = self._machine.table.take_changes() | self._offers.list_lapsed(now)
-        subscription_changes = self._machine.table.subscriptions.take_changes()
-        note_changes = {notes.kind: notes.take_changes() for notes in self._machine.table.notes}
+    def _receive(self, entries: list[Entry]) -> None:
+        self._table.now = self._now().timestamp()
+        self._loader.add_new(entries)
+        self._polls.wake({entry.key[0] for entry in entries})
+
+    async def _commit_repeatedly(self) -> None:
+        last_tick = self._clock()
+        while True:
+            await wait_up_to(self._has_requests, TICK_SECONDS)
+            self._has_requests.clear()
+            elapsed = self._clock() - last_tick
+            if elapsed >= TICK_SECONDS:
+                last_tick += elapsed
+                self._table.now = self._now().timestamp()
+                self._machine.tick(min(elapsed, MAX_TICK_SECONDS))
+                self._offers.withdraw_stale()
+            await self._commit()
+
+    async def _commit(self) -> None:
+        changes = self._table.take_changes()
         self._empty_lanes()
         self._committing = self._uncommitted
         self._uncommitted = []
-        offers = self._wake_polls(changes)
-        self._offers.note_commit(changes, offers, now)
-        await self._storage.commit_notes(note_changes)
-        if subscription_changes:
-            self.on_patterns(self._machine.table.subscriptions.patterns)
-            await self._storage.commit_subscriptions(subscription_changes)
-        if changes or self._committing or self._machine.is_held:  # An empty commit notices the end of the hold.
-            await self._storage.commit(changes | offers)
+        self._committing_queues = {queue for queue, _ in changes.jobs} | {name for _, name in changes.notes}
+        self._polls.wake([*changes.jobs, *self._committing_queues])
+        self._loader.drop_bodies(changes.jobs)
+        self.done_jobs.begin_commit(changes.jobs)
+        if changes.subscriptions:
+            self.on_patterns(self._table.subscriptions.patterns)
+        if self._committing or not changes.is_empty:
+            await self._storage.commit(changes)
+        self.done_jobs.end_commit()
         for committed in self._committing:
             if not committed.cancelled():
                 committed.set_result(None)
-        self._committing = None
+        self._committing = []
+        self._committing_queues = ()
 
-    def _wake_polls(self, changed: Collection[JobKey]) -> dict[JobKey, Record]:
-        """Wake the long polls that these changes end, and return the offers to store. Each wakes only its worker."""
-        offers: dict[JobKey, Record] = {}
-        for subject in filter(self._can_end_poll, self._polls.keys() & {*changed, *(queue for queue, _ in changed)}):
-            workers = self._polls[subject].values()
-            offer = self._offers.propose(subject, changed, workers) if isinstance(subject, str) else {}
-            offers |= offer
-            self._wake(subject, [record.worker for record in offer.values()])
-        return offers
+    async def _keep_up(self) -> None:
+        """List the queues. Then follow the registry's count of bytes, delete expired jobs, and raise the format."""
+        await self._loader.run()
+        counted_bytes = 0
+        while True:
+            await asyncio.sleep(UPKEEP_SECONDS if self._storage.has_newest_format else UPGRADE_SECONDS)
+            if counted_bytes != self._table.changed_bytes:
+                counted_bytes = self._table.changed_bytes
+                await self._refresh_usage()
+            if not self._storage.has_newest_format:
+                await self._storage.upgrade()
+                continue
+            for name in self._machine.list_queues_to_sweep():
+                await self._sweep(name)
+
+    async def _sweep(self, name: str) -> None:
+        """Read all done jobs of a queue, and delete those that have expired."""
+        oldest = self._table.now
+        pages = self._storage.read_done_pages(name)
+        while await self.done_jobs.recall(anext(pages, {})):
+            oldest = min(oldest, await self._apply(lambda machine: machine.expire_done(name)))
+        self._machine.note_sweep(name, oldest)
+
+    async def _refresh_usage(self) -> None:
+        self._table.usage = await self._storage.read_usage()
 
     def _empty_lanes(self) -> None:
         """Give each lane a new part, and wake the requests that wait for one, in the order of their arrival."""
@@ -224,23 +346,10 @@ class Dispatcher:
         self._has_ended = True
         self.on_patterns(())
         self._empty_lanes()
-        for committed in (self._committing or []) + self._uncommitted:
-            if not committed.cancelled():
+        for committed in self._committing + self._uncommitted:
+            if not committed.done():
                 committed.set_exception(_dispatcher_changed_error())
-        for subject in self._polls:
-            self._wake(subject)
-
-    def _can_end_poll(self, subject: Subject) -> bool:
-        """Return whether a long poll can end: the named queue has a job to hand out, or the job is finished or gone."""
-        if isinstance(subject, str):  # The subject is a queue's name.
-            return self._machine.can_hand_out(subject)
-        return not self._machine.is_pending(subject)
-
-    def _wake(self, subject: Subject, only_workers: Collection[str] = ()) -> None:
-        """Wake the long polls that wait for this queue or job."""
-        for event, worker in self._polls[subject].items():
-            if not only_workers or worker in only_workers:
-                event.set()
+        self._polls.end_all()
 
 
 def _fill_lane(operation: Callable[[QueueMachine, Item], T], items: Sequence[Item], machine: QueueMachine) -> list[T]:
@@ -254,10 +363,14 @@ def _fill_lane(operation: Callable[[QueueMachine, Item], T], items: Sequence[Ite
     return results
 
 
-async def _wait(event: asyncio.Event, seconds: float) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()
+async def _reading(read: Awaitable[T]) -> T:
+    """Await a read for a request. A client repeats the request after NoQuorum, but not after each of these errors."""
+    try:
+        return await read
+    except covey.NoQuorum:
+        raise
+    except covey.CoveyError as error:
+        raise covey.NoQuorum(f"the queues' dispatcher cannot read the registry: {error.message}", "repeat it") from None
 
 
 def _dispatcher_changed_error() -> covey.NoQuorum:

@@ -11,8 +11,8 @@ import covey
 from covey.components.interfaces.queue import QueueStats, Stats
 from msgspec.structs import replace
 
-from .machine import MAX_QUEUES, MAX_SUBSCRIPTIONS, MAX_WORKERS
-from .plain_events import PlainEvent
+from covey.components.interfaces.job_keys import DONE_ALLOWANCE, MAX_QUEUES
+from .machine import MAX_SUBSCRIPTIONS, MAX_WORKERS
 
 MAX_NAMED_QUEUES = 50
 """Further queues share one finding, because users choose the names and could otherwise raise a thousand alerts."""
@@ -22,6 +22,9 @@ MAX_UNATTENDED_SECONDS = 60.0
 
 MAX_UNATTENDED_FRACTION = 0.1
 """A subscribed queue without workers is reported at once if it has this part of the limit: it will stop publishers."""
+
+FULL_FRACTION = 0.99
+"""Workers keep making a little room, so queues that refuse puts are not always quite full."""
 
 MAX_STALLED_SECONDS = 120.0
 """How long the workers of a queue may start none of its ready jobs before that is reported."""
@@ -36,24 +39,27 @@ def check_queues(stats: Stats) -> list[covey.Finding]:
     failing = {queue.name: queue.failing for queue in stats.queues if queue.failing}
     hint = "see `covey queue ls {queue} --failing`, correct the cause, then retry them"
     findings += _report_jobs("doctor.jobs_failing", "jobs keep failing", failing, hint)
+    paused = {queue.name: queue.ready for queue in stats.queues if queue.paused and queue.ready}
+    findings += _report_jobs("doctor.jobs_paused", "jobs wait in a paused queue", paused, "run `covey queue resume {queue}`")
     if stats.held:  # The cluster is on hold after a restore, so no job can start. Another check reports that.
         return findings
-    waiting = {queue.name: queue.ready for queue in stats.queues if _is_unattended(queue, stats.limit_bytes)}
+    active = [queue for queue in stats.queues if not queue.paused]
+    waiting = {queue.name: queue.ready for queue in active if _is_unattended(queue, stats.limit_bytes)}
     hint = "start a worker, or remove the jobs; see `covey queue ls {queue}`"
     topics = {queue.name: queue.topics for queue in stats.queues if queue.topics}
     for finding in _report_jobs("doctor.jobs_waiting", "jobs wait without a worker", waiting, hint):
         findings.append(_as_abandoned(finding, topics[finding.subject]) if finding.subject in topics else finding)
-    stalled = {queue.name: queue.ready for queue in stats.queues if _is_stalled(queue)}
+    stalled = {queue.name: queue.ready for queue in active if _is_stalled(queue)}
     hint = "see `covey queue ls {queue} --running`, then add workers or remove the jobs that hang"
     return findings + _report_jobs("doctor.jobs_stalled", "jobs wait, but the workers start none", stalled, hint)
 
 
-def report_plain_events(events: Mapping[str, PlainEvent]) -> list[covey.Finding]:
-    """Return a warning for each of the first subscribed patterns that has had a plain event."""
-    hint = "publish it with `durable=True`, or see `covey queue unsubscribe`"
+def report_plain_events(losses: Mapping[str, str]) -> list[covey.Finding]:
+    """Return a warning for each of the first subscribed patterns whose plain events were missed, with the reason."""
+    hint = "publish them with `durable=True`, or see `covey queue unsubscribe`"
     findings = []
-    for pattern, event in sorted(events.items())[:MAX_NAMED_QUEUES]:
-        message = f"{event.source} has published {event.topic!r} as a plain event, which no subscribed queue gets"
+    for pattern, reason in sorted(losses.items())[:MAX_NAMED_QUEUES]:
+        message = f"the subscribed queues have missed plain events of {pattern!r}: {reason}"
         findings.append(covey.Finding("doctor.events_not_durable", "warning", None, message, hint, subject=pattern))
     return findings
 
@@ -66,15 +72,26 @@ def _as_abandoned(finding: covey.Finding, topics: list[str]) -> covey.Finding:
 
 
 def _check_limits(stats: Stats) -> list[covey.Finding]:
-    hint = "see `covey queue ls`, then start workers or remove jobs"
+    result_limit = stats.result_limit_bytes or stats.limit_bytes
     workers_hint = "run fewer workers, with a higher `concurrency`"
     workers = sum(queue.workers for queue in stats.queues)
     subscriptions = sum(len(queue.topics or ()) for queue in stats.queues)
     return [
-        *covey.check_limit("jobs", stats.bytes, stats.limit_bytes, hint, in_bytes=True),
-        *covey.check_limit("queues", len(stats.queues), MAX_QUEUES, hint),
+        *_check_room("jobs", stats.bytes, stats.limit_bytes, stats.limit_bytes * FULL_FRACTION),
+        *_check_room("results", stats.result_bytes, result_limit, result_limit * DONE_ALLOWANCE * FULL_FRACTION),
+        *_check_room("queues", len(stats.queues), MAX_QUEUES, MAX_QUEUES),
         *covey.check_limit("the workers of queues", workers, MAX_WORKERS, workers_hint),
         *covey.check_limit("the subscriptions of queues", subscriptions, MAX_SUBSCRIPTIONS, "use patterns"),
+    ]
+
+
+def _check_room(subject: str, used: int, limit: int, refuses_from: float) -> list[covey.Finding]:
+    """Return a warning if a limit is near, or an error if puts are refused."""
+    is_size = subject != "queues"
+    hint = "see `covey queue ls`, then start workers or remove jobs" + (", or raise `covey registry quota`" * is_size)
+    return [
+        replace(each, code="doctor.queues_full", severity="error" if used >= refuses_from else "warning", subject=subject)
+        for each in covey.check_limit(subject, used, limit, hint, in_bytes=is_size)
     ]
 
 

@@ -5,6 +5,8 @@
        |          +- failed +   |
        +------------------------+
 
+A put adds its job without this machine, which learns of it from the registry.
+
 Each method changes the jobs in memory at once. Its caller must store `table.take_changes()` before it reveals the
 result, and must discard the machine if that fails. So no rule has to undo anything.
 
@@ -17,6 +19,7 @@ That lets a late worker carry on, and it identifies a job that keeps stopping wo
 from __future__ import annotations
 
 import heapq
+from hashlib import blake2b
 from collections.abc import Sequence
 from random import Random
 from typing import Literal
@@ -35,6 +38,8 @@ from covey.components.interfaces.queue import (
     Exchanged,
     JobDefaults,
     JobError,
+    JobKey,
+    HeldClaim,
     JobList,
     Outcome,
     Published,
@@ -45,39 +50,19 @@ from covey.components.interfaces.queue import (
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from .records import (
-    NO_DATA,
-    OPTIONS,
-    UNDECODABLE,
-    Data,
-    JobKey,
-    LostClaim,
-    Publication,
-    Record,
-    Submission,
-    find_marked_body,
-    unpack_data,
-)
+from covey.components.interfaces.job_keys import FOLLOW_UP_ALLOWANCE, MAX_QUEUES, PLAIN_EVENT_SUFFIX
+
+from .records import MAX_LOST_CLAIMS, NO_DATA, OPTIONS, OVERHEAD_BYTES, Data, LostClaim, Publication, Record, Submission, matches
 from .table import JobTable, Queue, Worker
 
-LIMIT_BYTES = 128 * 2**20
-"""Beyond this, only the queues that are within their share accept new jobs."""
-OUTCOME_ALLOWANCE = 1.25
-"""Results and whole errors are kept up to this multiple of the limit, so that full queues still deliver them."""
-RESERVE_ALLOWANCE = 1.5
-SHARE_OF_RESERVE = 1 / 8
-"""The *reserve* is the free space below `RESERVE_ALLOWANCE` times the limit. A queue's *share* is this part of it.
-
-Shares shrink as the reserve is used, so that some of it is left for the next queue.
-"""
-MAX_QUEUES = 1000
+MIN_SHARED_BYTES = 512
+"""An event's jobs share a body of this size. A smaller one takes less space in their own keys."""
 MAX_WORKERS = 4000
 MAX_SUBSCRIPTIONS = 1000
 MAX_HANDOUT_BYTES = 128 * 1024
 """A response ends with the job that reaches this size, so that it crosses a slow line within one call's time."""
 MAX_ERROR_CHARACTERS = 2000
 SHORT_ERROR_CHARACTERS = 64
-MAX_LOST_CLAIMS = 4
 MAX_CHANGES_PER_TICK = 2000
 
 RETRY_SECONDS = (1.0, 600.0)
@@ -86,8 +71,10 @@ RETRY_JITTER = (1.0, 1.25)
 """The range of a random factor for that delay, so that jobs which have failed together do not return together."""
 KEEP_SECONDS = 3600.0
 CROWDED_KEEP_SECONDS = 300.0
-CROWDED_FRACTION = 0.75
-"""Beyond this part of the limit on bytes or queues, done jobs expire sooner, so that they do not keep new ones out."""
+CROWDED_FRACTION = 0.7
+"""Beyond this part of their share or of the limit on queues, done jobs expire sooner, to make room for new ones."""
+SWEEP_PAUSE_SECONDS = 0.0005
+"""The least time between two readings of a queue's done jobs, for each of them. It limits the cost of their expiry."""
 
 Admission = Literal["created", "exists", "too_many_bytes", "too_many_queues"]
 
@@ -102,16 +89,15 @@ class Delivery(Struct, frozen=True):
 class QueueMachine:
     """All queues of a cluster. Set `table.now` before each call."""
 
-    def __init__(self, *, is_held: bool = False, last_number: int = 0, limit_bytes: int = LIMIT_BYTES) -> None:
-        self.table = JobTable(last_number)
+    def __init__(self, table: JobTable | None = None, *, is_held: bool = False) -> None:
+        self.table = table or JobTable()
         self.is_held = is_held
-        self._limit_bytes = limit_bytes
-        self._random = Random(last_number)
+        self._random = Random(self.table.last_number)
 
     # --- producers ---
 
     def put(self, job: Submission) -> Admission:
-        """Add a job, unless it exists or exceeds a limit."""
+        """Add a job in the old format, unless it exists or exceeds a limit."""
         if job.key in self.table.jobs:
             return "exists"
         if not self._admits_queue(job.key[0]):
@@ -119,7 +105,7 @@ class QueueMachine:
         number = self.table.last_number + 1
         now = self.table.now
         record = Record("ready", number, job.data, job.attempts, now, now, job.timeout, omitted=job.omitted)
-        if not self._can_grow(job.key[0], record.count_bytes(job.key), self._limit_bytes):
+        if not self._take_room(job.key, record.count_bytes(job.key)):
             return "too_many_bytes"
         self.table.schedule(job.key, record, job.delay)
         return "created"
@@ -128,32 +114,31 @@ class QueueMachine:
         """Return whether the queue exists, or can be created within the limit on queues."""
         return queue in self.table.queues or len(self.table.queues) < MAX_QUEUES
 
-    def _can_grow(self, queue: str, growth: int, limit_bytes: float, *, other_growth: int = 0) -> bool:
-        """Return whether all queues stay within `limit_bytes` if one grows, or else that one stays within its share.
+    def _require_queue(self, name: str) -> Queue:
+        """Return a queue, which exists from now on. Raises QueueFull."""
+        if not self._admits_queue(name):
+            raise covey.QueueFull(f"the cluster has its limit of {MAX_QUEUES} queues", "see `covey queue ls`")
+        return self.table.add_queue(name)
 
-        `other_growth` is by how much other queues grow at the same time.
-        """
-        total = self.table.bytes + growth + other_growth
-        if total <= limit_bytes:
-            return True
-        own = self.table.queues[queue].bytes if queue in self.table.queues else 0
-        reserve = self._limit_bytes * RESERVE_ALLOWANCE - total
-        return own + growth <= reserve * SHARE_OF_RESERVE
+    def _take_room(self, key: JobKey, growth: int, allowance: float = 1.0) -> bool:
+        """Count the growth of an unfinished job and return True, unless its share has no room for it."""
+        share = self.table.usage.share_of(key[1])
+        has_room = share.admits(key[0], growth, allowance)
+        if has_room:
+            share.add(key[0], growth)
+        return has_room
 
-    # --- durable events ---
+    # --- events ---
 
     def subscribe(self, queue: str, pattern: str) -> bool:
         """Add a subscription, and return whether it is new. Raises QueueFull at a limit."""
         subscriptions = self.table.subscriptions
         if pattern in subscriptions.of_queue(queue):
             return False
-        if not self._admits_queue(queue):
-            raise covey.QueueFull(f"the cluster has its limit of {MAX_QUEUES} queues", "see `covey queue ls`")
         if len(subscriptions) >= MAX_SUBSCRIPTIONS:
             message = f"the queues have their limit of {MAX_SUBSCRIPTIONS} subscriptions"
             raise covey.QueueFull(message, "subscribe to a pattern such as `order.*`, or see `covey queue unsubscribe`")
-        # The queue exists from now on, so the limit on queues cannot refuse an event.
-        self.table.queues.setdefault(queue, Queue())
+        self._require_queue(queue)  # The limit on queues then cannot refuse an event.
         subscriptions.add(queue, pattern)
         self.table.known_patterns.add(pattern)
         return True
@@ -166,8 +151,8 @@ class QueueMachine:
         return patterns
 
     def forget(self) -> None:
-        """Forget the subscriptions that have ended, and all owners."""
-        for notes in self.table.notes:
+        """Forget the subscriptions that have ended, and all owners and pauses."""
+        for notes in (self.table.known_patterns, self.table.owners, self.table.paused):
             for name in list(notes.texts):
                 notes.discard(name)
         for pattern in self.table.subscriptions.patterns:
@@ -178,21 +163,43 @@ class QueueMachine:
         queues = self.table.subscriptions.find_queues(event.topic)
         if not queues and not self.table.known_patterns.covers(event.topic):
             return Delivery(Published(event.job_id, created=False, queues=[], no_subscriber=True))
-        now = self.table.now
-        record = Record("ready", 0, event.data, DEFAULT_ATTEMPTS, now, now, omitted=OPTIONS, topic=event.topic)
         lacking = [queue for queue in queues if (queue, event.job_id) not in self.table.jobs]
-        sizes = {queue: record.count_bytes((queue, event.job_id)) for queue in lacking}
-        total = sum(sizes.values())
+        record = self._build_record(event)
+        share = self.table.usage.jobs
+        size = record.count_bytes(("", event.job_id))
         full_queues = [
-            queue
-            for queue, size in sizes.items()
-            if not self._can_grow(queue, size, self._limit_bytes, other_growth=total - size)
+            queue for queue in lacking if not share.admits(queue, size, uncounted=self.table.queues[queue].shared_bytes)
         ]
         if full_queues:
             return Delivery(Published(event.job_id, created=False, queues=[]), full_queues)
+        if self.table.shares_bodies and len(event.data) >= MIN_SHARED_BYTES and lacking:
+            share.add("", size)
+            record = replace(record, shared=blake2b(event.data, digest_size=16).hexdigest(), size=len(event.data))
+            size = OVERHEAD_BYTES
         for queue in lacking:
+            share.add(queue, size)
             self.table.move((queue, event.job_id), replace(record, number=self.table.last_number + 1), "ready")
         return Delivery(Published(event.job_id, created=bool(lacking), queues=queues))
+
+    def add_plain_events(self, pattern: str, events: list[Publication]) -> tuple[int, set[str]]:
+        """Add events that have arrived for a pattern. Return the number of new jobs, and the queues without room."""
+        count = 0
+        full_queues = set()
+        for event in events:
+            for queue in self.table.subscriptions.find_queues_by_pattern(event.topic, pattern):
+                key = queue, event.job_id
+                record = self._build_record(event)
+                if self._take_room(key, record.count_bytes(key)):
+                    self.table.move(key, record, "ready")
+                    count += 1
+                else:
+                    full_queues.add(queue)
+        return count, full_queues
+
+    def _build_record(self, event: Publication) -> Record:
+        number = self.table.last_number + 1
+        now = self.table.now
+        return Record("ready", number, event.data, DEFAULT_ATTEMPTS, now, now, omitted=OPTIONS, topic=event.topic)
 
     # --- workers ---
 
@@ -211,7 +218,7 @@ class QueueMachine:
 
         A job of this worker that is in neither `running` nor `outcomes` becomes ready again. The result also lists the
         reported jobs that have been taken from the worker. A worker that is `leaving` (about to stop) gets no new jobs.
-        `interfaces/queue.py` describes the protocol.
+        `interfaces/queue.py` describes the protocol. The caller adds the bodies of the new jobs.
         """
         owner = defaults.owner if defaults else None
         is_stopping = leaving and sequence > 1  # A worker that leaves in its first exchange only reserves the queue.
@@ -230,29 +237,30 @@ class QueueMachine:
             `claim.claim` identifies the assignment: it is the `sequence` of the exchange that handed the job out.
             """
             record = self.table.jobs.get((queue, claim.id))
-            return record is not None and (record.worker, record.claim) == (worker, claim.claim)
+            return record is not None and matches(record, worker, claim)
 
         for claim in (*running, *outcomes):
+            self._confirm_offer((queue, claim.id), worker, claim, defaults)
             self._restore_lost_claim((queue, claim.id), worker, claim)
         lost = [Claim(claim.id, claim.claim) for claim in (*running, *outcomes) if not is_valid(claim)]
         assigned_ids = lease.deadlines.keys()  # A live view: recording an outcome removes its job.
-        for outcome in filter(is_valid, outcomes):
+        for outcome in list(filter(is_valid, outcomes)):
             if outcome.id in assigned_ids:  # Otherwise the outcome is a repetition.
                 self._record_outcome((queue, outcome.id), outcome)
         omitted_ids = assigned_ids - {claim.id for claim in running if is_valid(claim)}
         for job_id in sorted(omitted_ids):
             self._release((queue, job_id))
+        lease.prefetched = frozenset(each.id for each in running if isinstance(each, HeldClaim) and each.is_prefetched)
         lease.is_shared = len(assigned_ids) > 1
-        jobs = [] if leaving or self.is_held else self._hand_out(queue, worker, sequence, take, defaults)
+        can_take = self.can_hand_out(queue) and not leaving
+        jobs = self._hand_out(queue, worker, sequence, take, defaults) if can_take else []
         lease.has_free_slot = len(jobs) < take and not leaving
         lease.defaults = defaults
         return Exchanged(jobs, lost)
 
     def _renew_lease(self, queue: str, worker: str, sequence: int) -> Worker:
         """Create or extend a worker's lease. Raises QueueFull at a limit, or Refused for an outdated `sequence`."""
-        if not self._admits_queue(queue):
-            raise covey.QueueFull(f"the cluster has its limit of {MAX_QUEUES} queues", "see `covey queue ls`")
-        workers = self.table.queues[queue].workers
+        workers = self._require_queue(queue).workers
         is_additional = bool(workers) and worker not in workers  # Other queues cannot keep a queue's first worker out.
         if is_additional and sum(len(each.workers) for each in self.table.queues.values()) >= MAX_WORKERS:
             raise covey.QueueFull(f"the cluster has its limit of {MAX_WORKERS} workers", "raise `concurrency` instead")
@@ -271,12 +279,18 @@ class QueueMachine:
         if not is_working and self.table.owners.texts.get(queue) == owner:
             self.table.owners.discard(queue)
 
+    def _confirm_offer(self, key: JobKey, worker: str, claim: Claim, defaults: JobDefaults | None) -> None:
+        """Give a job the claim under which an earlier dispatcher has handed it out."""
+        record = self.table.jobs.get(key)
+        if record and record.is_offer and record.state == "running" and matches(record, worker, claim):
+            self.table.move(key, replace(record, attempt=0).claimed(worker, claim.claim, defaults), "running")
+
     def _restore_lost_claim(self, key: JobKey, worker: str, claim: Claim) -> None:
         """Give a job back to the late worker that reports `claim`, unless another worker has it or has ended it."""
         record = self.table.jobs.get(key)
         if record is None or not record.lost_claims or record.state == "running":
             return
-        lost = next((each for each in record.lost_claims if (each.worker, each.claim) == (worker, claim.claim)), None)
+        lost = next((each for each in record.lost_claims if matches(each, worker, claim)), None)
         if lost is None:
             return
         has_reported_failure = record.state == "failed" and bool(record.worker)
@@ -292,7 +306,7 @@ class QueueMachine:
         self.table.move(key, restored, "running")
 
     def _choose_jobs(self, name: str, worker: str, count: int) -> list[str]:
-        """Return up to `count` of the oldest ready jobs, such that a job that runs alone shares no worker."""
+        """Return up to `count` of the first ready jobs, such that a job that runs alone shares no worker."""
 
         def runs_alone(job_id: str) -> bool:
             return self.table.jobs[name, job_id].runs_alone
@@ -323,14 +337,9 @@ class QueueMachine:
             record = self.table.jobs[queue, job_id].claimed(worker, claim, defaults)
             self.table.move((queue, job_id), record, "running")
             self.table.queues[queue].last_start = self.table.uptime
-            data = unpack_data(record.data)
-            job = Assignment(job_id, claim, data.body, data.headers, record.attempt, record.attempts, record.timeout)
-            job = replace(job, topic=record.topic or UNSET, has_lost_worker=bool(record.lost_claims) or UNSET)
-            size += len(record.data)
-            if marked_body := find_marked_body(record.data, data.body):
-                job = replace(job, encoded_body=marked_body)
-                size += len(marked_body)
-            jobs.append(job)
+            job = Assignment(job_id, claim, None, {}, record.attempt, record.attempts, record.timeout)
+            jobs.append(replace(job, topic=record.topic or UNSET, has_lost_worker=bool(record.lost_claims) or UNSET))
+            size += len(record.data) or record.size
             if size >= MAX_HANDOUT_BYTES:
                 break
         return jobs
@@ -346,20 +355,26 @@ class QueueMachine:
 
     def _complete(self, key: JobKey, outcome: Outcome) -> None:
         """Make a job done, even if its result cannot be kept: it has run, and must not run again."""
-        record = replace(self.table.jobs[key], data=NO_DATA, error=None, omitted=(), lost_claims=())
+        self.table.queues[key[0]].completed_total += 1
+        if key[1].endswith(PLAIN_EVENT_SUFFIX):  # Nobody waits for its result, or repeats its id.
+            self.table.delete(key)
+            return
+        record = replace(self.table.jobs[key], data=NO_DATA, size=0, shared="", error=None, omitted=(), lost_claims=())
         try:
             done = replace(record, data=Data(headers=outcome.headers, result=outcome.result).pack())
         except covey.TooLarge as error:
             done = replace(record, error=JobError(covey.ResultDropped.code, error.message))
-        if not self._has_room(key, done):
+        results = self.table.usage.results
+        if done.data != NO_DATA and not results.admits(key[0], done.count_bytes(key)):
             done = replace(record, error=JobError(covey.ResultDropped.code, "the queues had no room for the result"))
+        results.add(key[0], done.count_bytes(key))
         self.table.move(key, done, "done")
-        self.table.queues[key[0]].completed_total += 1
 
     def _fail(self, key: JobKey, record: Record, error: JobError, delay: float | None, is_final: bool = False) -> None:
         """Schedule a job's next attempt, or fail it for good. A `delay` of None stands for the usual backoff."""
         record = replace(record, error=_limit_error(error))
-        if not self._has_room(key, record):
+        growth = record.count_bytes(key) - self.table.jobs[key].count_bytes(key)
+        if growth > 0 and not self._take_room(key, growth, FOLLOW_UP_ALLOWANCE):
             brief = JobError(error.code[:SHORT_ERROR_CHARACTERS], error.message[:SHORT_ERROR_CHARACTERS])
             record = replace(record, error=brief)
         if is_final or record.attempt >= record.attempts:
@@ -370,14 +385,10 @@ class QueueMachine:
             delay = covey.backoff(*RETRY_SECONDS, max(record.attempt - 1, 0)) * self._random.uniform(*RETRY_JITTER)
         self.table.schedule(key, record, delay)
 
-    def _has_room(self, key: JobKey, record: Record) -> bool:
-        growth = record.count_bytes(key) - self.table.jobs[key].count_bytes(key)
-        return growth <= 0 or self._can_grow(key[0], growth, self._limit_bytes * OUTCOME_ALLOWANCE)
-
     def _release(self, key: JobKey) -> None:
         """Take a job from its worker, and give the attempt back."""
         record = self.table.jobs[key]
-        self.table.move(key, replace(record, attempt=record.attempt - 1, worker="", claim=0), "ready")
+        self.table.move(key, replace(record, attempt=record.attempt - 1, worker="", claim=0, is_offer=False), "ready")
 
     def _revoke(self, key: JobKey, error: JobError, delay: float | None) -> None:
         """Take a job from a worker that does not respond. That uses an attempt only if no other job can be to blame."""
@@ -385,12 +396,15 @@ class QueueMachine:
             self._release(key)
             return
         record = self.table.jobs[key]
-        was_alone = not self.table.queues[key[0]].workers[record.worker].is_shared
+        lease = self.table.queues[key[0]].workers[record.worker]
+        lost = LostClaim(record.worker, record.claim, record.attempt, record.is_offer, key[1] in lease.prefetched)
+        is_only_suspect = not (lease.is_shared or lost.is_offer or lost.is_prefetched)
         # Other queues of its process may never be idle, and a job that stops workers must still fail in the end.
-        is_to_blame = was_alone or len(record.lost_claims) >= MAX_LOST_CLAIMS
+        is_to_blame = is_only_suspect or len(record.lost_claims) >= MAX_LOST_CLAIMS
         attempt = record.attempt if is_to_blame else record.attempt - 1
-        lost_claims = (*record.lost_claims, LostClaim(record.worker, record.claim, record.attempt))[-MAX_LOST_CLAIMS:]
-        self._fail(key, replace(record, attempt=attempt, worker="", claim=0, lost_claims=lost_claims), error, delay)
+        lost_claims = (*record.lost_claims, lost)[-MAX_LOST_CLAIMS:]
+        revoked = replace(record, attempt=attempt, worker="", claim=0, is_offer=False, lost_claims=lost_claims)
+        self._fail(key, revoked, error, delay)
 
     # --- time ---
 
@@ -398,33 +412,64 @@ class QueueMachine:
         """Add to the uptime, and end the leases, attempts, delays and results whose time has come."""
         self.table.uptime += seconds
         self._move_due_jobs()
-        self.table.owners.expire(self.table.uptime)
+        if self.table.is_listed:
+            self.table.owners.expire(self.table.uptime)
         for name, queue in list(self.table.queues.items()):
-            for worker in list(queue.workers):
+            for worker in list(queue.workers) if queue.is_listed else ():
                 self._enforce_deadlines(name, worker)
-            if not queue.bytes and not queue.workers and not self.table.subscriptions.of_queue(name):
+            if not queue.workers and not self._is_in_use(name):
                 del self.table.queues[name]
+
+    def _is_in_use(self, name: str) -> bool:
+        """Whether a queue has anything but workers."""
+        is_kept = name in self.table.paused.texts or self.table.subscriptions.of_queue(name)
+        return self.table.queues[name].has_jobs or bool(is_kept)
 
     def _move_due_jobs(self) -> None:
         """End delays and delete expired jobs. Only the queues that have any share `MAX_CHANGES_PER_TICK`."""
-        busy = [name for name in self.table.queues if self._find_due_jobs(name, 1)]
+        busy = [name for name, queue in self.table.queues.items() if queue.is_listed and self._find_due_jobs(name, 1)]
         for name in busy:
-            for key in self._find_due_jobs(name, MAX_CHANGES_PER_TICK // len(busy)):
+            for key in self._find_due_jobs(name, max(MAX_CHANGES_PER_TICK // len(busy), 1)):
                 if self.table.jobs[key].state == "delayed":
                     self.table.move(key, self.table.jobs[key], "ready")
                 else:
                     self.table.delete(key)
 
     def _find_due_jobs(self, name: str, count: int) -> list[JobKey]:
-        """Return up to `count` jobs whose delay has passed, and as many done jobs that have expired."""
-        queue = self.table.queues[name]
-        lacks_bytes = self.table.bytes > self._limit_bytes * CROWDED_FRACTION
-        lacks_names = len(self.table.queues) > MAX_QUEUES * CROWDED_FRACTION
-        must_make_room = lacks_bytes or (lacks_names and queue.is_finished)
-        keep_seconds = CROWDED_KEEP_SECONDS if must_make_room else KEEP_SECONDS
-        delayed = queue.by_state["delayed"].first(count, self.table.now)
-        expired = queue.by_state["done"].first(count, self.table.now - keep_seconds)
+        """Return up to `count` jobs whose delay has passed, and as many done jobs in memory that have expired."""
+        by_state = self.table.queues[name].by_state
+        delayed = by_state["delayed"].first(count, self.table.now)
+        expired = by_state["done"].first(count, self._compute_expiry(name)) if by_state["done"] else []
         return [(name, job_id) for job_id in delayed + expired]
+
+    def _compute_expiry(self, name: str) -> float:
+        """Return the time up to which a queue's done jobs have expired."""
+        results = self.table.usage.results
+        lacks_bytes = results.total > results.limit * CROWDED_FRACTION
+        lacks_names = len(self.table.queues) > MAX_QUEUES * CROWDED_FRACTION
+        must_make_room = lacks_bytes or (lacks_names and self.table.queues[name].is_finished)
+        return self.table.now - (CROWDED_KEEP_SECONDS if must_make_room else KEEP_SECONDS)
+
+    def list_queues_to_sweep(self) -> list[str]:
+        """Return the queues whose done jobs should be read now, because some may have expired."""
+        return [
+            name
+            for name, queue in self.table.queues.items()
+            if queue.done_count and queue.sweep_at <= self.table.uptime and queue.oldest_done <= self._compute_expiry(name)
+        ]
+
+    def expire_done(self, name: str) -> float:
+        """Delete a queue's done jobs in memory that have expired, and return when the oldest other one was done."""
+        done = self.table.queues[name].by_state["done"]
+        for job_id in done.first(len(done), self._compute_expiry(name)):
+            self.table.delete((name, job_id))
+        return next((self.table.jobs[name, job_id].since for job_id in done.first(1)), self.table.now)
+
+    def note_sweep(self, name: str, oldest_done: float) -> None:
+        """Note that all done jobs of a queue were read."""
+        queue = self.table.queues[name]
+        queue.oldest_done = oldest_done
+        queue.sweep_at = self.table.uptime + queue.done_count * SWEEP_PAUSE_SECONDS
 
     def _enforce_deadlines(self, queue: str, worker: str) -> None:
         """Revoke a worker's jobs that have timed out. If its lease has expired, revoke all and remove the worker."""
@@ -448,6 +493,17 @@ class QueueMachine:
 
     # --- operators ---
 
+    def pause(self, queue: str, is_paused: bool) -> bool:
+        """Stop or resume handing out a queue's jobs, and return whether that is a change. Raises QueueFull."""
+        was_paused = queue in self.table.paused.texts
+        if is_paused:
+            self._require_queue(queue)
+            self.table.paused.set(queue, "")
+            self.table.offers.discard(queue)
+        else:
+            self.table.paused.discard(queue)
+        return is_paused != was_paused
+
     def retry(self, queue: str, job_id: str | None, cutoff: Cutoff | None = None, failing: bool = False) -> Changed:
         """Make one job ready again, or else the oldest failed ones, or with `failing` the delayed that keep failing.
 
@@ -457,14 +513,14 @@ class QueueMachine:
         state: State = "delayed" if failing else "failed"
         if job_id is not None:
             record = self.find(queue, job_id)
-            if record is UNDECODABLE:
+            if record.is_undecodable:
                 raise covey.Refused(f"the job {job_id!r} cannot be decoded", "remove it")
             state = record.state
             if state not in ("delayed", "failed") or record.error is None:
                 hint = "only a job that has failed, or is delayed after an error, can be retried"
                 raise covey.Refused(f"the job {job_id!r} is {state}", hint)
         keys, total = self._select(queue, job_id, state, MAX_JOBS_PER_CALL, cutoff, failing)
-        decoded = [key for key in keys if self.table.jobs[key] is not UNDECODABLE]
+        decoded = [key for key in keys if not self.table.jobs[key].is_undecodable]
         for key in decoded:
             record = self.table.jobs[key]
             if state == "failed":
@@ -495,23 +551,15 @@ class QueueMachine:
             return ([(queue, job_id)], 1) if self.find(queue, job_id).state in states else ([], 0)
 
         def precedes_cutoff(candidate_id: str) -> bool:
-            """Whether a job existed at `cutoff`, the moment of an earlier listing.
-
-            If `state` is given, the job must also have been in that state since then. A job whose stored record cannot
-            be decoded has no known age, and always passes.
-            """
-            record = self.table.jobs[queue, candidate_id]
-            if cutoff is None or record is UNDECODABLE:
-                return True
-            if state and record.since > cutoff.time:  # The job entered its state after the cutoff.
-                return False
-            return record.number <= cutoff.number  # Jobs are numbered in the order of their creation.
+            return self.table.jobs[queue, candidate_id].precedes(cutoff, state)
 
         by_state = self.table.rankings(queue, failing)
         keys: list[JobKey] = []
         for each in states:
             keys += [(queue, found) for found in by_state[each].first(limit - len(keys), accepts=precedes_cutoff)]
-        return keys, sum(len(by_state[each]) for each in states)
+        if failing or queue not in self.table.queues:
+            return keys, sum(len(by_state[each]) for each in states)
+        return keys, sum(map(self.table.queues[queue].count, states))
 
     # --- queries ---
 
@@ -527,7 +575,7 @@ class QueueMachine:
 
     def can_hand_out(self, queue: str) -> bool:
         """Whether a worker would get a job now."""
-        return not self.is_held and self.count_ready(queue) > 0
+        return not self.is_held and queue not in self.table.paused.texts and self.count_ready(queue) > 0
 
     def count_ready(self, queue: str) -> int:
         """Return the number of a queue's ready jobs."""
@@ -536,7 +584,7 @@ class QueueMachine:
     def list_jobs(
         self, queue: str, state: State | None, limit: int, newest_first: bool = False, failing: bool = False
     ) -> JobList:
-        """Return up to `limit` jobs of a queue, ordered by state and then oldest first. None matches any `state`.
+        """Return up to `limit` jobs of a queue, ordered by state and then by rank. None matches any `state`.
 
         With `newest_first`, they are ordered by their last change of state instead. `failing` omits the jobs that do
         not keep failing.
@@ -556,30 +604,31 @@ class QueueMachine:
         )
 
     def stats(self) -> Stats:
-        """Count the jobs and workers of each queue that has any, or has subscriptions."""
+        """Count the jobs and workers of each queue that has any, has subscriptions or is paused."""
+        usage = self.table.usage
         rows = []
         for name, queue in sorted(self.table.queues.items()):
             workers = sum(not worker.has_left for worker in queue.workers.values())
-            counts: dict[str, int] = {state: len(ranking) for state, ranking in queue.by_state.items()}
+            counts: dict[str, int] = {state: queue.count(state) for state in STATES}
             oldest = queue.by_state["ready"].first(1)
             age = max(self.table.now - self.table.jobs[name, oldest[0]].since, 0.0) if oldest else 0.0
-            has_jobs = bool(queue.bytes)
-            topics = self.table.subscriptions.of_queue(name)
-            if has_jobs or workers or topics:
+            stored_bytes = sum(share.by_queue.get(name, 0) for share in (usage.jobs, usage.plain_events, usage.results))
+            if workers or self._is_in_use(name):
                 row = QueueStats(
                     name,
                     **counts,
                     oldest_seconds=age,
                     workers=workers,
-                    bytes=queue.bytes,
+                    bytes=stored_bytes + queue.shared_bytes,
                     stalled_seconds=min(age, self.table.uptime - queue.last_start),
                     completed_total=queue.completed_total,
                     failed_total=queue.failed_total,
-                    topics=topics or UNSET,
+                    topics=self.table.subscriptions.of_queue(name) or UNSET,
+                    paused=name in self.table.paused.texts or UNSET,
                     failing=sum(map(len, queue.failing.values())),
                 )
                 rows.append(row)
-        return Stats(rows, self.table.bytes, self._limit_bytes, self.is_held)
+        return Stats(rows, usage.jobs.total, usage.jobs.limit, self.is_held, usage.results.total, usage.results.limit)
 
 
 def _limit_error(error: JobError) -> JobError:

@@ -16,9 +16,8 @@ MAX_KNOWN_PATTERNS = 10_000
 class Notes:
     """Texts by name, and the changes that have yet to be stored under their `kind`."""
 
-    kind: str
-
-    def __init__(self) -> None:
+    def __init__(self, kind: str) -> None:
+        self.kind = kind
         self.texts: dict[str, str] = {}
         self._changes: dict[str, str | None] = {}
 
@@ -28,12 +27,17 @@ class Notes:
         self._changes = {}
         return changes
 
+    def has_changed(self, name: str) -> bool:
+        """Return whether a note has yet to be stored."""
+        return name in self._changes
+
     def discard(self, name: str) -> None:
         """Delete a note, if it exists."""
         if self.texts.pop(name, None) is not None:
             self._changes[name] = None
 
-    def _set(self, name: str, text: str) -> None:
+    def set(self, name: str, text: str) -> None:
+        """Add or replace a note."""
         if self.texts.get(name) != text:
             self.texts[name] = text
             self._changes[name] = text
@@ -42,8 +46,6 @@ class Notes:
 class KnownPatterns(Notes):
     """The topics and patterns to which any queue has ever subscribed. Their texts are empty."""
 
-    kind = "patterns"
-
     def covers(self, topic: str) -> bool:
         """Return whether a known pattern matches a topic, or all that a pattern matches."""
         return any(pattern in self.texts for pattern in matching_patterns(topic))
@@ -51,7 +53,7 @@ class KnownPatterns(Notes):
     def add(self, pattern: str) -> None:
         """Remember a pattern. At the limit, every topic becomes known, since forgetting one would break publishers."""
         if not self.covers(pattern):
-            self._set(pattern if len(self.texts) < MAX_KNOWN_PATTERNS else "*", "")
+            self.set(pattern if len(self.texts) < MAX_KNOWN_PATTERNS else "*", "")
 
 
 class Owners(Notes):
@@ -60,10 +62,8 @@ class Owners(Notes):
     It is stored, so that no other program can slip in while the workers look for a new dispatcher.
     """
 
-    kind = "owners"
-
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__("owners")
         self._expiries: dict[str, float] = {}
 
     def check(self, queue: str, owner: str) -> None:
@@ -76,7 +76,7 @@ class Owners(Notes):
 
     def renew(self, queue: str, owner: str, uptime: float) -> None:
         """Give a queue to an owner for the time of a lease."""
-        self._set(queue, owner)
+        self.set(queue, owner)
         self._expiries[queue] = uptime + LEASE_SECONDS
 
     def expire(self, uptime: float) -> None:

@@ -1,64 +1,78 @@
-"""Saves a new job on an idle queue the commit for its claim. Pure: no I/O.
+"""Lets the first attempt of a job on an idle queue start before its claim is stored. Pure: no I/O.
 
-An *offer* is the claim that an idle worker's next exchange is expected to make. It is stored with the put, in place of
-the ready job. If the exchange then makes exactly that claim, its response needs no commit of its own.
+An *offer* names an idle worker, and is stored in advance. It says that this worker may have the queue's oldest *new*
+job, which is one that a put has added and that has no stored state. The dispatcher stores the claim a little later.
 
-In memory the job stays ready, so an offer to a dead worker uses no attempt. A later commit always replaces the offer
-with the job's real state. `JobTable.load_stored` covers a dispatcher that ends before that.
+A dispatcher that finds an offer therefore gives that job to the worker, until the worker says whether it has it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
-from covey.components.interfaces.queue import Exchanged
+from covey.components.interfaces.queue import JobKey
 from msgspec.structs import replace
 
-from .records import JobKey, Record
 from .table import JobTable
 
 OFFER_SECONDS = 0.025
-"""How long the other idle workers wait for the chosen one."""
+"""How long the other idle workers wait for the one that has the offer."""
 MAX_AGE_SECONDS = 1.0
-"""An offer counts only while its job is this new. No other dispatcher can have revoked the stored claim by then."""
+"""An offer counts only while its job is this new. After a stall, another dispatcher may have removed or paused it."""
 
 
 class Offers:
-    """The offers that are in the registry, or in the commit in progress."""
+    """Each is a note with the worker's id, after a sequence number that no stored claim of that worker exceeds."""
 
     def __init__(self, table: JobTable) -> None:
         self._table = table
-        self.stored: dict[JobKey, tuple[Record, float]] = {}  # Each offer, and the time at which it lapses.
+        self._notes = table.offers
 
-    def propose(self, name: str, changed: Collection[JobKey], polling: Collection[str]) -> dict[JobKey, Record]:
-        """Return an offer to one of the `polling` workers, if the queue's only ready job is new and has `changed`."""
+    def worker_of(self, name: str) -> str:
+        """Return the worker that has a queue's offer, or ""."""
+        return self._notes.texts.get(name, "").partition(" ")[2]
+
+    def find_job(self, name: str, worker: str, sequence: int) -> str | None:
+        """Return the job that an exchange could get under the offer, provided that no commit in progress changes it."""
+        if self.worker_of(name) != worker or name in self._table.changed_queues or self._notes.has_changed(name):
+            return None
         queue = self._table.queues[name]
-        key = name, queue.by_state["ready"].first(1)[0]
-        record = self._table.jobs[key]
-        if len(queue.by_state["ready"]) > 1 or key not in changed or key in self.stored or not self._is_new(record):
-            return {}
-        for worker in polling:
-            if (lease := queue.workers.get(worker)) and lease.has_free_slot:
-                return {key: replace(record.claimed(worker, lease.sequence + 1, lease.defaults), since=record.created)}
-        return {}
+        lease = queue.workers.get(worker)
+        # An exchange in between may have told another dispatcher that the worker does not have the job.
+        if lease is None or sequence != lease.sequence + 1 or len(queue.by_state["ready"]) != 1:
+            return None
+        (job_id,) = queue.by_state["ready"]
+        record = self._table.jobs[name, job_id]
+        return job_id if record.is_new and abs(self._table.now - record.created) < MAX_AGE_SECONDS else None
 
-    def covers(self, queue: str, response: Exchanged) -> bool:
-        """Return whether an exchange's response has nothing but one job whose claim is stored already."""
-        if response.lost or len(response.jobs) != 1:
-            return False
-        key = queue, response.jobs[0].id
-        record = self._table.jobs[key]
-        offer, _ = self.stored.get(key, (None, 0.0))
-        return offer == replace(record, since=record.created) and self._is_new(record)
+    def update(self, name: str, worker: str, has_new_claims: bool) -> None:
+        """After a worker's exchange, give the offer to the least busy of the workers that have a free slot."""
+        workers = self._table.queues[name].workers
+        current = self.worker_of(name)
+        is_outdated = current == worker and has_new_claims
+        lease = workers.get(current)
+        if lease and lease.has_free_slot and not is_outdated and len(lease.deadlines) <= len(workers[worker].deadlines):
+            return
+        loads = [(len(lease.deadlines), each) for each, lease in workers.items() if lease.has_free_slot]
+        if not loads or name in self._table.paused.texts:
+            self._notes.discard(name)
+        elif (chosen := min(loads)[1]) != current or is_outdated:
+            self._notes.set(name, f"{workers[chosen].sequence} {chosen}")
 
-    def list_lapsed(self, now: float) -> dict[JobKey, Record | None]:
-        """Return the real state of each job whose offer has lapsed, for the caller to store."""
-        return {key: self._table.jobs.get(key) for key, (_, lapses_at) in self.stored.items() if lapses_at <= now}
+    def withdraw_stale(self) -> None:
+        """Withdraw the offers of the workers whose leases have ended."""
+        for name in list(self._notes.texts):
+            queue = self._table.queues.get(name)
+            if queue is None or (queue.is_listed and self.worker_of(name) not in queue.workers):
+                self._notes.discard(name)
 
-    def note_commit(self, changed: Collection[JobKey], offers: dict[JobKey, Record], now: float) -> None:
-        """Forget the offers that a beginning commit replaces, and remember the new ones."""
-        self.stored = {key: offer for key, offer in self.stored.items() if key not in changed}
-        self.stored |= {key: (offer, now + OFFER_SECONDS) for key, offer in offers.items()}
+    def inherit(self, name: str, oldest_new: JobKey | None) -> None:
+        """Turn an earlier dispatcher's offer into a claim on the oldest new job that it has left."""
+        sequence, _, worker = self._notes.texts.get(name, "").partition(" ")
+        if oldest_new and worker and sequence.isdecimal():
+            record = self._table.jobs[oldest_new].claimed(worker, int(sequence), None)
+            self._table.move(oldest_new, replace(record, is_offer=True), "running")
+        self._notes.discard(name)
 
-    def _is_new(self, record: Record) -> bool:
-        return abs(self._table.now - record.created) < MAX_AGE_SECONDS
+    def awaits(self, name: str, worker: str) -> bool:
+        """Return whether a worker has yet to say whether it has an inherited job."""
+        lease = self._table.queues[name].workers.get(worker) if name in self._table.queues else None
+        return lease is not None and any(self._table.jobs[name, job_id].is_offer for job_id in lease.deadlines)

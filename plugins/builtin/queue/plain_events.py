@@ -1,4 +1,4 @@
-"""Notices a plain `publish` to a topic that a queue has subscribed to. Such an event reaches no queue.
+"""Stores a plain event in the queues that have subscribed to its topic, as far as that is possible.
 
 The bus knows nothing about queues, so that plain events stay fast. Instead, the dispatcher subscribes to the same
 patterns on all nodes. It also gets the plain copy of each durable event that way, which a header identifies.
@@ -8,86 +8,134 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
+import math
+import secrets
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
 
 import covey
-from covey.components.interfaces.queue import DURABLE_HEADER
+import msgspec
+from covey.components.interfaces.job_keys import PLAIN_EVENT_SUFFIX
+from covey.components.interfaces.queue import DURABLE_HEADER, SECRET_HEADER
 
+from .dispatcher import Dispatcher
+from .records import Data, Publication
 from .topics import ReservedNames, is_reserved
 
 log = logging.getLogger(__name__)
 
-MAX_EVENTS_PER_SECOND = 1000
-"""A busier pattern is only sampled, because receiving all of its events would slow down the queues."""
+MAX_JOBS_PER_SECOND = 2000
+"""For all patterns together, so that plain events take only a part of the dispatcher's time."""
+MAX_BATCH_EVENTS = 100
 PAUSE_SECONDS = 10.0
-"""How long a pattern is not watched after a plain event, or after exceeding that rate."""
+"""How long a pattern is not watched after a flood, because even receiving its events would slow down the queues."""
+FLOOD_EVENTS = 5000
+"""A loss is a flood if this many events wait."""
 REPORT_SECONDS = 600.0
-"""How long a plain event is reported."""
+"""How long a loss is reported."""
 
 
 @dataclass(frozen=True)
-class PlainEvent:
-    """An event that has missed its queues. `seen_at` is a time of the event loop."""
+class Loss:
+    """Why the queues have missed events. `seen_at` is a time of the event loop."""
 
-    topic: str
-    source: str
+    reason: str
     seen_at: float
 
 
 class PlainEvents:
-    """Remembers the latest plain event of each subscribed pattern."""
+    """Watches the subscribed patterns, and remembers the latest loss of each."""
 
     def __init__(self, bus: covey.Connection, reserved_names: ReservedNames) -> None:
         self._bus = bus
         self._reserved_names = reserved_names
+        self._clock = asyncio.get_running_loop().time
         self._watchers: dict[str, asyncio.Task[None]] = {}
-        self._latest: dict[str, PlainEvent] = {}
+        self._started: dict[str, asyncio.Event] = {}
+        self._losses: dict[str, Loss] = {}
+        self._paced_until = -math.inf
 
-    def watch(self, patterns: Collection[str]) -> None:
+    def watch(self, dispatcher: Dispatcher, patterns: Collection[str]) -> None:
         """Watch exactly these patterns from now on."""
         for pattern in self._watchers.keys() - patterns:
             self._watchers.pop(pattern).cancel()
-            self._latest.pop(pattern, None)
+            self._started.pop(pattern).set()
+            self._losses.pop(pattern, None)
         for pattern in patterns - self._watchers.keys():
-            self._watchers[pattern] = asyncio.create_task(self._watch_pattern(pattern))
+            self._started[pattern] = asyncio.Event()
+            self._watchers[pattern] = asyncio.create_task(self._watch_pattern(dispatcher, pattern))
 
-    def list_recent(self) -> dict[str, PlainEvent]:
-        """Return the events to report, by pattern."""
-        oldest = asyncio.get_running_loop().time() - REPORT_SECONDS
-        return {pattern: event for pattern, event in self._latest.items() if event.seen_at > oldest}
+    async def wait_until_watched(self, pattern: str) -> None:
+        """Wait until the events of a new pattern arrive, or that has failed."""
+        if pattern in self._started:
+            await self._started[pattern].wait()
 
-    async def _watch_pattern(self, pattern: str) -> None:
+    def list_recent(self) -> dict[str, str]:
+        """Return the reasons of the losses to report, by pattern."""
+        oldest = self._clock() - REPORT_SECONDS
+        return {pattern: loss.reason for pattern, loss in self._losses.items() if loss.seen_at > oldest}
+
+    async def _watch_pattern(self, dispatcher: Dispatcher, pattern: str) -> None:
         while True:
             try:
-                await self._watch_until_pause(pattern)
+                async with self._bus.subscribe(pattern, node="all") as events:
+                    self._started[pattern].set()
+                    await self._store_until_flood(dispatcher, pattern, events)
             except covey.CoveyError as error:
-                log.warning("cannot watch %r for plain events: %s", pattern, error)
-                await asyncio.sleep(REPORT_SECONDS)  # The broker's limit on subscriptions would fill the log.
+                self._started[pattern].set()
+                self._note(pattern, f"they cannot be watched: {error.message}")
             await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _watch_until_pause(self, pattern: str) -> None:
-        """Read events until one is plain, or until they come too fast."""
-        clock = asyncio.get_running_loop().time
-        arrivals: deque[float] = deque(maxlen=MAX_EVENTS_PER_SECOND)
-        async with self._bus.subscribe(pattern, node="all") as events:
-            async for event in events:
-                if await self._has_missed_queues(event):
-                    self._note(pattern, PlainEvent(event.topic, event.source, clock()))
-                    return
-                arrivals.append(clock())
-                if len(arrivals) == MAX_EVENTS_PER_SECOND and arrivals[-1] - arrivals[0] < 1.0:
+    async def _store_until_flood(self, dispatcher: Dispatcher, pattern: str, events: covey.Subscription) -> None:
+        has_plain_events = False
+        missed = 0
+        async for first in events:
+            batch = [first]
+            with suppress(covey.Timeout):
+                while len(batch) < MAX_BATCH_EVENTS:
+                    batch.append(await events.get(timeout=0))
+            reserved_names = await self._reserved_names.fetch()
+            plain = [event for event in batch if _needs_storing(event, reserved_names)]
+            if plain:
+                has_plain_events = True
+                await self._store(dispatcher, pattern, plain)
+            if events.missed > missed:
+                missed = events.missed
+                is_flood = events.backlog >= FLOOD_EVENTS
+                if has_plain_events:  # Otherwise the lost ones were probably the copies of durable events too.
+                    self._note(pattern, "they came too fast" if is_flood else "they were lost on their way")
+                if is_flood:
                     return
 
-    async def _has_missed_queues(self, event: covey.Event) -> bool:
-        if DURABLE_HEADER in event.headers:
-            return False
-        if event.welcome:  # A retained event may be older than the queue's subscription.
-            return False
-        return not is_reserved(event.topic, await self._reserved_names.fetch())  # The pattern `*` matches these too.
+    async def _store(self, dispatcher: Dispatcher, pattern: str, events: list[covey.Event]) -> None:
+        publications = []
+        for event in events:
+            try:
+                publications.append(_pack(event))
+            except covey.CoveyError as error:
+                self._note(pattern, f"one from {event.source} cannot be stored: {error.message}")
+        stored, full_queues = await dispatcher.execute(
+            lambda machine: machine.add_plain_events(pattern, publications), ("plain", "")
+        )
+        if full_queues:
+            self._note(pattern, f"the queue '{min(full_queues)}' has no more room for plain events")
+        self._paced_until = max(self._paced_until, self._clock()) + max(stored, len(events)) / MAX_JOBS_PER_SECOND
+        await asyncio.sleep(self._paced_until - self._clock())
 
-    def _note(self, pattern: str, event: PlainEvent) -> None:
+    def _note(self, pattern: str, reason: str) -> None:
         if pattern not in self.list_recent():
-            log.warning("%s has published %r without durable=True, so no queue got it", event.source, event.topic)
-        self._latest[pattern] = event
+            log.warning("the queues have missed plain events of %r: %s", pattern, reason)
+        self._losses[pattern] = Loss(reason, self._clock())
+
+
+def _needs_storing(event: covey.Event, reserved_names: Collection[str]) -> bool:
+    # A retained event may be older than the queue's subscription. The pattern `*` also matches components' topics.
+    return not (DURABLE_HEADER in event.headers or event.welcome or is_reserved(event.topic, reserved_names))
+
+
+def _pack(event: covey.Event) -> Publication:
+    """Return an event as a job. Decoding has dropped the marks of its secrets, so taps must hide the whole body."""
+    body = msgspec.Raw(event.encoded_body or msgspec.msgpack.encode(event.body))
+    data = Data(body, {**event.headers, SECRET_HEADER: "1"}).pack()
+    return Publication(event.topic, secrets.token_hex(12) + PLAIN_EVENT_SUFFIX, data)

@@ -5,14 +5,15 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable, Iterator
+from typing import Any
 
 
 class Ranking:
     """Job ids by rank. A removed id leaves its entry in the heap, until that reaches the top or the heap is rebuilt."""
 
     def __init__(self) -> None:
-        self._entries: dict[str, tuple[float, str]] = {}
-        self._heap: list[tuple[float, str]] = []
+        self._entries: dict[str, tuple[Any, ...]] = {}  # Each is the rank, followed by the id.
+        self._heap: list[tuple[Any, ...]] = []
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -21,9 +22,9 @@ class Ranking:
         """Yield the ids in no particular order."""
         return iter(self._entries)
 
-    def add(self, job_id: str, rank: float) -> None:
+    def add(self, job_id: str, rank: tuple[float, ...]) -> None:
         """Add an id."""
-        self._entries[job_id] = (rank, job_id)
+        self._entries[job_id] = (*rank, job_id)
         heapq.heappush(self._heap, self._entries[job_id])
 
     def remove(self, job_id: str) -> None:
@@ -33,11 +34,12 @@ class Ranking:
             self._heap = sorted(self._entries.values())
 
     def first(self, count: int, max_rank: float = math.inf, accepts: Callable[[str], bool] | None = None) -> list[str]:
-        """Return at most `count` ids, lowest rank first. `accepts` filters them."""
+        """Return at most `count` ids, lowest rank first. `max_rank` limits its first part, and `accepts` filters them."""
         found: list[str] = []
         visited = []
         while self._heap and len(found) < count and self._heap[0][0] <= max_rank:
-            _, job_id = entry = heapq.heappop(self._heap)
+            entry = heapq.heappop(self._heap)
+            job_id = entry[-1]
             if self._entries.get(job_id) is entry:
                 visited.append(entry)
                 if accepts is None or accepts(job_id):

@@ -14,16 +14,18 @@ from covey.components.interfaces.queue import (
     JobDefaults,
     JobDetails,
     JobError,
+    JobKey,
+    Assignment,
+    Claim,
+    Cutoff,
     JobSummary,
     NewEvent,
     NewJob,
     State,
 )
+from covey.components.interfaces.job_keys import StoredJob, check_value, compress, decompress
 from msgspec import UNSET
 from msgspec.structs import replace
-
-JobKey = tuple[str, str]
-"""A queue's name and a job's id."""
 
 Subscription = tuple[str, str]
 """A queue's name, and a topic or a pattern."""
@@ -31,22 +33,18 @@ Subscription = tuple[str, str]
 Option = Literal["attempts", "timeout"]
 OPTIONS: tuple[Option, ...] = ("attempts", "timeout")
 
-NEWEST_FORMAT = 2
-"""The version of the stored records. Format 1 lacks only fields that have defaults, so it decodes alike."""
+NUMBERS_PER_REVISION = 500
+"""A put's job has this multiple of its revision as its number. No transaction of a dispatcher adds more jobs."""
 
 LOSSES_BEFORE_RUNNING_ALONE = 2
+MAX_LOST_CLAIMS = 4
 ATTEMPTS_BEFORE_FAILING = 3
 
 READABLE_ID_CHARACTERS = 100
 """How much of an event's id begins the id of its jobs. With the digest, that is still an `Identifier`."""
 
-MAX_DEPTH = 64
-"""A value that only just decodes here could make a whole response undecodable for a worker."""
-
-_TOO_DEEP = f"a job's body or result is nested more than {MAX_DEPTH} levels deep"
-
-OVERHEAD_BYTES = 256
-"""What a job counts against the byte limit besides its key, its data, its error and its lost claims."""
+OVERHEAD_BYTES = 450
+"""What a record takes of its share besides its key, its data, its error and its lost claims."""
 
 
 class Data(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -62,24 +60,10 @@ class Data(msgspec.Struct, frozen=True, omit_defaults=True):
         if len(packed) > MAX_VALUE_BYTES:
             message = f"a job's body or result has {len(packed)} bytes, at most {MAX_VALUE_BYTES} are allowed"
             raise covey.TooLarge(message, "store large data in a file, and pass its path")
-        try:
-            plain = unpack_data(packed)
-        except RecursionError:
-            raise covey.TooLarge(_TOO_DEEP) from None
-        except (ValueError, TypeError, msgspec.DecodeError) as error:
-            raise covey.BadArguments(f"a job's body is invalid: {error}") from None
-        _check_depth((plain.body, plain.result), 0)
+        for value in (self.body, self.result):
+            if value is not None:
+                check_value(msgspec.msgpack.encode(value))
         return packed
-
-
-def _check_depth(container: Any, depth: int) -> None:
-    """Raise TooLarge if the nesting exceeds `MAX_DEPTH`. `depth` is the level of `container` itself."""
-    if depth > MAX_DEPTH:
-        raise covey.TooLarge(_TOO_DEEP)
-    children = (*container, *container.values()) if isinstance(container, dict) else container
-    for child in children:
-        if isinstance(child, (dict, list, tuple)):
-            _check_depth(child, depth + 1)
 
 
 unpack_data = msgspec.msgpack.Decoder(Data).decode
@@ -87,14 +71,28 @@ _split_data = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 NO_DATA = Data().pack()
 
 
-def find_marked_body(packed: bytes, body: Any) -> bytes | None:
-    """Return the stored form of a body if it says more than the plain value, as which fields of a model are unset."""
+def add_body(job: Assignment, packed: bytes) -> Assignment:
+    """Return an assignment with its data. The stored form is added if it says more, as which fields are unset."""
+    data = unpack_data(packed)
     stored = bytes(_split_data(packed).get("body", NO_BODY))
-    return None if stored == msgspec.msgpack.encode(body) else stored
+    is_marked = stored != msgspec.msgpack.encode(data.body)
+    return replace(job, body=data.body, headers=data.headers, encoded_body=stored if is_marked else UNSET)
+
+
+def encode_shared(packed: bytes) -> StoredJob:
+    """Return the value of a body that the jobs of an event share."""
+    body = _split_data(packed).get("body", NO_BODY)
+    return StoredJob(compress(body), unpack_data(packed).headers)
+
+
+def _list_omitted(job: NewJob | StoredJob) -> tuple[Option, ...]:
+    if job.attempts is UNSET and job.timeout is UNSET:
+        return OPTIONS  # A million jobs can share this object.
+    return tuple(option for option in OPTIONS if getattr(job, option) is UNSET)
 
 
 class Submission(msgspec.Struct, frozen=True):
-    """A new job that has passed the checks of its caller's node."""
+    """A new job for the old format, which has passed the checks of its caller's node."""
 
     key: JobKey
     data: bytes
@@ -107,12 +105,12 @@ class Submission(msgspec.Struct, frozen=True):
     def pack(cls, job: NewJob) -> Submission:
         """Pack a job's body and headers; raises TooLarge."""
         data = Data(job.body, job.job_headers).pack()
-        omitted = tuple(option for option in OPTIONS if getattr(job, option) is UNSET)
+        omitted = _list_omitted(job)
         return cls((job.queue, job.id), data, job.delay, job.attempts or DEFAULT_ATTEMPTS, job.timeout or None, omitted)
 
 
 class Publication(msgspec.Struct, frozen=True):
-    """A durable event that has passed the checks of its caller's node. Its job has the same id in every queue."""
+    """An event that has passed the checks of its caller's node. Its job has the same id in every queue."""
 
     topic: str
     job_id: str
@@ -129,16 +127,29 @@ class Publication(msgspec.Struct, frozen=True):
         return cls(event.topic, job_id, Data(event.body, event.job_headers).pack())
 
 
-class LostClaim(msgspec.Struct, frozen=True):
+class LostClaim(msgspec.Struct, frozen=True, omit_defaults=True):
     """An attempt that was taken from a worker which did not respond. That worker may still report it."""
 
     worker: str
     claim: int
     attempt: int
+    is_offer: bool = False
+    is_prefetched: bool = False
+
+
+def matches(assignment: Record | LostClaim, worker: str, claim: Claim) -> bool:
+    """Return whether a worker reports this assignment. An offer stands for any later claim of its worker."""
+    if assignment.worker != worker:
+        return False
+    return claim.claim > assignment.claim if assignment.is_offer else claim.claim == assignment.claim
 
 
 class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """The whole state of a job, so that each change is one write. `number` orders jobs whatever the clocks do.
+    """The state of a job, so that each change is one write. `number` orders jobs whatever the clocks do.
+
+    `data` has the result of a done job. In an unfinished one it has the body, or is empty if that is stored apart:
+    under the job's key, or under the name `shared`. `size` is then its length. A job `is_new` from its put until it has
+    a stored state. With `is_offer`, its worker may not know of it.
 
     `worker` and `claim` identify the running attempt. They stay once the worker has reported its outcome, so that a
     repeated report is recognised. `omitted` names the options that the producer has left to the workers.
@@ -160,11 +171,25 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     omitted: tuple[Option, ...] = ()
     lost_claims: tuple[LostClaim, ...] = ()
     topic: str = ""
+    priority: int = 0
+    size: int = 0
+    shared: str = ""
+    is_new: bool = False
+    is_offer: bool = False
+
+    @property
+    def is_undecodable(self) -> bool:
+        """Whether this only stands in for a stored value. It is never written, and ranks after other failed jobs."""
+        return self.attempts == 0
 
     @property
     def runs_alone(self) -> bool:
         """Whether the job is suspected of stopping its workers, so that it must not share one with other jobs."""
-        return len(self.lost_claims) >= LOSSES_BEFORE_RUNNING_ALONE
+        if not self.lost_claims:
+            return False
+        suspicions = sum(not claim.is_prefetched for claim in self.lost_claims)
+        # A job can begin and stop its worker before that reports the beginning.
+        return suspicions >= LOSSES_BEFORE_RUNNING_ALONE or len(self.lost_claims) >= MAX_LOST_CLAIMS
 
     @property
     def is_failing(self) -> bool:
@@ -177,7 +202,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
     def claimed(self, worker: str, claim: int, defaults: JobDefaults | None) -> Record:
         """Return the job in its next attempt, with the worker's values for the options that its producer omitted."""
-        record = replace(self, state="running", attempt=self.attempt + 1, worker=worker, claim=claim)
+        record = replace(self, state="running", attempt=self.attempt + 1, worker=worker, claim=claim, is_offer=False)
         if not defaults:
             return record
         values = {option: getattr(defaults, option) for option in self.omitted}
@@ -185,14 +210,26 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         return replace(record, attempts=max(record.attempts, record.attempt))  # It may have used more already.
 
     @property
-    def rank(self) -> float:
+    def rank(self) -> tuple[float, ...]:
         """The job's place among those in the same state. The lowest is the next to leave it."""
         if self.state == "delayed":
-            return self.due
-        return self.since if self.state == "done" else self.number
+            return self.due, self.number
+        if self.state == "done":
+            return self.since, self.number
+        # A restore to etcd gives neighbouring puts the same revision.
+        return -self.priority if self.state == "ready" else 0, self.number, self.created
+
+    def precedes(self, cutoff: Cutoff | None, state: State | None) -> bool:
+        """Return whether the job existed at the moment of an earlier listing, and has since been in `state` if given.
+
+        A job that cannot be decoded has no known age, and always passes.
+        """
+        if cutoff is None or self.is_undecodable:
+            return True
+        return self.number <= cutoff.number and not (state and self.since > cutoff.time)
 
     def count_bytes(self, key: JobKey) -> int:
-        """Return the job's size for the queues' byte limit. The data is stored in base64, hence the factor 4/3."""
+        """Return roughly what the record takes in the registry. The data is stored in base64, hence the factor 4/3."""
         error_bytes = len(msgspec.json.encode(self.error)) if self.error else 0
         claim_bytes = len(msgspec.json.encode(self.lost_claims)) if self.lost_claims else 0
         queue, job_id = key
@@ -212,27 +249,66 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
             due=self.due if self.state == "delayed" else None,
             worker=self.worker or None,
             error=self.error and replace(self.error, traceback=UNSET),
+            priority=self.priority,
         )
 
-    def describe(self, key: JobKey) -> JobDetails:
+    def describe(self, key: JobKey, packed: bytes) -> JobDetails:
         """Return the job with its data and its whole error."""
-        data = unpack_data(self.data)
+        data = unpack_data(packed)
         summary = msgspec.structs.asdict(replace(self.summarize(key), error=self.error))
         return JobDetails(
             **summary, body=data.body, headers=data.headers, result=data.result, topic=self.topic or UNSET
         )
 
 
-_DECODE_ERROR = JobError(covey.Malformed.code, "the stored job cannot be decoded, so it can only be removed")
-UNDECODABLE = Record("failed", number=2**62, data=NO_DATA, attempts=0, created=0.0, since=0.0, error=_DECODE_ERROR)
-"""Stands in for a stored value that is no `Record`, and is never written. It ranks after the other failed jobs."""
+def _stand_in(reason: str = "the stored job cannot be decoded") -> Record:
+    error = JobError(covey.Malformed.code, f"{reason}, so it can only be removed")
+    return Record("failed", number=2**62, data=NO_DATA, attempts=0, created=0.0, since=0.0, error=error)
+
+
+def is_record(value: object) -> bool:
+    """Return whether a dispatcher has written a value, and not a put."""
+    return isinstance(value, dict) and "state" in value
 
 
 def decode_record(value: object) -> Record:
-    """Return the record in a registry value, or else `UNDECODABLE`."""
+    """Return the record in a registry value of any format, or else one that `is_undecodable`."""
     try:
         record = msgspec.convert(value, Record)
-        unpack_data(record.data)  # Only to check that the data can be decoded.
+        unpack_data(record.data or NO_DATA)  # Only to check that the data can be decoded.
     except (msgspec.DecodeError, ValueError, RecursionError):
-        return UNDECODABLE
+        return _stand_in()
     return record
+
+
+def decode_done(value: object) -> Record:
+    """Like `decode_record`, for the key of a done job."""
+    return replace(decode_record(value), state="done")
+
+
+def decode_job(value: object, revision: int, now: float) -> Record:
+    """Return the job under a key, with its data. Nothing that a put has written is trusted, and its delay begins now."""
+    if is_record(value):
+        return decode_record(value)
+    try:
+        job = msgspec.convert(value, StoredJob)
+        body = decompress(job.body)
+        check_value(body)
+    except msgspec.ValidationError:
+        return _stand_in()
+    except covey.CoveyError as error:
+        return _stand_in(error.message)
+    created = min(job.at, now)
+    return Record(
+        "delayed" if job.delay else "ready",
+        revision * NUMBERS_PER_REVISION,
+        msgspec.msgpack.encode(Data(msgspec.Raw(body), job.job_headers)),
+        job.attempts or DEFAULT_ATTEMPTS,
+        created,
+        created,
+        job.timeout or None,
+        due=now + job.delay if job.delay else 0.0,
+        omitted=_list_omitted(job),
+        priority=job.priority,
+        is_new=True,
+    )

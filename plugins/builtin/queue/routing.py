@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
 import covey
@@ -55,15 +56,16 @@ class Router:
             self._in_use.set()
         return self._in_use.is_set()
 
-    async def enable(self) -> None:
+    async def enable(self, subject: str = "") -> None:
         """Turn queues on for the whole cluster, unless they are in use already.
 
-        This cannot be undone, so check the client's permissions first.
+        This cannot be undone, so check the client's permissions first. A `subject` needs the newest format, and this
+        raises Refused if a node cannot read that.
         """
-        if await self.is_in_use():
+        if await self.is_in_use() and not subject:
             return
         async with self._enabling:
-            await enable_queues(self._bus)
+            await enable_queues(self._bus, subject)
         self._in_use.set()
 
     def set_primary(self, primary: int | None) -> None:
@@ -85,7 +87,7 @@ class Router:
                     await self._in_use.wait()
                 storage = await Storage.open(self._bus)
                 self._dispatcher = await Dispatcher.take_over(storage, self.clock.now)
-                self._dispatcher.on_patterns = self.plain_events.watch
+                self._dispatcher.on_patterns = partial(self.plain_events.watch, self._dispatcher)
                 self._wake_requests()
                 retry.reset()
                 try:

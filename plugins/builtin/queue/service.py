@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, TypeVar
 
 import covey
@@ -15,7 +16,7 @@ from covey.components.interfaces.queue import (
     SERVICE,
     Added,
     Changed,
-    Claim,
+    HeldClaim,
     Count,
     Cutoff,
     Exchanged,
@@ -37,14 +38,16 @@ from covey.components.interfaces.queue import (
     Topic,
 )
 
+from covey.components.interfaces.job_keys import MAX_QUEUES, check_value, name_new_ability
 from .dispatcher import Dispatcher
+from .done_jobs import DoneJobs
 from .findings import check_queues, report_plain_events
 from .local_workers import LocalWorkers
-from .machine import LIMIT_BYTES, MAX_QUEUES, Admission, Delivery, QueueMachine
+from .machine import Admission, Delivery, QueueMachine
 from .plain_events import PlainEvents
 from .records import Publication, Submission
 from .routing import Router
-from .storage import format_subscription_key
+from .transactions import format_subscription_key
 from .topics import ReservedNames, check_pattern, check_topic
 
 T = TypeVar("T")
@@ -80,26 +83,37 @@ class QueueService:
         return [isinstance(response, Added) and (response.created or not only_new) for response in responses]
 
     async def _add_jobs(self, request: covey.Request, jobs: list[NewJob]) -> list[Added | covey.CoveyError]:
-        """Submit the jobs that are valid and permitted, and return a result or an error for every job, in order."""
+        """Write the jobs that are valid and permitted, and return a result or an error for every job, in order."""
         grant = await self._fetch_grant(request)
-        responses: dict[int, Added | covey.CoveyError] = {}
-        valid: dict[int, Submission] = {}
+        responses: dict[int, Added | covey.CoveyError | None] = {}
+        valid: dict[int, NewJob] = {}
         for position, job in enumerate(jobs):
             try:
                 if grant is not None:  # None means that the caller's role allows every queue.
                     grant.require("queues", job.queue)
-                valid[position] = Submission.pack(job)
+                check_value(job.body)
+                await self._router.enable(name_new_ability(job))
+                valid[position] = job
             except covey.CoveyError as error:
                 responses[position] = error
-        if valid:
-            admissions = await self.submit(request, jobs=list(valid.values()))
-            for position, admission in zip(valid, admissions, strict=True):
+        responses |= zip(valid, await asyncio.gather(*map(self._write_job, valid.values())), strict=True)
+        if old := [position for position in valid if responses[position] is None]:
+            admissions = await self.submit(request, jobs=[Submission.pack(jobs[position]) for position in old])
+            for position, admission in zip(old, admissions, strict=True):
                 responses[position] = _build_put_response(jobs[position], admission)
-        return [responses[position] for position in sorted(responses)]
+        return [response for _, response in sorted(responses.items()) if response is not None]
+
+    async def _write_job(self, job: NewJob) -> Added | covey.CoveyError | None:
+        """Make the write that a client can make itself. Return None if the cluster still has the old format."""
+        try:
+            is_new = await self._bus.call("registry", "add_job", job)
+        except covey.CoveyError as error:
+            return error
+        return None if is_new is None else Added(job.id, created=is_new)
 
     @covey.verb(covey.Role.COMPONENT)
     async def submit(self, request: covey.Request, *, jobs: list[Submission]) -> list[Admission]:
-        """Add jobs that `put` has checked."""
+        """Add jobs that `put` has checked, while the cluster has the old format."""
         await self._router.enable()
         return await self._router.route(
             request, "submit", {"jobs": jobs}, list[Admission], lambda dispatcher: dispatcher.put(jobs)
@@ -107,7 +121,7 @@ class QueueService:
 
     @covey.verb(covey.Role.LOOK)
     async def subscribe(self, request: covey.Request, *, queue: QueueName, topic: Topic) -> bool:
-        """Make the later durable events of a topic or pattern jobs of the queue. Return whether that is a change."""
+        """Make the later events of a topic or pattern jobs of the queue. Return whether that is a change."""
         check_pattern(topic, await self._reserved_names.fetch())
         if (grant := await self._fetch_grant(request)) is not None:
             grant.require("queues", queue)
@@ -115,10 +129,13 @@ class QueueService:
             grant.require("topics", topic)
         format_subscription_key(queue, topic)  # Only to check that it can be stored.
         await self._router.enable()
-        arguments = {"queue": queue, "topic": topic}
-        return await self._router.route(
-            request, "subscribe", arguments, bool, lambda dispatcher: dispatcher.subscribe(queue, topic)
-        )
+
+        async def add(dispatcher: Dispatcher) -> bool:
+            is_new = await dispatcher.execute(lambda machine: machine.subscribe(queue, topic))
+            await self._router.plain_events.wait_until_watched(topic)
+            return is_new
+
+        return await self._router.route(request, "subscribe", {"queue": queue, "topic": topic}, bool, add)
 
     @covey.verb(covey.Role.LOOK)
     async def unsubscribe(self, request: covey.Request, *, queue: QueueName, topic: Topic | None = None) -> list[str]:
@@ -129,9 +146,22 @@ class QueueService:
             request, "unsubscribe", arguments, list[str], lambda machine: machine.unsubscribe(queue, topic)
         )
 
+    @covey.verb(covey.Role.LOOK)
+    async def pause(self, request: covey.Request, *, queue: QueueName, paused: bool = True) -> bool:
+        """Hand out no more jobs of the queue, or without `paused` do so again. Return whether that is a change."""
+        await self._require_grant(request, queue)
+        await self._router.enable("pausing a queue")
+        return await self._router.route(
+            request,
+            "pause",
+            {"queue": queue, "paused": paused},
+            bool,
+            lambda dispatcher: dispatcher.execute(lambda machine: machine.pause(queue, paused)),
+        )
+
     @covey.verb(covey.Role.ADMIN)
     async def forget(self, request: covey.Request) -> None:
-        """Forget the ended subscriptions and the owners of queues. The fixture `apps` calls this after each test."""
+        """Forget the ended subscriptions, owners and pauses. The fixture `apps` calls this after each test."""
         await self._execute(request, "forget", {}, type(None), QueueMachine.forget)
 
     @covey.verb(covey.Role.LOOK, together=NewEvent)
@@ -181,7 +211,7 @@ class QueueService:
         queue: QueueName,
         worker: Identifier,
         sequence: SequenceNumber,
-        running: tuple[Claim, ...] = (),
+        running: tuple[HeldClaim, ...] = (),
         outcomes: tuple[Outcome, ...] = (),
         take: Count = 0,
         leaving: bool = False,
@@ -235,8 +265,7 @@ class QueueService:
         await self._require_read_grant(request, queue)
 
         async def poll(dispatcher: Dispatcher) -> JobDetails:
-            await dispatcher.wait_for((queue, id), min(wait, MAX_WAIT_SECONDS))
-            return await dispatcher.execute(lambda machine: machine.find(queue, id).describe((queue, id)))
+            return await dispatcher.describe((queue, id), min(wait, MAX_WAIT_SECONDS))
 
         if not await self._router.is_in_use():
             raise covey.JobNotFound("this cluster has no jobs")
@@ -265,19 +294,25 @@ class QueueService:
             "newest_first": newest_first,
             "failing": failing,
         }
-        return await self._execute(request, "jobs", query, JobList, lambda machine: machine.list_jobs(**query))
+
+        async def recall(done_jobs: DoneJobs) -> None:
+            await done_jobs.recall_listed(queue, state, 0 if failing else limit, newest_first)
+
+        return await self._execute(request, "jobs", query, JobList, lambda machine: machine.list_jobs(**query), recall)
 
     @covey.verb(covey.Role.LOOK)
     async def stats(self, request: covey.Request) -> Stats:
         """Count the jobs and workers of each queue."""
-        return await self._execute(request, "stats", {}, Stats, QueueMachine.stats)
+        if not await self._router.is_in_use():
+            return QueueMachine().stats()
+        return await self._router.route(request, "stats", {}, Stats, Dispatcher.stats)
 
     @covey.verb(covey.Role.LOOK)
     async def findings(self, request: covey.Request) -> list[covey.Finding]:
         """Return the findings for `covey doctor`."""
 
         async def check(dispatcher: Dispatcher) -> list[covey.Finding]:
-            stats = await dispatcher.execute(QueueMachine.stats)
+            stats = await dispatcher.stats()
             return check_queues(stats) + report_plain_events(self._router.plain_events.list_recent())
 
         if not await self._router.is_in_use():
@@ -297,8 +332,12 @@ class QueueService:
         """Make a job ready again after an error, or else the oldest that have failed or keep `failing`."""
         await self._require_grant(request, queue)
         target = {"queue": queue, "id": id, "cutoff": cutoff, "failing": failing}
+
+        async def recall(done_jobs: DoneJobs) -> None:
+            await done_jobs.recall_keys([(queue, id)] if id else [])
+
         return await self._execute(
-            request, "retry", target, Changed, lambda machine: machine.retry(queue, id, cutoff, failing)
+            request, "retry", target, Changed, lambda machine: machine.retry(queue, id, cutoff, failing), recall
         )
 
     @covey.verb(covey.Role.LOOK)
@@ -314,8 +353,12 @@ class QueueService:
         """Remove a job, or else the oldest in a state or in any."""
         await self._require_grant(request, queue)
         target = {"queue": queue, "id": id, "state": state, "cutoff": cutoff}
+
+        async def recall(done_jobs: DoneJobs) -> None:
+            await (done_jobs.recall_keys([(queue, id)]) if id else done_jobs.recall_to_remove(queue, state, cutoff))
+
         return await self._execute(
-            request, "remove", target, Changed, lambda machine: machine.remove(queue, id, state, cutoff)
+            request, "remove", target, Changed, lambda machine: machine.remove(queue, id, state, cutoff), recall
         )
 
     async def _execute(
@@ -325,20 +368,24 @@ class QueueService:
         arguments: dict[str, Any],
         result_type: type[T],
         operation: Callable[[QueueMachine], T],
+        recall: Callable[[DoneJobs], Awaitable[None]] | None = None,
     ) -> T:
         """Run `operation` if the dispatcher is on this node, and otherwise forward `verb` and `arguments` to it.
 
-        A cluster that has never used queues has no dispatcher, so `operation` then runs on an empty `QueueMachine`.
+        `recall` reads the done jobs that it needs. A cluster that has never used queues has no dispatcher, so
+        `operation` then runs on an empty `QueueMachine`.
         """
         if not await self._router.is_in_use():
             await self._router.clock.wait_until_checked()
             machine = QueueMachine()
             machine.table.now = self._router.clock.now().timestamp()  # An app's first slot is computed from it.
             return operation(machine)
-        lane = (verb, arguments.get("queue", ""))
-        return await self._router.route(
-            request, verb, arguments, result_type, lambda dispatcher: dispatcher.execute(operation, lane)
-        )
+
+        async def query(dispatcher: Dispatcher) -> T:
+            prepare = partial(recall, dispatcher.done_jobs) if recall else None
+            return await dispatcher.query(operation, (verb, arguments.get("queue", "")), prepare)
+
+        return await self._router.route(request, verb, arguments, result_type, query)
 
     async def _fetch_grant(self, request: covey.Request) -> covey.Grant | None:
         """Return what the caller may use, or None if its role allows every queue."""
@@ -361,8 +408,7 @@ class QueueService:
 def _build_put_response(job: NewJob, admission: Admission) -> Added | covey.QueueFull:
     hint = "see `covey queue ls`, then start workers or remove jobs"
     if admission == "too_many_bytes":
-        message = f"the queues have reached their limit of {LIMIT_BYTES // 2**20} MiB"
-        return covey.QueueFull(f"{message}, and '{job.queue}' has used its share of the reserve", hint)
+        return covey.QueueFull(f"the queues are full, and '{job.queue}' has used its part of the reserve", hint)
     if admission == "too_many_queues":
         return covey.QueueFull(f"the cluster has its limit of {MAX_QUEUES} queues", hint)
     return Added(job.id, created=admission == "created")

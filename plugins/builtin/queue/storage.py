@@ -1,118 +1,205 @@
-"""The queues' keys in the registry: one for each job, subscription or note, and the *fence*, which admits one writer.
+"""The queues' keys in the registry, and the *fence*, which admits one dispatcher.
 
 Each transaction rewrites the fence, and commits only if the fence is unchanged since the same writer's last write.
 A new dispatcher writes the fence before it reads the jobs. From then on, no transaction of an earlier dispatcher can
 commit, not even one that is still in flight. So the new dispatcher reads the final state of the jobs.
 
-The fence's value has the format of everything under the prefix. A new dispatcher raises it to the newest.
+The fence's value has the format of everything under the prefix. It is raised to 3 once every node is upgraded.
+Until then, a job's key has its whole record, also when it is done, and only the dispatcher writes it.
 
 The *hold* is the time after a restore in which no job is handed out. `HOLD_KEY` exists while the hold lasts.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import AsyncIterator, Iterator, Mapping
+import math
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
-from hashlib import blake2b
-from itertools import groupby
+from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
 import covey
 import msgspec
-from covey.components.interfaces.queue import PREFIX
+from covey.components.interfaces.job_keys import (
+    BODIES_PREFIX,
+    DONE_PREFIX,
+    FENCE_KEY,
+    JOBS_PREFIX,
+    NEWEST_FORMAT,
+    UPGRADE_KEY,
+    JobUsage,
+    Share,
+    format_key,
+    parse_key,
+)
+from covey.components.interfaces.queue import FORMAT_FEATURE, PREFIX, SERVICE, JobKey
 
-from .records import NEWEST_FORMAT, UNDECODABLE, JobKey, Record, Subscription, decode_record
+from .records import NUMBERS_PER_REVISION, Record, Subscription, decode_done, decode_job
+from .transactions import SUBSCRIPTIONS_PREFIX, Changes, Operation, put, split_transactions
 
 log = logging.getLogger(__name__)
 
-Operation = dict[str, object]
-"""One step of `Registry.txn`."""
-
 HOLD_KEY = covey.Registry.HOLD_KEY
-JOBS_PREFIX = PREFIX + "jobs/"
-SUBSCRIPTIONS_PREFIX = PREFIX + "subscriptions/"
-FENCE_KEY = PREFIX + "dispatcher"
-FENCE_VALUES = {number: {"format": number} for number in (1, NEWEST_FORMAT)}
+TAKEOVER_KEY = PREFIX + "takeover"
+"""A change of this key tells a dispatcher at once that it is replaced."""
+FENCE_VALUES = {number: {"format": number} for number in range(1, NEWEST_FORMAT + 1)}
+OLD_FORMAT = 2
+OLD_LIMIT_BYTES = 192 * 2**20
+"""In the old format, all jobs share this. It is about what a dispatcher of 0.9.0 counts as its 128 MiB."""
+OLD_RESULT_ALLOWANCE = 1.25
 
-MAX_TRANSACTION_JOBS = 500
-# These two keep a transaction within etcd's default limits: 124 operations and 1.5 MiB.
-MAX_ETCD_TRANSACTION_JOBS = 110
-MAX_TRANSACTION_BYTES = 512 * 1024
-
-MAX_KEY_BYTES = 512
-"""The registry's limit."""
-
-PAGE_SIZE = 2000
+MAX_ETCD_OPERATIONS = 110
+"""This keeps a transaction within etcd's default limit."""
+MAX_PREFIXES = 16
+PAGE_SIZE = 1000
 TIMEOUT_SECONDS = 30.0
 
 
-async def enable_queues(bus: covey.Connection) -> int:
-    """Create the fence key if it is missing, and return the key's revision.
+class Entry(NamedTuple):
+    """A job's key, its stored value, and the revision that has written it."""
 
-    Once the key exists, every node starts the queue component. Raises Refused if the stored format is unknown.
+    key: JobKey
+    value: Any
+    revision: int
+
+
+class _Change(msgspec.Struct):
+    key: str
+    value: Any
+    revision: int
+
+
+class _Changes(msgspec.Struct):
+    to: int
+    events: list[_Change]
+
+
+async def enable_queues(bus: covey.Connection, subject: str = "") -> covey.RegistryEntry:
+    """Create the fence key if it is missing, raise its format if every node is upgraded, and return its entry.
+
+    Once the key exists, every node starts the queue component. Raises Refused if the stored format is unknown, or if
+    there is a `subject`, which needs the newest format, and a node cannot read that.
     """
-    try:
-        fence = await bus.registry.get(FENCE_KEY)
-    except covey.KeyNotFound:
-        with suppress(covey.CompareFailed):  # Another node was first.
-            await bus.registry.put(FENCE_KEY, FENCE_VALUES[NEWEST_FORMAT], if_revision=0)
-        fence = await bus.registry.get(FENCE_KEY)
-    if fence.value not in FENCE_VALUES.values():
-        raise covey.Refused("the queues are stored in a format that this release cannot read", "upgrade this node")
-    return fence.mod_revision
+    while True:
+        fence = None
+        with suppress(covey.KeyNotFound):
+            fence = await bus.registry.get(FENCE_KEY)
+        if fence and fence.value not in FENCE_VALUES.values():
+            raise covey.Refused("the queues are stored in a format that this release cannot read", "upgrade this node")
+        if fence and fence.value == FENCE_VALUES[NEWEST_FORMAT]:
+            return fence
+        writes = [put(FENCE_KEY, FENCE_VALUES[NEWEST_FORMAT])]
+        try:
+            await covey.require_feature(bus, FORMAT_FEATURE, subject, component=SERVICE)
+        except covey.Refused:
+            if subject:
+                raise
+            if fence:
+                return fence
+            writes = [put(FENCE_KEY, FENCE_VALUES[OLD_FORMAT])]
+        if fence:  # This compares nothing, because a busy dispatcher keeps changing the fence.
+            await bus.registry.txn(then=[*writes, put(UPGRADE_KEY, {}), put(TAKEOVER_KEY, {})])
+        else:
+            await bus.registry.txn([{"key": FENCE_KEY, "mod_revision": 0}], writes)
 
 
 class Storage:
-    """One dispatcher's access to the keys. After any error, it must not be used again."""
+    """One dispatcher's access to the keys. After an error of a write, it must not be used again."""
 
-    def __init__(self, bus: covey.Connection, max_jobs: int) -> None:
+    def __init__(self, bus: covey.Connection, max_operations: int) -> None:
+        self.has_newest_format = True
+        self.takeover_revision = 0
+        self.confirmed_at = -math.inf
+        """The time of the event loop until which this is known to have been the only writer."""
         self._bus = bus
-        self._max_jobs = max_jobs
+        self._max_operations = max_operations
         self._revisions: dict[str, int] = {}  # Those of the fence and the hold. A missing key has 0.
 
     @classmethod
     async def open(cls, bus: covey.Connection) -> Storage:
         """Return a storage whose transactions suit the registry's engine."""
         status = await bus.call("registry", "status")
-        return cls(bus, MAX_TRANSACTION_JOBS if status.get("engine") == "embedded" else MAX_ETCD_TRANSACTION_JOBS)
+        return cls(bus, NUMBERS_PER_REVISION if status.get("engine") == "embedded" else MAX_ETCD_OPERATIONS)
 
     @property
     def is_held(self) -> bool:
-        """Whether the cluster is held after a restore. Once that changes, `commit` fails."""
+        """Whether the cluster is held after a restore. Once that changes, `commit` and `watch_jobs` fail."""
         return self._revisions[HOLD_KEY] != 0
-
-    @property
-    def number_bound(self) -> int:
-        """An upper bound on the `Record.number` of all jobs so far, including removed jobs.
-
-        Jobs are numbered in the order of their arrival, and a new dispatcher continues the numbering above this bound.
-        Each transaction raises the fence's revision by at least 1, and adds at most `MAX_TRANSACTION_JOBS` jobs.
-        """
-        return self._revisions[FENCE_KEY] * MAX_TRANSACTION_JOBS
 
     async def take_over(self) -> None:
         """Become the only writer."""
-        fence_revision = await enable_queues(self._bus)
-        self._revisions = await self._read_revisions() | {FENCE_KEY: fence_revision}
-        await self._transact([])
+        fence = await enable_queues(self._bus)
+        self.has_newest_format = fence.value == FENCE_VALUES[NEWEST_FORMAT]
+        self._revisions = await self._read_revisions() | {FENCE_KEY: fence.mod_revision}
+        await self._transact([put(TAKEOVER_KEY, {})])
+        self.takeover_revision = self._revisions[FENCE_KEY]
 
-    async def read_jobs(self) -> AsyncIterator[tuple[JobKey, Record]]:
-        """Yield all jobs."""
-        async for entry in self._read_entries(JOBS_PREFIX):
-            key = _parse_key(entry.key)
-            is_well_formed = _format_key(key) == entry.key
-            if not is_well_formed:
-                log.warning("ignoring %s, which is not the key of a job", entry.key)
-                continue
-            record = decode_record(entry.value)
-            if record is UNDECODABLE:
-                log.warning("cannot decode %s", entry.key)
-            yield key, record
+    async def upgrade(self) -> None:
+        """Raise the format if every node is upgraded. That ends this dispatcher."""
+        with covey.polling(self._bus), suppress(covey.CoveyError):
+            await enable_queues(self._bus)
+
+    # --- reading ---
+
+    async def read_usage(self) -> JobUsage:
+        """Return what the jobs take of the registry, and may take."""
+        usage = await self._bus.call_as(JobUsage, "registry", "job_usage", timeout=TIMEOUT_SECONDS)
+        if not self.has_newest_format:
+            usage.jobs.limit = OLD_LIMIT_BYTES
+            usage.results = Share(int(OLD_LIMIT_BYTES * OLD_RESULT_ALLOWANCE), usage.jobs.total)
+        return usage
+
+    async def read_revision(self) -> int:
+        """Return the registry's revision."""
+        return (await self._bus.registry.ls(FENCE_KEY, limit=1, timeout=TIMEOUT_SECONDS)).revision
+
+    async def watch_jobs(self, start: int, seconds: float) -> tuple[list[Entry], int]:
+        """Return the jobs that puts have created from a revision on, and the last revision that this covers."""
+        arguments = {"prefix": (JOBS_PREFIX, TAKEOVER_KEY, HOLD_KEY), "from_revision": start, "wait": seconds}
+        changes = await self._bus.call_as(_Changes, "registry", "watch", arguments, timeout=seconds + TIMEOUT_SECONDS)
+        if any(change.key in (TAKEOVER_KEY, HOLD_KEY) for change in changes.events):
+            raise _superseded()
+        puts = (each for each in changes.events if each.value is not None and _is_job_key(each.key))
+        return [Entry(parse_key(each.key), each.value, each.revision) for each in puts], changes.to
+
+    async def read_pages(self, prefix: str, queue: str) -> AsyncIterator[list[Entry]]:
+        """Yield a queue's keys of one kind. No page is empty, and each is read when it is asked for."""
+        async for page in self._read_pages(f"{prefix}{queue}/"):
+            entries = [each for each in page if _is_job_key(each.key, prefix)]
+            if entries:
+                yield [Entry(parse_key(each.key), each.value, each.mod_revision) for each in entries]
+
+    async def read_done_pages(self, queue: str) -> AsyncIterator[dict[JobKey, Record]]:
+        """Yield a queue's done jobs, like `read_pages`."""
+        async for page in self.read_pages(DONE_PREFIX, queue):
+            yield {entry.key: decode_done(entry.value) for entry in page}
+
+    async def read_done(self, keys: Sequence[JobKey]) -> dict[JobKey, Record]:
+        """Return those of these jobs that are done."""
+        names = [format_key(key, DONE_PREFIX) for key in keys]
+        groups = (names[start : start + MAX_PREFIXES] for start in range(0, len(names), MAX_PREFIXES))
+        listings = await asyncio.gather(*(self._bus.registry.ls(group, timeout=TIMEOUT_SECONDS) for group in groups))
+        return {parse_key(entry.key): decode_done(entry.value) for listing in listings for entry in listing}
+
+    async def read_data(self, key: JobKey, record: Record) -> bytes | None:
+        """Return the packed body and headers of an unfinished job, or None if its key is gone."""
+        name = BODIES_PREFIX + record.shared if record.shared else format_key(key)
+        try:
+            entry = await self._bus.registry.get(name, timeout=TIMEOUT_SECONDS)
+        except covey.KeyNotFound:
+            return None
+        return decode_job(entry.value, entry.mod_revision, 0.0).data
+
+    async def read_body_names(self) -> list[str]:
+        """Return the names of the shared bodies."""
+        pages = self._read_pages(BODIES_PREFIX)
+        return [entry.key.removeprefix(BODIES_PREFIX) async for page in pages for entry in page]
 
     async def read_subscriptions(self) -> AsyncIterator[Subscription]:
         """Yield all subscriptions."""
-        async for entry in self._read_entries(SUBSCRIPTIONS_PREFIX):
+        for entry in await self._bus.registry.ls(SUBSCRIPTIONS_PREFIX, timeout=TIMEOUT_SECONDS):
             queue, _, quoted = entry.key.removeprefix(SUBSCRIPTIONS_PREFIX).partition("/")
             pattern = unquote(quoted)
             if pattern and quote(pattern, safe="*") == quoted:
@@ -123,7 +210,7 @@ class Storage:
     async def read_notes(self, kind: str) -> dict[str, str]:
         """Return the texts of the notes of one kind, by name."""
         texts = {}
-        async for entry in self._read_entries(f"{PREFIX}{kind}/"):
+        for entry in await self._bus.registry.ls(f"{PREFIX}{kind}/", timeout=TIMEOUT_SECONDS):
             try:
                 name, text = msgspec.convert(entry.value, tuple[str, str])
             except msgspec.ValidationError:
@@ -132,45 +219,25 @@ class Storage:
                 texts[name] = text
         return texts
 
-    async def _read_entries(self, prefix: str) -> AsyncIterator[covey.RegistryEntry]:
-        """Yield the entries under a prefix, reading a page at a time."""
+    async def _read_pages(self, prefix: str) -> AsyncIterator[Iterable[covey.RegistryEntry]]:
         after = ""
         while True:
             page = await self._bus.registry.ls(prefix, after=after, limit=PAGE_SIZE, timeout=TIMEOUT_SECONDS)
-            for entry in page:
-                yield entry
+            yield page
             if not page.more:
                 return
             after = page[-1].key
 
-    async def commit(self, changes: Mapping[JobKey, Record | None]) -> None:
+    # --- writing ---
+
+    async def commit(self, changes: Changes) -> None:
         """Store the changes. Even if there are none, raise CompareFailed unless this is still the only writer."""
-        if not changes and await self._read_revisions() != self._revisions:
+        started_at = asyncio.get_running_loop().time()
+        if changes.is_empty and await self._read_revisions() != self._revisions:
             raise _superseded()
-        for operations in split_transactions(changes, self._max_jobs):
+        for operations in split_transactions(changes, self._max_operations, is_old_format=not self.has_newest_format):
             await self._transact(operations)
-
-    async def commit_subscriptions(self, changes: Mapping[Subscription, bool]) -> None:
-        """Store whether each of these subscriptions exists. Its key says everything, so nothing can be undecodable."""
-        operations: list[Operation] = []
-        for subscription, exists in changes.items():
-            key = format_subscription_key(*subscription)
-            operations.append({"op": "put", "key": key, "value": {}} if exists else {"op": "delete", "key": key})
-        await self._transact_all(operations)
-
-    async def commit_notes(self, changes: Mapping[str, Mapping[str, str | None]]) -> None:
-        """Store texts by kind and name. None deletes one. A name may not fit into a key, so that has its digest."""
-        operations: list[Operation] = []
-        for kind, texts in changes.items():
-            for name, text in texts.items():
-                key = f"{PREFIX}{kind}/{blake2b(name.encode(), digest_size=16).hexdigest()}"
-                put: Operation = {"op": "put", "key": key, "value": [name, text]}
-                operations.append({"op": "delete", "key": key} if text is None else put)
-        await self._transact_all(operations)
-
-    async def _transact_all(self, operations: list[Operation]) -> None:
-        for start in range(0, len(operations), self._max_jobs):
-            await self._transact(operations[start : start + self._max_jobs])
+        self.confirmed_at = started_at
 
     async def _read_revisions(self) -> dict[str, int]:
         """Return the current revisions of the fence key and the hold key. A missing key has revision 0."""
@@ -182,7 +249,7 @@ class Storage:
     async def _transact(self, operations: list[Operation]) -> None:
         written = await self._bus.registry.txn(
             compare=[{"key": key, "mod_revision": revision} for key, revision in self._revisions.items()],
-            then=[{"op": "put", "key": FENCE_KEY, "value": FENCE_VALUES[NEWEST_FORMAT]}, *operations],
+            then=[put(FENCE_KEY, FENCE_VALUES[NEWEST_FORMAT if self.has_newest_format else OLD_FORMAT]), *operations],
             timeout=TIMEOUT_SECONDS,
         )
         if not written.succeeded:
@@ -190,56 +257,13 @@ class Storage:
         self._revisions[FENCE_KEY] = written.revision
 
 
-def split_transactions(changes: Mapping[JobKey, Record | None], max_jobs: int) -> Iterator[list[Operation]]:
-    """Split the changes into transactions of limited size, and yield the operations of each. None deletes a job.
-
-    The jobs of an event are adjacent and have the same id. They share a transaction unless they exceed one. Then a
-    dispatcher that dies may leave only some of them, but the event is not acknowledged, and its repetition adds the
-    rest. Other jobs are independent of each other, so it does no harm if only some of the transactions commit.
-    """
-    operations: list[Operation] = []
-    size = 0
-    for _, group in groupby(changes, key=lambda key: key[1]):
-        sizes = {key: record.count_bytes(key) if (record := changes[key]) else 0 for key in group}
-        fits = len(operations) + len(sizes) <= max_jobs and size + sum(sizes.values()) <= MAX_TRANSACTION_BYTES
-        starts_transaction = not fits
-        for key, job_bytes in sizes.items():
-            is_full = len(operations) == max_jobs or size >= MAX_TRANSACTION_BYTES
-            if operations and (starts_transaction or is_full):
-                yield operations
-                operations = []
-                size = 0
-            starts_transaction = False
-            operations.append(_make_operation(key, changes[key]))
-            size += job_bytes
-    if operations:
-        yield operations
-
-
-def _make_operation(key: JobKey, record: Record | None) -> Operation:
-    if record is None:
-        return {"op": "delete", "key": _format_key(key)}
-    return {"op": "put", "key": _format_key(key), "value": msgspec.to_builtins(record)}
+def _is_job_key(registry_key: str, prefix: str = JOBS_PREFIX) -> bool:
+    is_valid = registry_key.startswith(prefix) and format_key(parse_key(registry_key), prefix) == registry_key
+    if not is_valid:
+        log.warning("ignoring %s, which is not the key of a job", registry_key)
+    return is_valid
 
 
 def _superseded() -> covey.CompareFailed:
-    """Return the error for a commit that finds the fence key or the hold key changed."""
+    """Return the error for a dispatcher that finds the fence key or the hold key changed."""
     return covey.CompareFailed("another dispatcher has taken over, or the cluster's hold has changed")
-
-
-def format_subscription_key(queue: str, pattern: str) -> str:
-    """Return a subscription's key. Raises TooLarge if the registry would refuse it, which would fail a whole commit."""
-    key = f"{SUBSCRIPTIONS_PREFIX}{queue}/{quote(pattern, safe='*')}"
-    if len(key) > MAX_KEY_BYTES:
-        raise covey.TooLarge(f"the topic {pattern[:40]!r} is too long for a subscription", "shorten it")
-    return key
-
-
-def _format_key(key: JobKey) -> str:
-    queue, job_id = key
-    return f"{JOBS_PREFIX}{queue}/{job_id.replace('%', '%25').replace('/', '%2F')}"
-
-
-def _parse_key(registry_key: str) -> JobKey:
-    queue, _, job_id = registry_key.removeprefix(JOBS_PREFIX).partition("/")
-    return queue, job_id.replace("%2F", "/").replace("%25", "%")

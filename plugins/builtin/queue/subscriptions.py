@@ -1,8 +1,9 @@
-"""Which queue gets which durable events. Pure: no I/O."""
+"""Which queue gets which events. Pure: no I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, KeysView
+from itertools import takewhile
 
 from .records import Subscription
 
@@ -30,6 +31,12 @@ class Subscriptions:
     def find_queues(self, topic: str) -> list[str]:
         """Return the queues that get the events of a topic, each once, even if several of its patterns match."""
         return sorted({queue for each in matching_patterns(topic) for queue in self._queues_by_pattern.get(each, ())})
+
+    def find_queues_by_pattern(self, topic: str, pattern: str) -> list[str]:
+        """Return the queues whose first pattern that matches a topic is this one, so that each gets an event once."""
+        earlier = takewhile(lambda each: each != pattern, matching_patterns(topic))
+        served = {queue for each in earlier for queue in self._queues_by_pattern.get(each, ())}
+        return sorted(self._queues_by_pattern.get(pattern, set()) - served)
 
     def take_changes(self) -> dict[Subscription, bool]:
         """Return whether each subscription that has changed since the last call exists, for the caller to store."""

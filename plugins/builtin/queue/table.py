@@ -1,4 +1,4 @@
-"""All jobs in memory, with their indexes and the changes that have yet to be stored. Pure: no I/O.
+"""The jobs in memory, with their indexes and the changes that have yet to be stored. Pure: no I/O.
 
 There are two clocks. `now` is the trusted time, for delays and retention, which must outlast a restart. `uptime` is the
 sum of the machine's ticks, for leases and timeouts. It starts again with each machine, so neither an outage nor a
@@ -8,16 +8,21 @@ wrong clock takes a job from its worker.
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
-from covey.components.interfaces.queue import LEASE_SECONDS, STATES, TIMEOUT_GRACE_SECONDS, JobDefaults, State
+from covey.components.interfaces.queue import LEASE_SECONDS, STATES, TIMEOUT_GRACE_SECONDS, JobDefaults, JobKey, State
+from covey.components.interfaces.job_keys import JobUsage
 from msgspec.structs import replace
 
-from .notes import KnownPatterns, Owners
+from .notes import KnownPatterns, Notes, Owners
 from .ranking import Ranking
-from .records import UNDECODABLE, JobKey, Record
+from .records import OVERHEAD_BYTES, Record
+from .transactions import Changes
 from .subscriptions import Subscriptions
+
+DEFAULT_QUOTA_BYTES = 2**30
+"""Stands in for the registry's quota while no job is stored."""
 
 
 @dataclass
@@ -33,19 +38,29 @@ class Worker:
     deadlines: dict[str, float] = field(default_factory=dict)
     is_shared: bool = False
     """Whether its process had several jobs after its last exchange, so that any of them may be why it is silent."""
-    has_free_slot: bool = False
-    defaults: JobDefaults | None = None  # This and `has_free_slot` are as of its last exchange.
+    has_free_slot: bool = False  # This and the following are as of its last exchange.
+    defaults: JobDefaults | None = None
+    prefetched: frozenset[str] = frozenset()
 
 
 @dataclass
 class Queue:
-    """The index of one queue. It exists only while the queue has jobs, workers or subscriptions."""
+    """The index of one queue. It exists only while the queue has jobs, workers or subscriptions, or is paused."""
 
     by_state: dict[State, Ranking] = field(default_factory=lambda: {state: Ranking() for state in STATES})
     failing: defaultdict[State, Ranking] = field(default_factory=lambda: defaultdict(Ranking))
     """The part of `by_state` whose jobs keep failing."""
     workers: dict[str, Worker] = field(default_factory=dict)
-    bytes: int = 0
+    is_listed: bool = True
+    unlisted: int = 0
+    """How many of its stored jobs a new dispatcher has yet to read."""
+    done_count: int = 0
+    """Its done jobs, of which `by_state` has only those that are in memory."""
+    oldest_done: float = -math.inf
+    """A time before which none of them was done."""
+    sweep_at: float = 0.0
+    """The uptime from which they may be read again."""
+    shared_bytes: int = 0
     last_start: float = 0.0
     """The uptime at which a job was last handed out."""
     completed_total: int = 0
@@ -54,7 +69,18 @@ class Queue:
     @property
     def is_finished(self) -> bool:
         """Whether the queue has no workers, and all its jobs are done."""
-        return not self.workers and not any(jobs for state, jobs in self.by_state.items() if state != "done")
+        return not self.workers and not any(self.count(state) for state in STATES if state != "done")
+
+    @property
+    def has_jobs(self) -> bool:
+        """Whether any job is stored, or is about to be."""
+        return not self.is_listed or any(map(self.count, STATES))
+
+    def count(self, state: State) -> int:
+        """Return the number of jobs in a state. Those that are not listed yet count as ready."""
+        if state == "done":
+            return self.done_count
+        return len(self.by_state[state]) + (self.unlisted if state == "ready" else 0)
 
     def find_least_busy_worker(self) -> str:
         """Return the id of the worker that has the fewest jobs. There must be one that has not left."""
@@ -69,51 +95,133 @@ def _process_of(worker: str) -> str:
 class JobTable:
     """Keeps the indexes and sizes in step with the records. It has no rules about which changes are allowed."""
 
-    def __init__(self, last_number: int) -> None:
+    def __init__(self, last_number: int = 0) -> None:
         self.now = 0.0
         self.uptime = 0.0
         self.last_number = last_number
+        self.shares_bodies = True  # The old format cannot.
         self.jobs: dict[JobKey, Record] = {}
         self.queues: defaultdict[str, Queue] = defaultdict(Queue)
         self.subscriptions = Subscriptions()
-        self.known_patterns = KnownPatterns()
+        self.known_patterns = KnownPatterns("patterns")
         self.owners = Owners()
-        self.notes = (self.known_patterns, self.owners)
-        self.bytes = 0
+        self.paused = Notes("paused")
+        self.offers = Notes("offers")
+        self.notes = (self.known_patterns, self.owners, self.paused, self.offers)
+        self.usage = JobUsage()
+        """The registry's count as last read, and what the dispatcher has added since."""
+        self.usage.set_limits(DEFAULT_QUOTA_BYTES)
         self.changed_bytes = 0
-        """The size of all records that were ever added or removed, as a measure of the work that they have caused."""
-        self._changes: dict[JobKey, Record | None] = {}
+        """The size of all records that were ever changed, as a measure of the work that they have caused."""
+        self.changes: dict[JobKey, Record | None] = {}
+        self.changed_queues: set[str] = set()
+        self.released_bodies: set[str] = set()
+        """The shared bodies that may have lost their last job."""
+        self._body_users: Counter[str] = Counter()
+        self._done_in_memory: set[JobKey] = set()
 
-    def take_changes(self) -> dict[JobKey, Record | None]:
-        """Return the jobs that have changed since the last call, for the caller to store. None marks a deleted job."""
-        changes = self._changes
-        self._changes = {}
+    @property
+    def is_listed(self) -> bool:
+        """Whether the table has all unfinished jobs."""
+        return all(queue.is_listed for queue in self.queues.values())
+
+    def take_changes(self) -> Changes:
+        """Return what has changed since the last call, for the caller to store."""
+        unused: list[str] = []
+        if self.released_bodies and self.is_listed:
+            unused = sorted(name for name in self.released_bodies if name not in self._body_users)
+            self.released_bodies.clear()
+        notes = {(each.kind, name): text for each in self.notes for name, text in each.take_changes().items()}
+        changes = Changes(self.changes, notes, self.subscriptions.take_changes(), unused)
+        self.changes = {}
+        self.changed_queues = set()
         return changes
 
-    def load(self, key: JobKey, record: Record) -> None:
-        """Add a record without counting it as a change. A running job's worker gets a whole lease if it has none."""
+    def add_queue(self, name: str) -> Queue:
+        """Return a queue, which exists from now on."""
+        return self.queues[name]
+
+    def load_usage(self, usage: JobUsage) -> None:
+        """Begin with the queues that the registry has counted."""
+        self.usage = usage
+        for name in usage.queues:
+            unlisted = usage.jobs.keys.get(name, 0) + usage.plain_events.keys.get(name, 0)
+            done_count = usage.results.keys.get(name, 0)
+            self.queues[name] = Queue(is_listed=not unlisted, unlisted=unlisted, done_count=done_count)
+
+    def load_stored(self, key: JobKey, record: Record) -> None:
+        """Add a job from its key. An offer's job is not to blame if its worker never makes an exchange."""
+        if record.is_new and record.state == "delayed":  # Its time must be stored.
+            self.move(key, record, "delayed")
+            return
+        self._load(key, record)
+        self.queues[key[0]].done_count += record.state == "done"
+        self.changed_bytes += OVERHEAD_BYTES
+        if record.topic:  # A dispatcher of 0.9.0 leaves no other trace of a subscription that has ended.
+            self.known_patterns.add(record.topic)
+        if record.state == "running" and record.since == record.created:  # So has 0.9.0 stored its offers.
+            self.queues[key[0]].workers[record.worker].is_shared = True
+
+    def finish_listing(self, name: str) -> None:
+        """Begin to serve a queue. Its workers could not renew anything so far."""
+        queue = self.queues[name]
+        queue.is_listed = True
+        queue.unlisted = 0
+        for lease in queue.workers.values():
+            lease.expiry = self.uptime + LEASE_SECONDS
+            lease.deadlines = {job_id: deadline + self.uptime for job_id, deadline in lease.deadlines.items()}
+        if name in self.owners.texts:
+            self.owners.renew(name, self.owners.texts[name], self.uptime)
+
+    def recall(self, key: JobKey, record: Record) -> None:
+        """Add a done job that was read from the registry, unless the table knows better."""
+        if key not in self.jobs and key not in self.changes:
+            self._load(key, record)
+
+    def forget_done(self) -> None:
+        """Drop the done jobs that are stored."""
+        for key in self._done_in_memory - self.changes.keys():
+            self._unload(key)
+
+    def _load(self, key: JobKey, record: Record) -> None:
+        """Add a record to the indexes. A running job's worker gets a whole lease if it has none."""
         name, job_id = key
         queue = self.queues[name]
         self.jobs[key] = record
         queue.by_state[record.state].add(job_id, record.rank)
         if record.is_failing:
             queue.failing[record.state].add(job_id, record.rank)
-        self._add_bytes(queue, record.count_bytes(key))
-        if record is not UNDECODABLE:
+        if not record.is_undecodable:
             self.last_number = max(self.last_number, record.number)
+        if record.shared:
+            self._body_users[record.shared] += 1
+            queue.shared_bytes += record.size
+        if record.state == "done":
+            self._done_in_memory.add(key)
         if record.state == "running":
             lease = queue.workers.setdefault(record.worker, Worker(self.uptime + LEASE_SECONDS))
             lease.sequence = max(lease.sequence, record.claim)
             lease.deadlines[job_id] = self.uptime + (record.timeout or math.inf) + TIMEOUT_GRACE_SECONDS
             lease.is_shared = len(lease.deadlines) > 1
 
-    def load_stored(self, key: JobKey, record: Record) -> None:
-        """Load an earlier dispatcher's record. An offer's job is not to blame if its worker never makes an exchange."""
-        self.load(key, record)
-        if record.topic:  # A dispatcher of 0.9.0 leaves no other trace of a subscription that has ended.
-            self.known_patterns.add(record.topic)
-        if record.state == "running" and record.since == record.created:  # Only an offer has run since its put.
-            self.queues[key[0]].workers[record.worker].is_shared = True
+    def _unload(self, key: JobKey) -> Record:
+        name, job_id = key
+        queue = self.queues[name]
+        record = self.jobs.pop(key)
+        queue.by_state[record.state].remove(job_id)
+        if record.is_failing:
+            queue.failing[record.state].remove(job_id)
+        if record.shared:
+            queue.shared_bytes -= record.size
+            self._body_users[record.shared] -= 1
+            if not self._body_users[record.shared]:
+                del self._body_users[record.shared]
+                self.released_bodies.add(record.shared)
+        if record.state == "done":
+            self._done_in_memory.remove(key)
+        if record.state == "running":
+            del queue.workers[record.worker].deadlines[job_id]
+        return record
 
     def rankings(self, name: str, only_failing: bool) -> dict[State, Ranking]:
         """Return a queue's jobs by state, or only those that keep failing."""
@@ -133,7 +241,7 @@ class JobTable:
 
     def load_subscription(self, queue: str, pattern: str) -> None:
         """Add a subscription, and its queue, without counting it as a change."""
-        self.queues.setdefault(queue, Queue())
+        self.add_queue(queue)
         self.subscriptions.load(queue, pattern)
         self.known_patterns.add(pattern)  # A dispatcher of 0.9.0 has not noted it.
 
@@ -147,25 +255,18 @@ class JobTable:
     def move(self, key: JobKey, record: Record, state: State) -> None:
         """Add or replace a job, which enters `state` now."""
         if key in self.jobs:
-            self.delete(key)
-        record = replace(record, state=state, since=self.now)
-        self.load(key, record)
-        self._changes[key] = record
+            self._unload(key)
+        self._load(key, replace(record, state=state, since=self.now, is_new=False))
+        self.queues[key[0]].done_count += state == "done"
+        self.mark_changed(key)
 
     def delete(self, key: JobKey) -> None:
-        """Remove a job from memory and from all indexes, and note the deletion for `take_changes`."""
-        name, job_id = key
-        queue = self.queues[name]
-        record = self.jobs.pop(key)
-        queue.by_state[record.state].remove(job_id)
-        if record.is_failing:
-            queue.failing[record.state].remove(job_id)
-        self._add_bytes(queue, -record.count_bytes(key))
-        if record.state == "running":
-            del queue.workers[record.worker].deadlines[job_id]
-        self._changes[key] = None
+        """Remove a job."""
+        self.queues[key[0]].done_count -= self._unload(key).state == "done"
+        self.mark_changed(key)
 
-    def _add_bytes(self, queue: Queue, size: int) -> None:
-        queue.bytes += size
-        self.bytes += size
-        self.changed_bytes += abs(size)
+    def mark_changed(self, key: JobKey) -> None:
+        """Have the next commit store a job as it is now."""
+        record = self.changes[key] = self.jobs.get(key)
+        self.changed_queues.add(key[0])
+        self.changed_bytes += record.count_bytes(key) if record else OVERHEAD_BYTES

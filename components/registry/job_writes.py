@@ -1,0 +1,35 @@
+"""Turns the puts of jobs into transactions. Each creates one key, unless the job's id is taken."""
+
+from __future__ import annotations
+
+import time
+
+import msgspec
+
+from ...bus.rpc.services.service import Request
+from ...config.utilities.routine import JOB_TRACE_PREFIX
+from ...errors import KeyNotFound
+from ..interfaces.job_keys import DONE_PREFIX, FENCE_KEY, NEWEST_FORMAT, StoredJob, compress, format_key
+from ..interfaces.queue import NewJob
+from ..interfaces.registry import Comparison, GetResult, Operation
+from . import messages
+from .runtime.forwarding import RequestRouter
+
+
+def build_transaction(job: NewJob, request: Request) -> messages.AddJob:
+    """Return the transaction that adds a job. Raises TooLarge."""
+    body = job.compressed_body or compress(job.body)
+    stored = StoredJob(body, job.job_headers, time.time(), job.delay, job.attempts, job.timeout, job.priority or 0)
+    key = format_key((job.queue, job.id))
+    compare = (Comparison(key, 0), Comparison(format_key((job.queue, job.id), DONE_PREFIX), 0))
+    put = Operation("put", key, msgspec.to_builtins(stored))
+    return messages.AddJob("", compare, (put,), follow_up=request.cause.startswith(JOB_TRACE_PREFIX))
+
+
+async def has_newest_format(engine: RequestRouter, request: Request) -> bool:
+    """Return whether the cluster uses queues, and every node's dispatcher would follow such keys."""
+    try:
+        fence = await engine.fetch(messages.Get(FENCE_KEY, "linear"), request, GetResult)
+    except KeyNotFound:
+        return False
+    return bool(fence.value == {"format": NEWEST_FORMAT})

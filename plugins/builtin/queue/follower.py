@@ -1,0 +1,58 @@
+"""Learns of the jobs that puts create in the registry.
+
+A *burst* is a quick series of puts. During one, the follower pauses between its polls, so that several jobs share a
+poll, a worker's exchange and a commit. Whoever must see the latest put asks it to catch up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+from .storage import Entry, Storage
+
+BURST_JOBS = 3
+BURST_SECONDS = 0.006
+"""A burst has at least `BURST_JOBS` puts within this time."""
+PAUSE_SECONDS = 0.01
+POLL_SECONDS = 20.0
+
+
+class Follower:
+    """Passes each key that is created after the takeover to `on_jobs`, once and in order."""
+
+    def __init__(self, storage: Storage, on_jobs: Callable[[list[Entry]], None]) -> None:
+        self.is_pausing = False
+        self._storage = storage
+        self._on_jobs = on_jobs
+        self._revision = storage.takeover_revision
+        self._arrivals: deque[float] = deque(maxlen=BURST_JOBS)
+        self._catching_up = asyncio.Lock()
+
+    async def run(self) -> None:
+        """Follow until cancelled. Raises CoveyError, also after a compaction or another takeover."""
+        clock = asyncio.get_running_loop().time
+        while True:
+            count = await self._poll(POLL_SECONDS)
+            self._arrivals.extend([clock()] * min(count, BURST_JOBS))
+            if count and len(self._arrivals) == BURST_JOBS and clock() - self._arrivals[0] < BURST_SECONDS:
+                self.is_pausing = True
+                await asyncio.sleep(PAUSE_SECONDS)
+                self.is_pausing = False
+
+    async def catch_up(self) -> None:
+        """Wait until every put that has returned so far is known."""
+        revision = await self._storage.read_revision()
+        async with self._catching_up:
+            while self._revision < revision:
+                await self._poll(0.0)
+
+    async def _poll(self, seconds: float) -> int:
+        """Read the next changes, and return the number of new jobs. A concurrent poll may have read some already."""
+        entries, revision = await self._storage.watch_jobs(self._revision + 1, seconds)
+        entries = [entry for entry in entries if entry.revision > self._revision]
+        self._revision = max(self._revision, revision)
+        if entries:
+            self._on_jobs(entries)
+        return len(entries)

@@ -1,0 +1,128 @@
+"""Fills a new dispatcher's table, and keeps the bodies out of it.
+
+The queues are *listed* one by one, the smallest first, and each is served as soon as it is. The listing has the jobs
+from before the takeover, and the follower brings the later ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+
+import covey
+from covey.components.interfaces.job_keys import JOBS_PREFIX, STATES_PREFIX
+from covey.components.interfaces.queue import JobKey
+from msgspec.structs import replace
+
+from .bodies import Bodies
+from .offers import Offers
+from .records import NUMBERS_PER_REVISION, Record, decode_job, decode_record, is_record
+from .storage import Entry, Storage
+from .table import JobTable
+
+log = logging.getLogger(__name__)
+
+WAIT_SECONDS = 3.0
+"""How long a request waits for its queue to be listed. A worker's call would time out soon after."""
+
+
+async def load_table(storage: Storage) -> JobTable:
+    """Return a table that has all that is stored except the jobs."""
+    table = JobTable(last_number=storage.takeover_revision * NUMBERS_PER_REVISION)
+    table.shares_bodies = storage.has_newest_format
+    table.load_usage(await storage.read_usage())
+    for notes in table.notes:
+        notes.texts = await storage.read_notes(notes.kind)
+    async for queue, pattern in storage.read_subscriptions():
+        table.load_subscription(queue, pattern)
+    for queue in table.paused.texts:
+        table.add_queue(queue)
+    return table
+
+
+class Loader:
+    """Adds stored jobs to the table. `commit` applies an operation, and waits until the table's changes are stored."""
+
+    def __init__(
+        self, storage: Storage, table: JobTable, bodies: Bodies, commit: Callable[[Callable[..., None]], Awaitable[None]]
+    ) -> None:
+        self._storage = storage
+        self._table = table
+        self._bodies = bodies
+        self._commit = commit
+        self._offers = Offers(table)
+        self._listed = {name: asyncio.Event() for name, queue in table.queues.items() if not queue.is_listed}
+        for name in table.offers.texts.keys() - self._listed:
+            self._offers.inherit(name, None)
+
+    async def run(self) -> None:
+        """List all queues."""
+        for name in sorted(self._listed, key=lambda name: self._table.queues[name].unlisted):
+            await self._list(name)
+            self._listed.pop(name).set()
+        self._table.released_bodies.update(await self._storage.read_body_names())  # A crash can leave unused ones.
+
+    async def wait_for(self, name: str) -> None:
+        """Wait until a queue is listed. Raises NoQuorum if that takes long."""
+        if name in self._listed:
+            try:
+                await asyncio.wait_for(self._listed[name].wait(), WAIT_SECONDS)
+            except TimeoutError:
+                message = f"a new dispatcher is still reading the jobs of the queue '{name}'"
+                raise covey.NoQuorum(message, "repeat it") from None
+
+    async def wait_briefly_for_all(self) -> None:
+        """Wait until all queues are listed, unless that takes long."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(WAIT_SECONDS):
+                for listed in list(self._listed.values()):
+                    await listed.wait()
+
+    def add_new(self, entries: list[Entry]) -> None:
+        """Add the jobs that puts have created. The dispatcher's own writes are in the table already."""
+        for entry in entries:
+            if not is_record(entry.value) and entry.key not in self._table.jobs:
+                record = decode_job(entry.value, entry.revision, self._table.now)
+                self._add(entry.key, replace(record, created=self._table.now, since=self._table.now))
+
+    def drop_bodies(self, changes: Mapping[JobKey, Record | None]) -> None:
+        """Take the bodies of the jobs that the dispatcher has added out of the table, once they are being stored."""
+        for key, record in changes.items():
+            if record and record.data:
+                self._table.jobs[key] = self._without_body(key, record)
+
+    async def _list(self, name: str) -> None:
+        states = {entry.key: entry.value async for page in self._storage.read_pages(STATES_PREFIX, name) for entry in page}
+        oldest_new: tuple[int, float, JobKey] | None = None
+        async for page in self._storage.read_pages(JOBS_PREFIX, name):
+            for key, value, revision in page:
+                if revision > self._storage.takeover_revision:
+                    continue
+                record = decode_job(value, revision, self._table.now)
+                if key in states and not record.is_undecodable:
+                    state = decode_record(states[key])
+                    record = state if state.is_undecodable else replace(state, data=record.data)
+                if record.is_new and record.state == "ready":
+                    age = record.number, record.created, key
+                    oldest_new = min(oldest_new or age, age)
+                self._add(key, record)
+                self._table.queues[name].unlisted -= 1
+            if self._table.changes:  # So that they do not pile up.
+                await self._commit(lambda _: None)
+        self._table.finish_listing(name)
+        self._offers.inherit(name, oldest_new[-1] if oldest_new else None)
+
+    def _add(self, key: JobKey, record: Record) -> None:
+        if record.is_undecodable and record.error:
+            log.warning("the job %s of '%s' has failed: %s", key[1], key[0], record.error.message)
+        self._table.load_stored(key, self._without_body(key, record))
+        if record.state == "done" and self._storage.has_newest_format:  # It moves to the key of a done job.
+            self._table.mark_changed(key)
+
+    def _without_body(self, key: JobKey, record: Record) -> Record:
+        if record.state == "done" or record.is_undecodable or not (record.data and self._storage.has_newest_format):
+            return record
+        self._bodies.keep(key, record, len(self._table.queues[key[0]].by_state["ready"]))
+        return replace(record, data=b"", size=len(record.data))

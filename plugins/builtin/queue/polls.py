@@ -1,0 +1,73 @@
+"""The long polls of workers that wait for a job, and of callers that wait for a result."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+
+from covey.components.interfaces.queue import JobKey
+
+from .machine import QueueMachine
+from .offers import OFFER_SECONDS, Offers
+
+Subject = str | JobKey
+"""What a long poll waits for: a queue to have a ready job, or a job to finish."""
+
+
+async def wait_up_to(event: asyncio.Event, seconds: float) -> None:
+    """Wait for an event, or until the time is up."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+
+
+class Polls:
+    """The open polls of one dispatcher."""
+
+    def __init__(self, machine: QueueMachine, offers: Offers) -> None:
+        self._machine = machine
+        self._offers = offers
+        self._open: dict[Subject, dict[asyncio.Event, str]] = {}  # With each poll's worker, if it has named itself.
+
+    async def wait(self, subject: Subject, seconds: float, worker: str) -> bool:
+        """Wait up to `seconds` until the queue has a job to hand out, or the job is finished or gone. Return whether."""
+        if isinstance(subject, str) and self._offers.awaits(subject, worker):
+            return True
+        if seconds and not self._can_end(subject):
+            event = asyncio.Event()
+            self._open.setdefault(subject, {})[event] = worker
+            try:
+                await wait_up_to(event, seconds)
+            finally:
+                del self._open[subject][event]
+                if not self._open[subject]:
+                    del self._open[subject]
+        return self._can_end(subject)
+
+    def wake(self, changed: Iterable[Subject]) -> None:
+        """End the polls that a change concerns. A single job first wakes only the worker that has the offer."""
+        for subject in filter(self._can_end, self._open.keys() & changed):
+            polls = self._open[subject]
+            is_single = isinstance(subject, str) and len(polls) > 1 and self._machine.count_ready(subject) == 1
+            chosen = self._offers.worker_of(str(subject)) if is_single else ""
+            if chosen and chosen in polls.values():
+                next(event for event, worker in polls.items() if worker == chosen).set()
+                asyncio.get_running_loop().call_later(OFFER_SECONDS, self._wake_all, subject)
+            else:
+                self._wake_all(subject)
+
+    def end_all(self) -> None:
+        """End every poll."""
+        for polls in self._open.values():
+            for event in polls:
+                event.set()
+
+    def _wake_all(self, subject: Subject) -> None:
+        for event in self._open.get(subject, ()) if self._can_end(subject) else ():
+            event.set()
+
+    def _can_end(self, subject: Subject) -> bool:
+        if isinstance(subject, str):  # The subject is a queue's name.
+            return self._machine.can_hand_out(subject)
+        return not self._machine.is_pending(subject)

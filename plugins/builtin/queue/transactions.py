@@ -1,0 +1,119 @@
+"""Turns the changes of a commit into transactions of the registry. Pure: no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from hashlib import blake2b
+from itertools import groupby
+from typing import NamedTuple
+from urllib.parse import quote
+
+import covey
+import msgspec
+from covey.components.interfaces.job_keys import BODIES_PREFIX, DONE_PREFIX, JOBS_PREFIX, STATES_PREFIX, format_key
+from covey.components.interfaces.queue import PREFIX, JobKey
+from msgspec.structs import replace
+
+from .records import Record, Subscription, encode_shared
+
+Operation = dict[str, object]
+"""One step of `Registry.txn`."""
+
+SUBSCRIPTIONS_PREFIX = PREFIX + "subscriptions/"
+MAX_TRANSACTION_BYTES = 512 * 1024
+"""With the operation that reaches this size, a transaction is within etcd's default limit of 1.5 MiB."""
+MAX_KEY_BYTES = 512
+"""The registry's limit."""
+
+
+class Changes(NamedTuple):
+    """What a commit stores. None deletes a job or a note. The notes are by kind and name."""
+
+    jobs: Mapping[JobKey, Record | None] = {}
+    notes: Mapping[tuple[str, str], str | None] = {}
+    subscriptions: Mapping[Subscription, bool] = {}
+    unused_bodies: Collection[str] = ()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is nothing to store."""
+        return not any(self)
+
+
+class _Step(NamedTuple):
+    """Operations that must be atomic, and their size."""
+
+    operations: list[Operation]
+    size: int = 0
+
+
+def put(key: str, value: object) -> Operation:
+    """Return the operation that writes a key, or with the value None deletes it."""
+    if value is None:
+        return {"op": "delete", "key": key}
+    return {"op": "put", "key": key, "value": msgspec.to_builtins(value)}
+
+
+def format_subscription_key(queue: str, pattern: str) -> str:
+    """Return a subscription's key. Raises TooLarge if the registry would refuse it, which would fail a whole commit."""
+    key = f"{SUBSCRIPTIONS_PREFIX}{queue}/{quote(pattern, safe='*')}"
+    if len(key) > MAX_KEY_BYTES:
+        raise covey.TooLarge(f"the topic {pattern[:40]!r} is too long for a subscription", "shorten it")
+    return key
+
+
+def split_transactions(changes: Changes, max_operations: int, *, is_old_format: bool) -> Iterator[list[Operation]]:
+    """Split the changes into transactions of limited size, and yield the operations of each.
+
+    The jobs of an event share a transaction unless they exceed one. Then a dispatcher that dies may leave only some of
+    them, but the event is not acknowledged, and its repetition adds the rest. Other jobs are independent of each other,
+    so it does no harm if only some of the transactions commit.
+    """
+    operations: list[Operation] = []
+    size = 0
+    for group in _group_steps(changes, is_old_format):
+        ahead = _Step([each for step in group for each in step.operations], sum(step.size for step in group))
+        for position, step in enumerate(group):
+            needed = step if position else ahead
+            fits = len(operations) + len(needed.operations) <= max_operations
+            if operations and not (fits and size + needed.size <= MAX_TRANSACTION_BYTES):
+                yield operations
+                operations = []
+                size = 0
+            operations += step.operations
+            size += step.size
+    if operations:
+        yield operations
+
+
+def _group_steps(changes: Changes, is_old_format: bool) -> Iterator[list[_Step]]:
+    """Yield the steps that should share a transaction, in an order in which a commit may end after any.
+
+    A shared body is there for as long as its jobs, and an offer until the claim that it has covered.
+    """
+    bodies = {record.shared: record.data for record in changes.jobs.values() if record and record.shared and record.data}
+    for name, data in bodies.items():
+        yield [_Step([put(BODIES_PREFIX + name, encode_shared(data))], len(data) * 4 // 3)]
+    for _, keys in groupby(changes.jobs, key=lambda key: key[1]):  # The jobs of an event are adjacent, and share its id.
+        yield [_store_job(key, changes.jobs[key], is_old_format) for key in keys]
+    for (kind, name), text in changes.notes.items():
+        key = f"{PREFIX}{kind}/{blake2b(name.encode(), digest_size=16).hexdigest()}"  # A name may not fit into a key.
+        yield [_Step([put(key, None if text is None else [name, text])])]
+    for subscription, exists in changes.subscriptions.items():
+        yield [_Step([put(format_subscription_key(*subscription), {} if exists else None)])]
+    for name in changes.unused_bodies:
+        yield [_Step([put(BODIES_PREFIX + name, None)])]
+
+
+def _store_job(key: JobKey, record: Record | None, is_old_format: bool) -> _Step:
+    """Return the writes for a job. Its record has data only when it is done, or when the dispatcher has added it."""
+    if is_old_format:
+        return _Step([put(format_key(key), record)], record.count_bytes(key) if record else 0)
+    if record and not record.data:
+        return _Step([put(format_key(key, STATES_PREFIX), record)], record.count_bytes(key))
+    if record and record.shared:
+        record = replace(record, data=b"")
+    place = DONE_PREFIX if record and record.state == "done" else JOBS_PREFIX
+    prefixes = (JOBS_PREFIX, STATES_PREFIX, DONE_PREFIX)
+    operations = [put(format_key(key, prefix), record if prefix == place else None) for prefix in prefixes]
+    return _Step(operations, record.count_bytes(key) if record else 0)
