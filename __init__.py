@@ -96,6 +96,7 @@ if TYPE_CHECKING:
     from .components.interfaces.nodes import NodeDetails as NodeDetails
     from .components.interfaces.nodes import NodeState as NodeState
     from .components.interfaces.nodes import UndefinedNode as UndefinedNode
+    from .components.interfaces.queue import JobSummary as JobSummary
     from .components.interfaces.registry import RegistryEntry as RegistryEntry
     from .components.sections.section import Section as Section
     from .components.sections.section import SectionDraft as SectionDraft
@@ -197,6 +198,7 @@ _HOMES: dict[str, str] = {
     "SyncIterator": "components.client.blocking.loop_thread",
     **dict.fromkeys(("Queue", "Job"), "components.client.queues.api"),
     **dict.fromkeys(("SyncQueue", "SyncJob"), "components.client.blocking.queues"),
+    "JobSummary": "components.interfaces.queue",
     "RunningJob": "components.client.queues.job_function",
     **dict.fromkeys(("Group", "GroupEvent", "GroupEvents", "GroupProposal"), "components.client.groups"),
     "GroupMember": "components.interfaces.groups",

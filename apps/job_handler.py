@@ -31,6 +31,7 @@ class _PutOptions(TypedDict, total=False):
     delay: float | timedelta | str | datetime
     attempts: int
     timeout: float | timedelta | str | None
+    priority: int
     give_up_after: float | timedelta | str | None
 
 

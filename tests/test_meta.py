@@ -49,7 +49,13 @@ BUILTIN_PLUGINS = Path("plugins/builtin")
 """The plugins that a third party could have written. They are outside the layers."""
 APPS = Path("apps")
 """`covey.App`, which a third party could have written too."""
-WIRE_TYPES = {"queue": ("covey.components.interfaces.queue", "covey.components.interfaces.job_keys")}
+WIRE_TYPES = {
+    "queue": (
+        "covey.components.interfaces.queue",
+        "covey.components.interfaces.job_bodies",
+        "covey.components.interfaces.job_keys",
+    )
+}
 """The private modules that a built-in plugin shares with its client."""
 IMPURE_MODULES = {
     "asyncio", "concurrent", "ctypes", "fcntl", "logging", "multiprocessing", "os", "psutil", "random", "secrets",

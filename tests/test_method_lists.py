@@ -109,7 +109,7 @@ def test_the_routine_long_polls_are_those_that_the_handlers_declare() -> None:
 CHANGING_METHODS = {
     "bus": "cancel cut drop_retained heal tap_play",
     "controller": "read",
-    "covey-queue": "exchange forget publish publish_all put put_all remove retry subscribe unsubscribe",
+    "covey-queue": "exchange forget pause publish publish_all put put_all remove retry subscribe unsubscribe",
     "dcm": """
         address_define address_modify address_undefine called cluster_apply cluster_define cluster_modify
         cluster_offline cluster_online cluster_resume cluster_rollback cluster_undefine component_wake definition_gone
@@ -122,8 +122,8 @@ CHANGING_METHODS = {
     "failover": "clear fence move pause pause_for_restart promote restart resume standby start stop undefine unstandby",
     "groups": "await_vote broadcast expel join leave propose set_state vote",
     "registry": """
-        accept_rollback define_server delete enqueue hand_over lease_grant lease_renew lease_revoke put server_offline
-        server_online txn undefine_server
+        accept_rollback add_job define_server delete enqueue hand_over lease_grant lease_renew lease_revoke put
+        server_offline server_online txn undefine_server
     """,
     "resources": """
         action_cancel condition_clear condition_define condition_silence condition_undefine condition_unsilence

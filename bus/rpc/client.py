@@ -384,6 +384,10 @@ class Client:
     async def _name_other_nodes(self, error: CoveyError, service: str, seconds: float) -> None:
         """Make an error's hint name the nodes that have a service which this one lacks. `covey.Connection` does so."""
 
+    async def _run_on_loop(self, operation: Callable[[Client], Awaitable[T]]) -> T:
+        """Run an operation that needs the event loop. This is where a blocking call leaves its own thread."""
+        return await operation(self)
+
     async def call_as(
         self,
         annotation: type[T],

@@ -1,4 +1,4 @@
-"""The calls behind `covey queue`. Only adding a job, an event or a subscription starts the component."""
+"""The calls behind `covey queue`. Only adding a job, an event, a subscription or a pause starts the component."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from ..core.node_names import COMPLETION_TIMEOUT_SECONDS
 from ..core.options import Settings
 from ..core.output import print_note
 from ..core.session import OUTAGES, Session, open_session
-from .views import SubscriptionChange, format_job_count
+from .views import PauseChange, SubscriptionChange, format_job_count
 
 T = TypeVar("T")
 
@@ -169,19 +169,29 @@ async def add_job(session: Session, queue: str, given_id: str | None, fields: di
                 error.may_have_run = True
             raise error
 
-    put = partial(_put, session, queue=queue, id=job_id, job_headers=explicit_headers.get(), **fields)
+    call = partial(call_queue(session).put, queue=queue, id=job_id, job_headers=explicit_headers.get(), **fields)
+    put = partial(_call_after_start, session, call)
     added = await RetryDelay(PUT_RETRY_SECONDS, PUT_RETRY_SECONDS).until_success(put, raise_if_final)
     if not added.created and not may_be_added:
         session.warnings.append("the queue already has a job with this id, so nothing was added")
     return added
 
 
-async def _put(session: Session, **arguments: Any) -> Added:
+async def _call_after_start(session: Session, call: Callable[[], Awaitable[T]]) -> T:
+    """Make a call to the queue component, which is started if need be."""
     with suppress(NoService):
-        return await call_queue(session).put(**arguments)
+        return await call()
     await session.registry().status()  # Its error explains a node that is offline.
     await start_queues(session.bus)
-    return await call_queue(session).put(**arguments)
+    return await call()
+
+
+async def set_paused(session: Session, queue: str, is_paused: bool) -> PauseChange:
+    """Pause or resume a queue. Warn if its name may be misspelt."""
+    call = partial(call_queue(session).pause, queue=queue, paused=is_paused)
+    await _warn_if_unknown(session, queue)
+    is_change = await (_call_after_start(session, call) if is_paused else _result_if_queues_used(session, call()))
+    return PauseChange(queue=queue, paused=is_paused, changed=bool(is_change))
 
 
 async def add_subscription(session: Session, queue: str, topic: str) -> SubscriptionChange:

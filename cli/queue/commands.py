@@ -32,7 +32,7 @@ STATE_FLAGS: dict[State, str] = {
 
 command = CommandGroup(
     "queue",
-    help="Inspect queues, and add, retry and remove their jobs.\n\n"
+    help="Inspect and pause queues, and add, retry and remove their jobs.\n\n"
     "A queue needs no definition, and exists while it has jobs, workers or subscriptions. Programs use it "
     "through `bus.queue(NAME)`.",
 )
@@ -134,12 +134,12 @@ def show(queue: str, job_id: str) -> int:
 @click.option(
     "--job-timeout", "timeout", type=DURATION, metavar="TIME", help="Limit each attempt (default: the worker's)."
 )
+@click.option("--priority", type=click.IntRange(0, 9), metavar="N", help="Go before lower priorities (default: 0).")
 @header_option
 def put(queue: str, body: str | None, as_json: bool, job_id: str | None, **options: Any) -> int:
     """Add a job, and print its id once it is durable.
 
-    BODY is a string unless --json is given; `-` reads it from standard input. Without BODY the body is null. Every
-    local user can read a job.
+    BODY is a string unless --json is given; `-` reads it from standard input. Without BODY the body is null.
     """
     from .calls import add_job
 
@@ -198,11 +198,32 @@ def rm(queue: str, job_id: str | None, everything: bool, yes: bool, **flags: boo
     )
 
 
+@command.subcommand("pause", examples=["covey queue pause thumbnails"])
+@click.argument("queue", callback=_check_name, shell_complete=_complete)
+def pause(queue: str) -> int:
+    """Hand out no more jobs of QUEUE.
+
+    Running jobs finish, and new ones are still accepted. The pause lasts until `covey queue resume`.
+    """
+    from .calls import set_paused
+
+    return run_query(lambda session: set_paused(session, queue, True), views.render_pause, timeout=PUT_TIMEOUT_SECONDS)
+
+
+@command.subcommand("resume", examples=["covey queue resume thumbnails"])
+@click.argument("queue", callback=_check_name, shell_complete=_complete)
+def resume(queue: str) -> int:
+    """Hand out the jobs of a paused QUEUE again."""
+    from .calls import set_paused
+
+    return run_query(lambda session: set_paused(session, queue, False), views.render_pause)
+
+
 @command.subcommand("subscribe", examples=["covey queue subscribe audit 'order.*'"])
 @click.argument("queue", callback=_check_name, shell_complete=_complete)
 @click.argument("topic")
 def subscribe(queue: str, topic: str) -> int:
-    """Make each later durable event of TOPIC a job of QUEUE.
+    """Make each later event of TOPIC a job of QUEUE.
 
     TOPIC may be a pattern such as `order.*`. The subscription lasts until `covey queue unsubscribe`.
     """

@@ -20,6 +20,14 @@ class SubscriptionChange(TypedDict):
     topics: list[str]
 
 
+class PauseChange(TypedDict):
+    """Whether a queue is paused now, and whether a command has changed that."""
+
+    queue: str
+    paused: bool
+    changed: bool
+
+
 def format_job_count(count: int, state: str | None = None) -> str:
     """Return a phrase such as `1 job` or `2 failed jobs`."""
     noun = "job" if count == 1 else "jobs"
@@ -32,7 +40,8 @@ def render_queues(queues: list[QueueStats]) -> list[Block]:
         oldest = format_duration(round(queue.oldest_seconds, 1)) if queue.ready else None
         failing = [queue.failing] if has_failing else []
         topics = [one_line(" ".join(queue.topics or ())) or None] if has_topics else []
-        return queue.name, *counts, *failing, oldest, queue.workers, format_quantity(queue.bytes, "By"), *topics
+        name = f"{queue.name} (paused)" if queue.paused else queue.name
+        return name, *counts, *failing, oldest, queue.workers, format_quantity(queue.bytes, "By"), *topics
 
     has_topics = any(queue.topics for queue in queues)
     has_failing = any(queue.failing for queue in queues)
@@ -64,6 +73,7 @@ def render_job(job: JobDetails) -> list[Block]:
         "created": _format_time(job.created),
         "due": _format_time(job.due),
         "attempts": _format_attempts(job),
+        "priority": job.priority or None,
         "timeout": format_duration(job.timeout) if job.timeout else None,
         "worker": job.worker,
         "error": _format_error(job),
@@ -80,6 +90,12 @@ def render_job(job: JobDetails) -> list[Block]:
 
 def render_unsubscribed(change: SubscriptionChange) -> list[Block]:
     return [f"unsubscribed {change['queue']} from {one_line(topic)}" for topic in change["topics"]]
+
+
+def render_pause(change: PauseChange) -> list[Block]:
+    if change["changed"]:
+        return [f"{'paused' if change['paused'] else 'resumed'} {change['queue']}"]
+    return [f"{change['queue']} is {'already' if change['paused'] else 'not'} paused"]
 
 
 def _format_attempts(job: JobSummary) -> str:

@@ -1,43 +1,31 @@
-"""How jobs are stored in the registry, and how much of it they may take. Pure: no I/O.
+"""The keys of jobs in the registry, and how much of it they may take. Pure: no I/O.
 
-A put creates a job's key, so the client, the registry and the dispatcher all know this much of the format.
+A put creates a job's key, so the registry and the dispatcher both know this much of the format.
 """
 
 from __future__ import annotations
 
-from itertools import chain
-from typing import Any
-
-import lz4.block
 import msgspec
 
-from ...errors import BadArguments, TooLarge
-from .queue import MAX_VALUE_BYTES, PREFIX, Attempts, JobKey, NewJob, Priority, Seconds, TimeoutSeconds
-
+QUEUES_PREFIX = "/queues/"
+"""The shares of these keys come on top of the quota, so jobs cannot crowd out users' keys."""
 NEWEST_FORMAT = 3
 
-FENCE_KEY = PREFIX + "dispatcher"
+FENCE_KEY = QUEUES_PREFIX + "dispatcher"
 """Its value names the format of everything under the prefix."""
-UPGRADE_KEY = PREFIX + "upgraded"
+UPGRADE_KEY = QUEUES_PREFIX + "upgraded"
 """Written when the format is raised to 3. A quota that was set before says nothing about jobs."""
 
-JOBS_PREFIX = PREFIX + "jobs/"
-STATES_PREFIX = PREFIX + "states/"
-DONE_PREFIX = PREFIX + "done/"
-BODIES_PREFIX = PREFIX + "bodies/"
+JOBS_PREFIX = QUEUES_PREFIX + "jobs/"
+STATES_PREFIX = QUEUES_PREFIX + "states/"
+DONE_PREFIX = QUEUES_PREFIX + "done/"
+BODIES_PREFIX = QUEUES_PREFIX + "bodies/"
 _DONE_SUFFIX = "/result"  # No done job's key is then a prefix of another, so one listing can look up several.
 
 PLAIN_EVENT_SUFFIX = "@plain-event"
 """Ends the id of a plain event's job."""
 
 MAX_QUEUES = 1000
-MAX_BODY_BYTES = 8 * 2**20
-MAX_MARKED_BYTES = 7 * 2**20
-"""A worker gets a body with marks in two forms, which must fit into one message."""
-MAX_COMPRESSED_BYTES = 750 * 1024
-"""In base64, and with the job's headers and options, this fits into a registry value."""
-MAX_DEPTH = 64
-"""A value that only just decodes in the dispatcher could make a whole response undecodable for a worker."""
 
 FOLLOW_UP_ALLOWANCE = 1.25
 """A running job can add others up to this multiple of the share, so that accepted work can finish."""
@@ -50,83 +38,18 @@ That part shrinks as the reserve is used, so that some of it is left for the nex
 DONE_ALLOWANCE = 2.0
 """A done job keeps its id even without space for its result. Only this multiple of the results' share stops puts."""
 
-_CONTAINERS = frozenset({dict, list, tuple})
 
-
-def format_key(key: JobKey, prefix: str = JOBS_PREFIX) -> str:
+def format_key(key: tuple[str, str], prefix: str = JOBS_PREFIX) -> str:
     """Return the registry key of a job, of its state, or of the done job."""
     queue, job_id = key
     suffix = _DONE_SUFFIX if prefix == DONE_PREFIX else ""
     return f"{prefix}{queue}/{job_id.replace('%', '%25').replace('/', '%2F')}{suffix}"
 
 
-def parse_key(registry_key: str) -> JobKey:
+def parse_key(registry_key: str) -> tuple[str, str]:
     """Return the job that a key from `format_key` belongs to."""
     _, _, _, queue, job_id, *_ = f"{registry_key}/".split("/")
     return queue, job_id.replace("%2F", "/").replace("%25", "%")
-
-
-class StoredJob(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """The value that a put creates. `body` is compressed, and `at` is the time on the caller's node."""
-
-    body: bytes
-    job_headers: dict[str, str] = {}
-    at: float = 0.0
-    delay: Seconds = 0.0
-    attempts: Attempts | msgspec.UnsetType = msgspec.UNSET
-    timeout: TimeoutSeconds | msgspec.UnsetType | None = msgspec.UNSET
-    priority: Priority = 0
-
-
-def compress(encoded: bytes | msgspec.Raw) -> bytes:
-    """Return an encoded body as an LZ4 block, which follows its size in four little-endian bytes. Raises TooLarge."""
-    _check_size("has", len(encoded), MAX_BODY_BYTES)
-    compressed: bytes = lz4.block.compress(encoded)
-    _check_size("compresses to", len(compressed), MAX_COMPRESSED_BYTES)
-    return compressed
-
-
-def decompress(compressed: bytes) -> bytes:
-    """Reverse `compress`; raises TooLarge or BadArguments."""
-    _check_size("has", int.from_bytes(compressed[:4], "little"), MAX_BODY_BYTES)
-    try:
-        encoded: bytes = lz4.block.decompress(compressed)
-    except (lz4.block.LZ4BlockError, ValueError) as error:
-        raise BadArguments(f"a job's body cannot be decompressed: {error}") from None
-    return encoded
-
-
-def _check_size(verb: str, size: int, limit: int) -> None:
-    if size > limit:
-        message = f"a job's body {verb} {size} bytes, at most {limit} are allowed"
-        raise TooLarge(message, "store large data in a file, and pass its path")
-
-
-def check_value(encoded: bytes | msgspec.Raw) -> None:
-    """Raise BadArguments or TooLarge unless every worker can decode a body or a result."""
-    too_deep = f"a job's body or result is nested more than {MAX_DEPTH} levels deep"
-    try:
-        level: list[Any] = [msgspec.msgpack.decode(encoded)]
-    except RecursionError:
-        raise TooLarge(too_deep) from None
-    except (ValueError, TypeError, msgspec.DecodeError) as error:
-        raise BadArguments(f"a job's body is invalid: {error}") from None
-    if len(encoded) > MAX_MARKED_BYTES and msgspec.msgpack.encode(level[0]) != bytes(encoded):
-        _check_size("has secrets or unset fields, and", len(encoded), MAX_MARKED_BYTES)
-    for _ in range(MAX_DEPTH + 1):
-        containers = [value for value in level if type(value) in _CONTAINERS]
-        if not containers:
-            return
-        level = [*chain(*containers), *chain(*(each.values() for each in containers if type(each) is dict))]
-    raise TooLarge(too_deep)
-
-
-def name_new_ability(job: NewJob) -> str:
-    """Return what a job has that needs the newest format, or ""."""
-    if job.priority:
-        return "a job's priority"
-    size = len(job.body) + len(msgspec.msgpack.encode(job.job_headers)) + len(b"..body.headers")
-    return "a job of over 256 KiB" if job.compressed_body or size > MAX_VALUE_BYTES else ""
 
 
 class Share(msgspec.Struct):

@@ -12,9 +12,9 @@ import msgspec
 from msgspec import Meta
 
 from ...bus.messages import MAX_NAME_LENGTH
-from ...bus.secret_values import SECRET_HEADER as SECRET_HEADER  # noqa: PLC0414
 from ...bus.rpc.typed.interface import Interface
 from ...bus.rpc.typed.results import Maybe, Result, one_of
+from ...bus.secret_values import SECRET_HEADER as SECRET_HEADER  # noqa: PLC0414
 from ...config.utilities.routine import JOB_TRACE_PREFIX
 from .health import Finding
 

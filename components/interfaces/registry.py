@@ -10,6 +10,7 @@ from ...bus.counters import LinkLoad, TrafficCounters
 from ...bus.rpc.typed.interface import Interface
 from ...bus.rpc.typed.results import Maybe, Number, Result, one_of
 from .hold import Hold
+from .job_keys import JobUsage
 
 T = TypeVar("T")
 
@@ -394,6 +395,22 @@ class RegistryMethods(Protocol):
     async def append_system(
         self, *, epoch: int, kind: str, body: bytes, slot: str = ..., keep: int = ...
     ) -> AppendResult: ...
+
+    # Jobs
+    async def add_job(
+        self,
+        *,
+        queue: str,
+        id: str,
+        body: msgspec.Raw = ...,
+        job_headers: dict[str, str] = ...,
+        delay: float = ...,
+        attempts: Maybe[int] = ...,
+        timeout: Maybe[float | None] = ...,
+        priority: Maybe[int] = ...,
+        compressed_body: Maybe[bytes] = ...,
+    ) -> bool | None: ...
+    async def job_usage(self) -> JobUsage: ...
 
     # Leases
     async def lease_grant(self, *, ttl: float, single_use: bool = ...) -> LeaseResult: ...

@@ -28,8 +28,6 @@ RESTART_LOCK = "covey.restart"
 NODES_PREFIX = "/nodes/"
 CONTENT_PREFIX = "/content/"
 """Declared contents. Only components write them, but they count against the quota like the users' keys."""
-QUEUES_PREFIX = "/queues/"
-"""Jobs. Their shares come on top of the quota, so they cannot crowd out users' keys."""
 SERVERS_KEY = "/cluster/servers"
 QUOTA_KEY = "/registry/quota"
 _pack = msgspec.msgpack.Encoder(enc_hook=models.encode).encode

@@ -6,12 +6,14 @@ import time
 
 import msgspec
 
+from ...bus import models
 from ...bus.rpc.services.service import Request
 from ...config.utilities.routine import JOB_TRACE_PREFIX
-from ...errors import KeyNotFound
-from ..interfaces.job_keys import DONE_PREFIX, FENCE_KEY, NEWEST_FORMAT, StoredJob, compress, format_key
+from ...errors import CoveyError, KeyNotFound, NoQuorum, RequestExpired
+from ..interfaces.job_bodies import StoredJob, compress
+from ..interfaces.job_keys import DONE_PREFIX, FENCE_KEY, NEWEST_FORMAT, format_key
 from ..interfaces.queue import NewJob
-from ..interfaces.registry import Comparison, GetResult, Operation
+from ..interfaces.registry import Comparison, GetResult, Operation, WriteResult
 from . import messages
 from .runtime.forwarding import RequestRouter
 
@@ -24,6 +26,13 @@ def build_transaction(job: NewJob, request: Request) -> messages.AddJob:
     compare = (Comparison(key, 0), Comparison(format_key((job.queue, job.id), DONE_PREFIX), 0))
     put = Operation("put", key, msgspec.to_builtins(stored))
     return messages.AddJob("", compare, (put,), follow_up=request.cause.startswith(JOB_TRACE_PREFIX))
+
+
+def read_result(written: object) -> bool | CoveyError:
+    """Return whether a transaction has added its job, or its error. A put can always be repeated."""
+    if isinstance(written, RequestExpired):
+        return NoQuorum("the registry's primary has changed, and the job may have been added", "repeat the put")
+    return written if isinstance(written, CoveyError) else models.convert(written, WriteResult, "a write").succeeded
 
 
 async def has_newest_format(engine: RequestRouter, request: Request) -> bool:

@@ -458,7 +458,9 @@ class RegistryMachine:
             except CoveyError as error:
                 self._reply(write.waiter, error)
 
-    def _batch_transaction(self, request: messages.Transact, body: entries.Transaction, size: int, waiter: Waiter) -> None:
+    def _batch_transaction(
+        self, request: messages.Transact, body: entries.Transaction, size: int, waiter: Waiter
+    ) -> None:
         self._require_writable(body.id, body.system)
         if self._admit_write(body, waiter):
             growth = quota.admit(self.store, body, self._pending.growth)

@@ -33,7 +33,9 @@ from .requests.validation import check_request_id
 from .runtime.forwarding import RequestRouter
 from .status_keys import is_status_listing, reduce_listing
 
-APPLICATION_METHODS = frozenset({"put", "delete", "txn", "enqueue", "add_job", "lease_grant", "lease_renew", "lease_revoke"})
+APPLICATION_METHODS = frozenset(
+    {"put", "delete", "txn", "enqueue", "add_job", "lease_grant", "lease_renew", "lease_revoke"}
+)
 """The methods for operators that also admit the read-only role. Each must check such a caller with `Permissions`."""
 
 FENCING_LOCKS = (failover.LOCKS + failover.FENCING, failover.LOCKS + failover.CHECKING)

@@ -25,6 +25,8 @@ from ...bus.rpc.typed.results import Maybe
 from ...bus.wall_clock import current_timestamp
 from ...errors import BadArguments, CoveyError, Denied, QuotaExceeded, ReservedKey
 from ..interfaces.hold import Hold
+from ..interfaces.job_keys import JobUsage
+from ..interfaces.queue import NewJob
 from ..interfaces.registry import (
     AppendResult,
     BackupTransfer,
@@ -47,8 +49,6 @@ from ..interfaces.registry import (
     WriteResult,
 )
 from ..interfaces.registry_keys import check_key, check_user_keys, pack_value
-from ..interfaces.job_keys import JobUsage
-from ..interfaces.queue import NewJob
 from . import job_writes, messages
 from .admin.backup_download import BackupDownload
 from .messages import SERVICE, Caller, Change
@@ -351,8 +351,7 @@ class RegistryService:
             except CoveyError as error:
                 results[position] = error
         for position, written in zip(transactions, await self._write_jobs(requests, transactions), strict=True):
-            is_error = isinstance(written, CoveyError)
-            results[position] = written if is_error else models.convert(written, WriteResult, "a write").succeeded
+            results[position] = job_writes.read_result(written)
         return results
 
     async def _write_jobs(self, requests: Requests[NewJob], transactions: dict[int, messages.Transact]) -> list[Any]:

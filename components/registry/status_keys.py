@@ -12,8 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from ..interfaces import failover
+from ..interfaces.job_keys import QUEUES_PREFIX
 from ..interfaces.registry import ListResult, RegistryEntry
-from ..interfaces.registry_keys import QUEUES_PREFIX
 from . import messages
 
 ON_DEMAND_PREFIXES = (QUEUES_PREFIX, failover.PREFIX, "/backups/")

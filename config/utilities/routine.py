@@ -53,7 +53,7 @@ _READ_METHODS = {
     ),
     "failover": ("findings", "last_known", "ls", "start_outcomes"),
     "liveness": ("paths", "seen", "status", "traffic"),
-    "registry": ("get", "links", "ls", "status", "traffic"),
+    "registry": ("get", "job_usage", "links", "ls", "status", "traffic"),
     "resources": (
         *("class", "controllers", "declared", "declared_local", "findings", "health_alerts_local", "rollout_status"),
         *("undecided_local", "rollout_findings"),
@@ -62,7 +62,8 @@ _READ_METHODS = {
 
 # These methods add or change jobs, which is routine in no trace.
 _JOB_METHODS = {
-    "covey-queue": ("publish", "publish_all", "put", "put_all", "remove", "retry", "submit", "submit_events"),
+    "covey-queue": ("pause", "publish", "publish_all", "put", "put_all", "remove", "retry", "submit", "submit_events"),
+    "registry": ("add_job",),
 }
 
 # These methods wait for something to happen, so their latency says nothing about speed.

@@ -1,94 +1,73 @@
 """Two rival dispatchers on a simulated registry, with requests that are lost, late, or applied without a response."""
 
 import asyncio
-import random
 from collections import Counter
 from contextlib import suppress
-from datetime import UTC, datetime
+from functools import partial
 from itertools import count
 
 import covey
+import msgspec
 import pytest
-from covey.bus.virtual_clock import VirtualClockLoop
-from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, NewJob, Outcome
+from covey.components.interfaces.job_keys import JOBS_PREFIX
+from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, Outcome
 from covey.plugins.builtin.queue import storage
 from covey.plugins.builtin.queue.dispatcher import Dispatcher
 from covey.plugins.builtin.queue.findings import check_queues
-from covey.plugins.builtin.queue.machine import QueueMachine
-from covey.plugins.builtin.queue.records import Publication, Submission
+from covey.plugins.builtin.queue.machine import MIN_SHARED_BYTES, QueueMachine
+from covey.plugins.builtin.queue.records import Publication
+from support.queues.simulated import SimulatedRegistry, run_virtually
 from support.seeds import random_seeds
 
 JOBS = [f"job/%2F{number}" for number in range(30)]
 
 
-def virtual_now():
-    return datetime.fromtimestamp(asyncio.get_running_loop().time(), UTC)
-
-
-class World:
+class World(SimulatedRegistry):
     def __init__(self, seed, loss=0.15):
-        self.loss = loss
-        self.random = random.Random(seed)
-        self.revision = 1
-        self.entries = {storage.FENCE_KEY: {"key": storage.FENCE_KEY, "value": {"format": 2}, "mod_revision": 1}}
-        self.registry = covey.Registry(self)
+        super().__init__(seed, loss)
         self.dispatchers = {}
         self.runs = Counter()
         self.completed = set()
 
-    async def call(self, service, verb, timeout=None, request_id="", **arguments):
-        await asyncio.sleep(self.random.uniform(0, 0.01))
-        if verb == "txn" and self.random.random() < self.loss:
-            delay = self.random.choice([0, 0.05, 0.3, 1e6])
-            asyncio.get_running_loop().call_later(delay, lambda: self.txn(**arguments))
-            raise covey.Timeout("the outcome is unknown")
-        return getattr(self, verb)(**arguments) | {"revision": self.revision, "consistency": "linear"}
-
-    def get(self, key, consistency):
-        return self.entries[key]
-
-    def ls(self, prefix, consistency="linear", after="", limit=100):
-        items = [entry for key, entry in sorted(self.entries.items()) if key.startswith(prefix) and key > after]
-        return {"items": items[:limit], "more": len(items) > limit}
-
-    def txn(self, compare, then, otherwise):
-        if any(self.entries.get(each["key"], {}).get("mod_revision", 0) != each["mod_revision"] for each in compare):
-            return {"succeeded": False}
-        self.revision += 1
-        for put in then:
-            self.entries[put["key"]] = {"key": put["key"], "value": put["value"], "mod_revision": self.revision}
-        return {"succeeded": True}
-
     async def dispatch(self, node):
         while True:
             with suppress(covey.CoveyError):
-                self.dispatchers[node] = await Dispatcher.take_over(storage.Storage(self, max_jobs=4), covey.now)
+                self.dispatchers[node] = await self.take_over()
                 await self.dispatchers[node].run()
             await asyncio.sleep(self.random.uniform(0, 0.5))
 
-    async def request(self, operation):
-        """Repeat an operation until a response arrives."""
+    async def send(self, call, delay=0.1):
+        """Repeat a call of a dispatcher until a response arrives."""
         while True:
-            await asyncio.sleep(self.random.uniform(0, 0.1))
+            await asyncio.sleep(self.random.uniform(0, delay))
             if dispatcher := self.dispatchers.get(self.random.randrange(2)):
                 with suppress(covey.NoQuorum):
-                    result = await dispatcher.execute(operation)
-                    if self.random.random() < 0.8:
+                    result = await call(dispatcher)
+                    if self.random.random() >= self.loss:
                         return result
 
+    async def exchange(self, queue, worker, sequence, outcomes, take, delay=0.1, **options):
+        def call(dispatcher):
+            report = {"queue": queue, "worker": worker, "sequence": next(sequence), "outcomes": outcomes, "take": take}
+            return dispatcher.exchange(report | options)
+
+        return await self.send(call, delay)
+
     async def produce(self, job_id):
-        await asyncio.sleep(self.random.uniform(0, 2))
-        await self.request(lambda machine: machine.put(Submission.pack(NewJob("q", job_id, attempts=1))))
+        """Add a job, and repeat that later, as after a lost response."""
+        for is_first in (True, False):
+            await asyncio.sleep(self.random.uniform(0, 2))
+            assert self.add_job("q", job_id, job_id, attempts=1) == is_first
 
     async def work(self, name):
         sequence = count(1)
         outcomes = []
         while len(self.completed) < len(JOBS):
-            response = await self.request(lambda machine: machine.exchange("q", name, next(sequence), (), outcomes, 3))
+            response = await self.exchange("q", name, sequence, outcomes, 3)
             assert not response.lost
             self.completed.update(outcome.id for outcome in outcomes)
-            self.runs.update(job.id for job in response.jobs)
-            outcomes[:] = [Outcome(job.id, job.claim) for job in response.jobs]
+            self.runs.update(job.body for job in response.jobs)
+            outcomes = [Outcome(job.id, job.claim) for job in response.jobs]
 
     async def run(self):
         async with asyncio.timeout(120), asyncio.TaskGroup() as tasks:
@@ -97,47 +76,42 @@ class World:
             for rival in rivals:
                 rival.cancel()
 
+    def list_statuses(self):
+        return [(record.state, record.attempt) for record in (self.read_job("q", job_id) for job_id in JOBS)]
 
-@pytest.mark.parametrize("seed", range(8))
+
+@pytest.mark.parametrize("seed", random_seeds(8))
 def test_each_job_runs_once_while_its_worker_lives(seed, monkeypatch):
     monkeypatch.setattr(storage, "PAGE_SIZE", 8)
     world = World(seed)
-    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
-        runner.run(world.run())
+    run_virtually(world.run())
     assert world.runs == Counter(JOBS)
-    stored = [entry["value"] for entry in world.ls(storage.JOBS_PREFIX)["items"]]
-    assert [(job["state"], job["attempt"]) for job in stored] == [("done", 1)] * len(JOBS)
+    assert world.list_statuses() == [("done", 1)] * len(JOBS)
 
 
 class PollingWorld(World):
-    """Workers wait with long polls, and some die during one. Jobs have one attempt, and come singly or in bursts."""
+    """Workers wait with long polls, and some die during one. Jobs come singly or in bursts.
+
+    A job with one attempt must have a stored claim when it starts. The others may start under an offer.
+    """
 
     def __init__(self, seed, loss=0.1):
         super().__init__(seed, loss)
-        self.stored_claims = set()
         self.open_polls = set()
+        self.early_starts = 0
 
-    def txn(self, compare, then, otherwise):
-        result = super().txn(compare, then, otherwise)
-        for job in (put["value"] for put in then if result["succeeded"]):
-            self.stored_claims.add((job.get("worker"), job.get("claim")))
-        return result
-
-    async def send(self, call, delay):
-        """Repeat a call of a dispatcher until a response arrives. A stored offer may have used a worker's sequence."""
+    async def dispatch(self, node):
+        """Take over rarely enough for offers to be made, and sometimes crash."""
         while True:
-            await asyncio.sleep(self.random.uniform(0, delay))
-            if dispatcher := self.dispatchers.get(self.random.randrange(2)):
-                with suppress(covey.NoQuorum, covey.Refused):
-                    result = await call(dispatcher)
-                    if self.random.random() >= self.loss:
-                        return result
+            with suppress(covey.CoveyError, TimeoutError):
+                self.dispatchers[node] = await self.take_over()
+                await asyncio.wait_for(self.dispatchers[node].run(), self.random.uniform(0, 5) if self.loss else None)
+            await asyncio.sleep(self.random.uniform(0, 2))
 
     async def produce_all(self):
         for number, job_id in enumerate(JOBS):
-            await asyncio.sleep(self.random.uniform(0, 1) if number < 20 else 0)
-            job = Submission.pack(NewJob("q", job_id, attempts=1))
-            await self.send(lambda dispatcher, job=job: dispatcher.put([job]), delay=0.001)
+            await asyncio.sleep(self.random.uniform(0, 1) if number < 25 else 0)
+            self.add_job("q", job_id, attempts=self.random.choice([1, 2, 2]))
 
     async def work(self, name):
         for number in count():
@@ -146,23 +120,21 @@ class PollingWorld(World):
     async def work_until_killed(self, name):
         sequence = count(1)
         outcomes = []
-
-        def exchange(dispatcher):
-            return dispatcher.exchange(
-                {"queue": "q", "worker": name, "sequence": next(sequence), "outcomes": outcomes, "take": 2}
-            )
-
         while True:
-            response = await self.send(exchange, delay=0.02)
+            response = await self.exchange("q", name, sequence, outcomes, 2, delay=0.02)
             assert not response.lost
-            assert all((name, job.claim) in self.stored_claims for job in response.jobs)
-            self.completed.update(outcome.id for outcome in outcomes)
+            for job in response.jobs:
+                is_stored = self.read_job("q", job.id).worker == name
+                assert is_stored or job.attempts > 1
+                self.early_starts += not is_stored
             self.runs.update(job.id for job in response.jobs)
-            outcomes[:] = [Outcome(job.id, job.claim) for job in response.jobs]
-            if not outcomes:
+            outcomes = [Outcome(job.id, job.claim) for job in response.jobs]
+            if outcomes:
+                await asyncio.sleep(self.random.choice([0, 0.3]))
+            else:
                 poll = asyncio.create_task(self.send(lambda dispatcher: dispatcher.wait_for("q", 1, name), delay=0.001))
                 self.open_polls.add(poll)
-                if self.random.random() < 0.1:
+                if self.random.random() < 0.05:
                     return await asyncio.sleep(1)
                 await poll
 
@@ -173,20 +145,23 @@ class PollingWorld(World):
             await self.produce_all()
             rival.cancel()  # Leases start again with each dispatcher, and those of the dead must have time to expire.
             self.loss = 0
-            await asyncio.sleep(LEASE_SECONDS + 5)
+            await asyncio.sleep(LEASE_SECONDS + 15)
             for task in (*background, *self.open_polls):
                 task.cancel()
 
 
 @pytest.mark.parametrize("seed", random_seeds(8))
-def test_each_job_runs_once_although_workers_die_during_their_polls(seed, monkeypatch):
-    monkeypatch.setattr(covey, "now", virtual_now)
+def test_each_job_runs_once_although_workers_die_during_their_polls(seed):
     world = PollingWorld(seed)
-    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
-        runner.run(world.run())
+    run_virtually(world.run())
     assert world.runs == Counter(JOBS)
-    stored = [entry["value"] for entry in world.ls(storage.JOBS_PREFIX)["items"]]
-    assert [(job["state"], job["attempt"]) for job in stored] == [("done", 1)] * len(JOBS)
+    assert world.list_statuses() == [("done", 1)] * len(JOBS)
+
+
+def test_some_jobs_of_that_simulation_start_under_an_offer():
+    world = PollingWorld(0)
+    run_virtually(world.run())
+    assert world.early_starts
 
 
 class HostileWorld(World):
@@ -195,7 +170,7 @@ class HostileWorld(World):
     POISON = JOBS[0]
 
     async def produce(self, job_id):
-        await self.request(lambda machine: machine.put(Submission.pack(NewJob("q", job_id))))
+        self.add_job("q", job_id)
 
     async def work(self, name):
         for number in count():
@@ -206,15 +181,10 @@ class HostileWorld(World):
         """Return True once all jobs have finished."""
         sequence = count(1)
         outcomes = []
-
-        def exchange(machine):
-            response = machine.exchange("q", name, next(sequence), (), outcomes, 3, defaults=JobDefaults(attempts=1))
-            alone = [job for job in response.jobs if machine.find("q", job.id).runs_alone]
-            assert not alone or len(response.jobs) == 1
-            return response.jobs, not any(machine.is_pending(("q", job_id)) for job_id in JOBS)
-
         while True:
-            jobs, is_finished = await self.request(exchange)
+            jobs = (await self.exchange("q", name, sequence, outcomes, 3, defaults=JobDefaults(attempts=1))).jobs
+            assert len(jobs) == 1 or not any(self.read_job("q", job.id).runs_alone for job in jobs)
+            is_finished = all(state in ("done", "failed") for state, _ in self.list_statuses())
             self.runs.update(job.id for job in jobs)
             if is_finished or any(job.id == self.POISON for job in jobs):
                 return is_finished
@@ -236,18 +206,17 @@ class HostileWorld(World):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_only_the_job_that_kills_its_workers_fails(seed, monkeypatch):
-    monkeypatch.setattr(covey, "now", virtual_now)
+def test_only_the_job_that_kills_its_workers_fails(seed):
     world = HostileWorld(seed, loss=0.02)
-    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
-        runner.run(world.run())
-    stored = [entry["value"] for entry in world.ls(storage.JOBS_PREFIX)["items"]]
-    assert [job["state"] for job in stored] == ["failed"] + ["done"] * (len(JOBS) - 1)
+    run_virtually(world.run())
+    assert [state for state, _ in world.list_statuses()] == ["failed"] + ["done"] * (len(JOBS) - 1)
     assert world.runs[world.POISON] <= 3
 
 
 class EventWorld(World):
     """Events go to three queues, which share a transaction, or to six, which need two. Some publishers give up."""
+
+    BODIES = tuple(msgspec.Raw(msgspec.msgpack.encode(bytes(size))) for size in (1, MIN_SHARED_BYTES))
 
     def __init__(self, seed, queues):
         super().__init__(seed)
@@ -255,11 +224,11 @@ class EventWorld(World):
         self.acknowledged = set()
 
     async def produce(self, event_id):
-        event = Publication.pack(NewEvent("order.placed", event_id))
+        event = Publication.pack(NewEvent("order.placed", event_id, self.BODIES[int(event_id[-1]) % 2]))
         await asyncio.sleep(self.random.uniform(0, 5))
         with suppress(TimeoutError):
             async with asyncio.timeout(self.random.choice([0.2, None])):
-                delivery = await self.request(lambda machine: machine.publish(event))
+                (delivery,) = await self.send(lambda dispatcher: dispatcher.publish([event]))
                 assert delivery.published.queues == self.queues
                 self.acknowledged.add(event.job_id)
 
@@ -267,7 +236,8 @@ class EventWorld(World):
         sequence = count(1)
         outcomes = []
         while True:
-            response = await self.request(lambda machine: machine.exchange(queue, "w", next(sequence), (), outcomes, 9))
+            response = await self.exchange(queue, "w", sequence, outcomes, 9)
+            assert all(job.body for job in response.jobs)
             self.runs.update((queue, job.id) for job in response.jobs)
             outcomes[:] = [Outcome(job.id, job.claim) for job in response.jobs]
 
@@ -275,12 +245,13 @@ class EventWorld(World):
         async with asyncio.timeout(600), asyncio.TaskGroup() as tasks:
             background = [tasks.create_task(self.dispatch(node)) for node in range(2)]
             for queue in self.queues:
-                await self.request(lambda machine, queue=queue: machine.subscribe(queue, "order.*"))
+                subscribe = partial(QueueMachine.subscribe, queue=queue, pattern="order.*")
+                await self.send(partial(Dispatcher.execute, operation=subscribe))
                 background.append(tasks.create_task(self.work(queue)))
             await asyncio.gather(*map(self.produce, JOBS))
             is_busy = True
             while is_busy:
-                stats = await self.request(QueueMachine.stats)
+                stats = await self.send(Dispatcher.stats)
                 is_busy = any(queue.ready or queue.running for queue in stats.queues)
             for task in background:
                 task.cancel()
@@ -290,8 +261,7 @@ class EventWorld(World):
 @pytest.mark.parametrize("seed", range(4))
 def test_each_queue_handles_each_acknowledged_event_once(seed, queues):
     world = EventWorld(seed, queues)
-    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
-        runner.run(world.run())
+    run_virtually(world.run())
     assert set(world.runs.values()) == {1}
     handled = Counter(job_id for _, job_id in world.runs)
     assert {handled[job_id] for job_id in world.acknowledged} == {queues}
@@ -306,16 +276,16 @@ class BuggyWorld(World):
     is_fixed = False
 
     async def work(self, queue, error):
-        await self.request(lambda machine: machine.put(Submission.pack(NewJob(queue, "a", attempts=153))))
+        self.add_job(queue, "a", attempts=153)
         sequence = count(1)
         outcomes = []
         while True:
-            response = await self.request(lambda machine: machine.exchange(queue, "w", next(sequence), (), outcomes, 1))
+            response = await self.exchange(queue, "w", sequence, outcomes, 1)
             outcomes[:] = [Outcome(job.id, job.claim, error=None if self.is_fixed else error) for job in response.jobs]
             await asyncio.sleep(1)
 
     async def list_findings(self):
-        return [(finding.code, finding.subject) for finding in check_queues(await self.request(QueueMachine.stats))]
+        return [(finding.code, finding.subject) for finding in check_queues(await self.send(Dispatcher.stats))]
 
     async def run(self):
         async with asyncio.timeout(600), asyncio.TaskGroup() as tasks:
@@ -327,48 +297,48 @@ class BuggyWorld(World):
                 assert await self.list_findings() == [("doctor.jobs_failing", "buggy")]
                 await asyncio.sleep(1)
             self.is_fixed = True
-            await self.request(lambda machine: machine.retry("buggy", None, failing=True))
-            async with asyncio.timeout(15):  # The job's delay would last longer.
-                while await self.list_findings():  # noqa: ASYNC110
+            retry = partial(QueueMachine.retry, queue="buggy", job_id=None, failing=True)
+            async with asyncio.timeout(30):  # The job's delay would last longer.
+                while await self.list_findings():  # The first retry may come during an attempt.
+                    await self.send(lambda dispatcher: dispatcher.query(retry, ("retry", "buggy")))
                     await asyncio.sleep(1)
-            assert await self.request(lambda machine: machine.find("buggy", "a").state) == "done"
+            assert self.read_job("buggy", "a").state == "done"
             for task in background:
                 task.cancel()
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_failing_job_is_reported_without_a_gap_until_a_retry_succeeds(seed, monkeypatch):
-    monkeypatch.setattr(covey, "now", virtual_now)
-    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
-        runner.run(BuggyWorld(seed, loss=0.05).run())
+def test_a_failing_job_is_reported_without_a_gap_until_a_retry_succeeds(seed):
+    run_virtually(BuggyWorld(seed, loss=0.05).run())
 
 
-def test_a_flood_in_one_queue_does_not_delay_another():
+def test_a_flood_of_events_does_not_delay_those_of_another_topic():
     async def scenario():
-        dispatcher = await Dispatcher.take_over(storage.Storage(World(0, loss=0), max_jobs=500), covey.now)
+        world = World(0, loss=0)
+        dispatcher = await world.take_over(max_operations=500)
         running = asyncio.create_task(dispatcher.run())
-        large = [Submission.pack(NewJob("large", str(number), bytes(200_000))) for number in range(100)]
-        flood = asyncio.gather(dispatcher.put(large[:50]), *(dispatcher.put([job]) for job in large[50:]))
+        await dispatcher.execute(lambda machine: [machine.subscribe(name, name) for name in ("large", "small")])
+        bodies = [msgspec.Raw(msgspec.msgpack.encode(bytes(200_000 + number))) for number in range(100)]
+        large = [Publication.pack(NewEvent("large", str(number), body)) for number, body in enumerate(bodies)]
+        flood = asyncio.gather(dispatcher.publish(large[:50]), *(dispatcher.publish([event]) for event in large[50:]))
         await asyncio.sleep(0.001)
-        await dispatcher.put([Submission.pack(NewJob("small", "a"))])
-        assert await dispatcher.execute(lambda machine: machine.list_jobs("large", None, 0).total) < 15
-        assert [admission for part in await flood for admission in part] == ["created"] * 100
+        await dispatcher.publish([Publication.pack(NewEvent("small", "a"))])
+        assert len(world.list_keys(f"{JOBS_PREFIX}large/")) < 15
+        assert [delivery.published.created for part in await flood for delivery in part] == [True] * 100
         running.cancel()
 
-    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
-        runner.run(scenario())
+    run_virtually(scenario())
 
 
 def test_the_end_of_the_hold_ends_an_idle_dispatcher():
     async def scenario():
-        world = World(0)
-        world.entries["/hold"] = {"key": "/hold", "value": {}, "mod_revision": 1}
-        dispatcher = await Dispatcher.take_over(storage.Storage(world, max_jobs=4), covey.now)
+        world = World(0, loss=0)
+        world.write(storage.HOLD_KEY, {})
+        dispatcher = await world.take_over()
         running = asyncio.create_task(dispatcher.run())
         assert await dispatcher.execute(lambda machine: machine.is_held)
-        del world.entries["/hold"]
+        world.write(storage.HOLD_KEY, None)
         with pytest.raises(covey.CompareFailed):
             await asyncio.wait_for(running, 1)
 
-    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
-        runner.run(scenario())
+    run_virtually(scenario())

@@ -47,7 +47,10 @@ SAFER_DEFAULTS = {
 }
 """These options still exist, and only their defaults have changed."""
 
-CONSTRUCTORS = {f"covey.SyncRegistry: {change}" for change in ("lost $1 current", "lost $2 part", "requires session")}
+CONSTRUCTORS = {
+    "covey.SyncQueue: requires run_calls",
+    *(f"covey.SyncRegistry: {change}" for change in ("lost $1 current", "lost $2 part", "requires session")),
+}
 """Only a connection can create these objects, because their arguments are private."""
 
 

@@ -1,7 +1,8 @@
 """Reads what happens to jobs from the bodies of programs' calls to the queue component.
 
-A producer adds jobs with `put` or `put_all`, and durable events with `publish` or `publish_all`. A worker repeats
-`exchange`, whose request has the outcomes of its jobs, and whose response has the jobs that it starts next.
+A producer adds jobs with the registry's `add_job`, or with `put` or `put_all`, and durable events with `publish` or
+`publish_all`. A worker repeats `exchange`, whose request has the outcomes of its jobs, and whose response has the jobs
+that it starts next.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from ....errors import Malformed, NotFound
 from .calls import Call
 from .recent import Recent
 
-JOB_TOPICS = tuple(f"{SERVICE}.{method}" for method in ("put", "put_all", "publish", "publish_all", "exchange"))
-PUT, PUT_ALL, PUBLISH, PUBLISH_ALL, EXCHANGE = JOB_TOPICS
+_QUEUE_TOPICS = (f"{SERVICE}.{method}" for method in ("put", "put_all", "publish", "publish_all", "exchange"))
+JOB_TOPICS = ("registry.add_job", *_QUEUE_TOPICS)
+ADD_JOB, PUT, PUT_ALL, PUBLISH, PUBLISH_ALL, EXCHANGE = JOB_TOPICS
 
 _RANDOM_ID = re.compile(r"(?P<start>(.+?:)?[0-9a-f]{4})([0-9a-f]{20}(@[0-9a-f]{16})?|[0-9a-f-]{32}:[0-9a-f]{24})")
 """The job of an event has a digest after the event's id. That of a Celery task is `NAME:TASK_ID:DIGITS`."""
@@ -112,10 +114,10 @@ class Jobs:
                 results = _decode(response, list[Published | None])
                 events = zip(_decode(request, _NewEvents).events, results, strict=False)
                 return [step for event, result in events if result for step in _list_event_steps(event, result)]
-            if request.topic == PUT:
+            if request.topic in (ADD_JOB, PUT):
                 job = _decode(request, _NewJob)
-                outcome = "added" if _decode(response, Added).created else "already added"
-                return [JobStep(job.queue, job.id, outcome, job.body)]
+                is_new = _decode(response, Added).created if request.topic == PUT else _decode(response, bool)
+                return [JobStep(job.queue, job.id, "added" if is_new else "already added", job.body)]
             jobs = zip(_decode(request, _NewJobs).jobs, _decode(response, list[bool]), strict=False)
             return [JobStep(job.queue, job.id, "added", job.body) for job, exists in jobs if exists]
         except (Malformed, msgspec.ValidationError, RecursionError):

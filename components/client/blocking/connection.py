@@ -233,10 +233,10 @@ class _Session:
                     self.opened = opened
         return self.opened
 
-    def run_calls(self, operation: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
-        """Run an operation that awaits only calls."""
+    def run_calls(self, operation: Callable[[Connection], Coroutine[Any, Any, T]], may_need_loop: bool = False) -> T:
+        """Run an operation as `DirectCalls.run` does."""
         self.current()
-        return self._direct_calls.run(operation)
+        return self._direct_calls.run(operation, may_need_loop)
 
 
 class SyncConnection(SyncForm, BlockingCaller):
@@ -349,7 +349,7 @@ class SyncConnection(SyncForm, BlockingCaller):
     def queue(self, name: str) -> SyncQueue:
         """Return a durable queue of jobs, which needs no definition."""
         async_queue = self._bus.queue(name)  # This validates the name.
-        return SyncQueue(self._current, async_queue.name)
+        return SyncQueue(self._current, async_queue.name, self._session.run_calls)
 
     def group(self, name: str, state: Any = b"", voted: Iterable[str] = ()) -> SyncGroup:
         """Return a group membership for use in a `with` statement."""

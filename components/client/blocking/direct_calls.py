@@ -33,6 +33,7 @@ from ....bus.transport.ipc import IpcConnection
 from ....config.fields.quantity_text import DurationLike, to_seconds
 from ....errors import CoveyError
 from ..connection import Connection
+from ..queues.api import Queue
 from ..registry.api import Registry
 from .loop_thread import LoopThread, threads_are_greenlets
 
@@ -50,7 +51,7 @@ class DirectCaller:
 
     call_as = Client.call_as
     waits_for_ready = False
-    _outgoing = ()
+    middleware = _outgoing = ()
     _is_direct = True
 
     def __init__(self, loop: LoopThread, bus: Connection, connection: IpcConnection) -> None:
@@ -103,6 +104,10 @@ class DirectCaller:
         while not (self._connection.has_handled(self._response[2]) or self.loss) and monotonic() < deadline:
             self._loop.wait_for_turn()
 
+    def queue(self, name: str) -> Queue:
+        """Return a queue whose `put` can run here."""
+        return Queue(cast(Client, self), name)
+
     async def _call_when_ready(
         self,
         service: str,
@@ -132,6 +137,10 @@ class DirectCaller:
 
     async def _name_other_nodes(self, error: CoveyError, service: str, seconds: float) -> None:
         self._loop.run(self._bus._name_other_nodes, error, service, seconds)
+
+    async def _run_on_loop(self, operation: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
+        result: T = self._loop.run(operation, self._bus)
+        return result
 
     def add(
         self,
@@ -178,12 +187,12 @@ class DirectCalls:
         self._crowded_until = 0.0
         bus._calls.on_lost = self._end_all
 
-    def run(self, operation: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
-        """Run an operation that awaits only calls, on this thread if that is possible."""
+    def run(self, operation: Callable[[Connection], Coroutine[Any, Any, T]], may_need_loop: bool = False) -> T:
+        """Run an operation on this thread if that is possible. It awaits only calls, unless it `may_need_loop`."""
         caller = self._borrow()
         if caller is None:
             call = partial(operation, self._bus)
-            needs_task = self._bus.middleware or self._bus.waits_for_ready
+            needs_task = may_need_loop or self._bus.middleware or self._bus.waits_for_ready
             return cast(T, self._loop.run(call)) if needs_task else self._loop.run_call(call)
         try:
             return caller.run(operation)

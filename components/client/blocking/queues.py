@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
+from typing import Any
 
 from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS
 from ....bus.rpc.services.execution import thread_execution
 from ....config.fields.quantity_text import DurationLike
+from ..connection import Connection
 from ..queues.api import OMITTED_ATTEMPTS, Job, Queue
 from ..queues.producer import logging_loss
 from .methods import CurrentConnection, SyncPart, make_blocking
@@ -43,14 +45,18 @@ class SyncQueue(SyncPart):
     """The blocking form of `covey.Queue`, which documents the options."""
 
     count = make_blocking(Queue.count)
+    jobs = make_blocking(Queue.jobs)
+    retry = make_blocking(Queue.retry)
+    remove = make_blocking(Queue.remove)
     purge = make_blocking(Queue.purge)
     reserve = make_blocking(Queue.reserve)
     subscribe = make_blocking(Queue.subscribe)
     unsubscribe = make_blocking(Queue.unsubscribe)
 
-    def __init__(self, current: CurrentConnection, name: str) -> None:
+    def __init__(self, current: CurrentConnection, name: str, run_calls: Callable[..., Job]) -> None:
         super().__init__(current, lambda bus: Queue(bus, name))
         self.name = name
+        self._run_calls = run_calls
 
     def put(
         self,
@@ -60,14 +66,22 @@ class SyncQueue(SyncPart):
         delay: DurationLike | datetime = 0.0,
         attempts: int = OMITTED_ATTEMPTS,
         timeout: DurationLike | None = None,
+        priority: int = 0,
         give_up_after: DurationLike | None = None,
     ) -> SyncJob:
         """Add a job, and return once it is durable."""
-        loop, queue = self._resolve()
-        with logging_loss_in_method(f"a job for '{self.name}'"):
-            job = loop.run(
-                queue.put, body, id=id, delay=delay, attempts=attempts, timeout=timeout, give_up_after=give_up_after
-            )
+
+        def put(bus: Connection) -> Coroutine[Any, Any, Job]:
+            options: dict[str, Any] = {"id": id, "delay": delay, "attempts": attempts, "timeout": timeout}
+            return bus.queue(self.name).put(body, **options, priority=priority, give_up_after=give_up_after)
+
+        execution = thread_execution.get()
+        if execution and execution.is_method:  # Only a task can outlast the method's deadline.
+            loop, bus = self._current()
+            with logging_loss(f"a job for '{self.name}'"):
+                job = loop.run(put, bus)
+        else:
+            job = self._run_calls(put, may_need_loop=True)
         blocking_job = self.job(job.id)
         blocking_job.is_new = job.is_new
         return blocking_job
@@ -88,6 +102,7 @@ class SyncQueue(SyncPart):
         owner: str | None = None,
         on_stuck: Callable[[], object] | None = None,
         on_overdue: Callable[[], object] | None = None,
+        prefetched: Callable[[], Container[str]] = frozenset,
     ) -> AbstractContextManager[None]:
         """Run jobs in the background for the duration of the context."""
         loop, queue = self._resolve()
@@ -103,5 +118,6 @@ class SyncQueue(SyncPart):
                 owner=owner,
                 on_stuck=on_stuck,
                 on_overdue=on_overdue,
+                prefetched=prefetched,
             ),
         )

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 import warnings
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from contextlib import AbstractAsyncContextManager
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from typing import Any, TypeVar, cast
 
 import msgspec
@@ -21,16 +22,29 @@ from ....bus.rpc.header_context import explicit_headers
 from ....bus.rpc.middleware import Message
 from ....bus.rpc.services.service import check_concurrency
 from ....bus.rpc.timing.deadlines import clamp_wait
-from ....bus.rpc.timing.retry_delay import OUTAGES
+from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
 from ....config.fields.quantity_text import DurationLike, to_seconds
-from ....errors import JobFailed, JobNotFound, NoService, ResultDropped, Timeout, UsageError, from_wire, not_run
+from ....errors import (
+    JobFailed,
+    JobNotFound,
+    NoService,
+    Overloaded,
+    ResultDropped,
+    Timeout,
+    UsageError,
+    from_wire,
+    not_run,
+)
 from ...interfaces.queue import (
     DEFAULT_ATTEMPTS,
     MAX_SECONDS,
     MAX_WAIT_SECONDS,
     STATES,
+    Changed,
     JobDefaults,
     JobDetails,
+    JobList,
+    JobSummary,
     NewJob,
     QueueName,
     State,
@@ -40,11 +54,16 @@ from ..queue_start import are_queues_unused, start_queues
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage
 from .handler import JobHandler
 from .ownership import reserve_queue
-from .producer import PUT_SECONDS, Producer
+from .producer import PUT_SECONDS, Producer, with_body
 from .subscriptions import Subscriptions
 from .worker import Worker
 
+log = logging.getLogger(__name__)
+
 T = TypeVar("T")
+
+CROWDED_POLL_SECONDS = (1.0, 10.0)
+"""The first and the longest time between the polls of a waiter for which the node has no long poll left."""
 
 
 class _Omitted(int):
@@ -114,9 +133,22 @@ class Job:
         """Poll until the job is done or has failed, and return its details. Raises Timeout after `seconds`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
+        crowded_delay: RetryDelay | None = None
+
+        async def poll() -> JobDetails:
+            nonlocal crowded_delay
+            if crowded_delay:
+                await asyncio.sleep(min(crowded_delay.take(), deadline - loop.time()))
+            try:
+                return await self._poll(-math.inf if crowded_delay else deadline)
+            except Overloaded:  # Another long poll would only displace that of the next waiter.
+                _warn_of_crowding()
+                crowded_delay = crowded_delay or RetryDelay(*CROWDED_POLL_SECONDS)
+                raise
+
         while True:
             try:
-                job = await repeat_in_outage(self._bus, partial(self._poll, deadline), deadline - loop.time())
+                job = await repeat_in_outage(self._bus, poll, deadline - loop.time())
             except OUTAGES as error:
                 if self._bus.closed:
                     raise
@@ -156,26 +188,29 @@ class Queue:
         delay: DurationLike | datetime = 0.0,
         attempts: int = OMITTED_ATTEMPTS,
         timeout: DurationLike | None = None,
+        priority: int = 0,
         give_up_after: DurationLike | None = None,
     ) -> Job:
         """Add a job, and return once it is durable. If the queue still has a job with this `id`, return that instead.
 
         The job waits for `delay`, a duration or an aware `datetime`. It is started up to `attempts` times, for
         `timeout` seconds each. If you omit one of these two, a worker's option of that name replaces the default.
+        Ready jobs start by their `priority`, from 9 down to 0, and then oldest first.
 
         Raises QueueFull, TooLarge or Denied, or the error of an outage that lasts for `give_up_after`, by default 20 s.
         The job may then exist: to try again safely, pass the error's `details["id"]` as `id`.
         """
         delay = _seconds_until(delay) if isinstance(delay, datetime) else to_seconds(delay)
         options = _given_options(None if attempts is OMITTED_ATTEMPTS else attempts, timeout)
+        if priority:
+            options["priority"] = priority
         if isinstance(delay, (int, float)) and delay < 0:  # The time that it was computed from has passed.
             delay = 0.0
         job = self.job(os.urandom(12).hex() if id is None else id)
 
         async def add(headers: dict[str, str], encoded_body: msgspec.Raw, seconds: float) -> None:
-            is_new = await self._producer.put(
-                NewJob(self.name, job.id, encoded_body, headers, delay, **options), seconds
-            )
+            new_job = with_body(NewJob(self.name, job.id, delay=delay, **options), headers, encoded_body)
+            is_new = await self._producer.put(new_job, seconds)
             job.is_new = True if id is None else is_new  # Nobody else can have added a random id.
 
         message = Message("job", self.name, dict(explicit_headers.get()), body, job_id=job.id)
@@ -196,21 +231,58 @@ class Queue:
         row = next((row for row in stats.queues if row.name == self.name), None) if stats else None
         return {state: getattr(row, state) if row else 0 for state in STATES}
 
-    async def purge(self) -> int:
-        """Remove the jobs that are ready or delayed, and return how many. Jobs that are added meanwhile stay.
+    async def jobs(self, state: State | None = None, *, limit: int = 100) -> list[JobSummary]:
+        """Return the first jobs in a state or in any, oldest first. `limit` is at most 1,000.
 
-        Raises Denied, or the error of an outage of 20 s. After a shorter outage, the number may be too low.
+        Like the following methods, it raises Denied, or the error of an outage of 20 s.
         """
+        listing = await self._list(state, limit)
+        return listing.jobs if listing else []
+
+    async def retry(self, id: str | None = None) -> int:
+        """Give the failed job `id` all its attempts again, or else every failed job, and return how many.
+
+        A job that waits for its next attempt only skips the delay. Raises JobNotFound, or Refused for any other job.
+        """
+        retry = partial(call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).retry, queue=self.name)
+        return await (self._change_all("failed", retry) if id is None else self._change_one(retry, id))
+
+    async def remove(self, id: str | None = None, *, state: State | None = None) -> int:
+        """Remove the job `id`, or all jobs in `state`, and return how many. With both, the job must be in that state.
+
+        Jobs that are added meanwhile stay. After an outage, the number may be too low.
+        """
+        if id is None and state is None:
+            raise UsageError("pass the id of a job, or a state")
+        remove = partial(call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).remove, queue=self.name, state=state)
+        try:
+            return await (self._change_all(state, remove) if id is None else self._change_one(remove, id))
+        except JobNotFound:
+            return 0
+
+    async def purge(self) -> int:
+        """Remove the jobs that are ready or delayed, as `remove` does, and return how many."""
+        delayed = await self.remove(state="delayed")  # In this order, a job cannot escape by becoming ready.
+        return delayed + await self.remove(state="ready")
+
+    async def _list(self, state: State | None, limit: int) -> JobList | None:
         methods = call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS)
+        select = partial(methods.jobs, queue=self.name, state=state, limit=limit)
+        return await repeat_in_outage(self._bus, partial(_query, self._bus, select), PUT_SECONDS)
+
+    async def _change_one(self, change: Callable[..., Awaitable[Changed]], id: str) -> int:
+        changed = await repeat_in_outage(self._bus, partial(_query, self._bus, partial(change, id=id)), PUT_SECONDS)
+        if changed is None:
+            raise JobNotFound(f"the queue '{self.name}' has no job {id}")
+        return changed.count
+
+    async def _change_all(self, state: State | None, change: Callable[..., Awaitable[Changed]]) -> int:
+        """Repeat a call for the jobs that are in `state` now, until it changes no more."""
         count = 0
-        for state in ("delayed", "ready"):  # In this order, a job cannot escape by becoming ready.
-            select = partial(methods.jobs, queue=self.name, state=state, limit=0)
-            listing = await repeat_in_outage(self._bus, partial(_query, self._bus, select), PUT_SECONDS)
-            if listing is None:
-                break
-            remove = partial(methods.remove, queue=self.name, state=state, cutoff=listing.cutoff)
-            while (removed := await repeat_in_outage(self._bus, remove, PUT_SECONDS)).count:
-                count += removed.count
+        if listing := await self._list(state, limit=0):
+            change = partial(change, cutoff=listing.cutoff)
+            while (changed := await repeat_in_outage(self._bus, change, PUT_SECONDS)).count:
+                count += changed.count
         return count
 
     async def subscribe(self, topic: str) -> None:
@@ -255,6 +327,7 @@ class Queue:
         owner: str | None = None,
         on_stuck: Callable[[], object] | None = None,
         on_overdue: Callable[[], object] | None = None,
+        prefetched: Callable[[], Container[str]] = frozenset,
     ) -> AbstractAsyncContextManager[None]:
         """Run up to `concurrency` jobs at once for the duration of the context; raises Denied, Refused.
 
@@ -265,6 +338,9 @@ class Queue:
         `attempts` and `timeout` apply to the jobs whose `put` has not set them. `on_stuck` is called on the event loop
         once cancelled handlers that do not end have held all slots for 10 s. `on_overdue` is called there each second
         while the worker's lease is about to end or may have ended, so that other workers may get its jobs.
+
+        If the handler only passes jobs on, `prefetched` returns the ids of those that have not begun. They are not
+        suspected if the worker dies.
 
         `owner` names the program, as an app does. While it works on the queue, workers of other owners are refused.
 
@@ -280,7 +356,7 @@ class Queue:
 
         def work() -> AbstractAsyncContextManager[None]:
             job_handler = JobHandler(self._bus, self.name, handler, concurrency or 1, isolate)
-            return Worker(self._bus, job_handler, defaults, on_stuck, on_overdue).working(drain_seconds)
+            return Worker(self._bus, job_handler, defaults, on_stuck, on_overdue, prefetched).working(drain_seconds)
 
         return Subscriptions(self._bus, self.name).repeating_during(work)
 
@@ -294,6 +370,12 @@ async def _query(bus: Client, call: Callable[[], Awaitable[T]]) -> T | None:
             return None
         await start_queues(bus)  # Its error explains a plugin that cannot run.
         raise
+
+
+@cache
+def _warn_of_crowding() -> None:
+    """Warn once in a process."""
+    log.warning("the node has too many waiting callers, so some learn of their jobs' results up to 10 s late")
 
 
 def _seconds_until(moment: datetime) -> float:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
@@ -15,9 +15,8 @@ from ....bus.rpc.middleware import Message
 from ....bus.rpc.services.service import current_cause
 from ....config.fields.quantity_text import DurationLike
 from ....errors import CoveyError, NoSubscriber, not_run
-from ...interfaces.queue import DURABLE_HEADER, SERVICE, Added, NewEvent, call_queue
-from .calls import CALL_TIMEOUT_SECONDS
-from .producer import Producer
+from ...interfaces.queue import DURABLE_HEADER, MAX_VALUE_BYTES, SERVICE, NewEvent, call_queue
+from .producer import Producer, list_arguments
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +29,7 @@ class EventProducer(Producer):
 
     _METHOD = "publish"
     _SUBJECT = "an event of '{}'"
+    _MAX_BYTES = MAX_VALUE_BYTES
 
     async def publish(
         self, topic: str, body: Any, cause: str, id: str | None, give_up_after: DurationLike | None
@@ -65,16 +65,11 @@ class EventProducer(Producer):
         except CoveyError as error:  # A plain event may always be lost.
             log.warning("the durable event %r has reached only the subscribed queues: %s", topic, error)
 
-    async def _add_one(self, arguments: dict[str, Any]) -> Added:
-        published = await call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).publish(**arguments)
+    async def _add(self, event: NewEvent, timeout: float) -> bool:
+        published = await call_queue(self._bus, timeout=timeout).publish(**list_arguments(event))
         if published.no_subscriber:
-            message = f"no queue has ever subscribed to {arguments['topic']!r}, so the event was not stored"
+            message = f"no queue has ever subscribed to {event.topic!r}, so the event was not stored"
             error = NoSubscriber(message, "check the topic, and start its subscriber first; see `covey queue ls`")
             error.failed_call = f"{SERVICE}.{self._METHOD}"
             raise error
-        return published
-
-    async def _add_all(self, encoded: list[msgspec.Raw]) -> list[bool]:
-        events = cast(list[NewEvent], encoded)
-        results = await call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).publish_all(events=events)
-        return [result is not None and not result.no_subscriber for result in results]
+        return published.created

@@ -1,7 +1,7 @@
-"""Sends new jobs to the component. Those of one loop iteration share a call, which costs much less than one for each.
+"""Stores new jobs. A put is one write to the registry, which does not wait for the dispatcher.
 
-A shared call is only a shortcut. A job that it has not added is sent again by itself, which its id makes safe. So each
-job gets its own error and its own retries, and an invalid one does not fail the others.
+The first try awaits only calls, so that a blocking caller can make it on its own thread. A job's id makes further tries
+safe.
 """
 
 from __future__ import annotations
@@ -9,32 +9,23 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
-from ....bus.codec import encode_item
 from ....bus.rpc.client import Client, encode_body
 from ....bus.rpc.header_context import housekeeping, skips_middleware
 from ....bus.rpc.middleware import Message, Wrapping, select_middleware
-from ....bus.rpc.services.execution import executions, remaining_seconds
-from ....bus.rpc.services.service import current_cause
+from ....bus.rpc.services.execution import executions
+from ....bus.rpc.timing.retry_delay import OUTAGES
 from ....bus.secret_values import secret_headers
 from ....config.fields.quantity_text import DurationLike, to_seconds
-from ....errors import CoveyError, Timeout, TooLarge, UsageError, not_run
-from ...interfaces.queue import (
-    MAX_JOBS_PER_CALL,
-    MAX_SECONDS,
-    MAX_VALUE_BYTES,
-    RECORDED_BATCH_BYTES,
-    SERVICE,
-    Added,
-    NewEvent,
-    NewJob,
-    call_queue,
-)
+from ....errors import CoveyError, NoVerb, Refused, UsageError, not_run
+from ...interfaces.job_bodies import MAX_BODY_BYTES, check_size, check_value, compress, name_new_ability
+from ...interfaces.queue import MAX_SECONDS, MAX_VALUE_BYTES, NO_BODY, SERVICE, NewEvent, NewJob, call_queue
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
 
 log = logging.getLogger(__name__)
@@ -57,57 +48,32 @@ def logging_loss(subject: str) -> Iterator[None]:
         raise
 
 
-class Batch:
-    """Jobs of one trace that are sent together in the next loop iteration."""
+def with_body(job: NewJob, headers: dict[str, str], body: msgspec.Raw) -> NewJob:
+    """Return a job with its data. A large body is compressed here, which spares the node. Raises TooLarge."""
+    if len(body) <= MAX_VALUE_BYTES:
+        return msgspec.structs.replace(job, job_headers=headers, body=body)
+    with _refusing_locally("put"):
+        return msgspec.structs.replace(job, job_headers=headers, body=NO_BODY, compressed_body=compress(body))
 
-    def __init__(self, add_all: Callable[[list[msgspec.Raw]], Awaitable[list[bool]]]) -> None:
-        self.is_open = True
-        self.trace_id = current_cause.get()
-        self.may_have_run = False
-        self._jobs: list[msgspec.Raw] = []
-        self._bytes = 0
-        self._accepted: list[bool] = []
-        self._ended = asyncio.Event()
-        self._task = asyncio.create_task(self._send(add_all))
-        self._task.add_done_callback(lambda _: self._ended.set())
 
-    async def add(self, encoded_job: bytes) -> bool:
-        """Include a job, and return whether the shared call has added it.
-
-        After False, the caller must send the job alone. That is always so for a batch of one job.
-        """
-        position = len(self._jobs)
-        self._jobs.append(msgspec.Raw(encoded_job))
-        self._bytes += len(encoded_job)
-        if len(self._jobs) == MAX_JOBS_PER_CALL or self._bytes >= RECORDED_BATCH_BYTES:
-            self.is_open = False
-        await self._ended.wait()
-        return bool(self._accepted) and self._accepted[position]
-
-    async def _send(self, add_all: Callable[[list[msgspec.Raw]], Awaitable[list[bool]]]) -> None:
-        self.is_open = False
-        jobs = self._jobs
-        self._jobs = []
-        if len(jobs) == 1:
-            return
-        self.may_have_run = True
-        try:
-            with housekeeping():
-                self._accepted = await add_all(jobs)
-            self.may_have_run = False  # The response says which jobs it has added.
-        except CoveyError as error:
-            self.may_have_run = error.may_have_run
+@contextmanager
+def _refusing_locally(method: str) -> Iterator[None]:
+    try:
+        yield
+    except CoveyError as error:
+        error.failed_call = f"{SERVICE}.{method}"  # A handler's caller must not take it for its own mistake.
+        raise not_run(error) from None
 
 
 class Producer:
-    """Adds jobs through one connection. `EventProducer` overrides the two calls, to add events instead."""
+    """Adds jobs through one connection. `EventProducer` overrides the call, to add events instead."""
 
     _METHOD = "put"
     _SUBJECT = "a job for '{}'"
+    _MAX_BYTES = MAX_BODY_BYTES
 
     def __init__(self, bus: Client) -> None:
         self._bus = bus
-        self._batch: Batch | None = None
 
     async def send(self, message: Message, id: str, give_up_after: DurationLike | None, store: Store) -> None:
         """Run `store` for a job or an event inside the middleware. An error gets the `id` as a detail.
@@ -116,7 +82,7 @@ class Producer:
         new task, which has no deadline.
         """
         sending = self._send_in_middleware(message, id, _seconds_to_try(give_up_after), store)
-        execution = executions.get(asyncio.current_task())
+        execution = None if self._bus._is_direct else executions.get(asyncio.current_task())
         if not (execution and execution.is_method and execution.outlives_caller):
             await sending
         elif execution.thread_job:  # Its blocking connection logs a failure, even if the event loop has ended.
@@ -138,39 +104,30 @@ class Producer:
 
     def _encode_body(self, topic: str, body: object) -> msgspec.Raw:
         """Return a body as it is sent in every try, however other tasks change it. Raises TooLarge or UsageError."""
-        try:
+        with _refusing_locally(self._METHOD):
             encoded = encode_body(topic, body, allows_secrets=True)
-            if len(encoded) > MAX_VALUE_BYTES:
-                message = f"the body for '{topic}' has {len(encoded)} bytes, at most {MAX_VALUE_BYTES} are allowed"
-                raise TooLarge(message, "store large data in a file, and pass its path")
-        except CoveyError as error:
-            error.failed_call = f"{SERVICE}.{self._METHOD}"  # A handler's caller must not take it for its own mistake.
-            raise not_run(error) from None
+            check_size(f"the body for '{topic}' has", len(encoded), self._MAX_BYTES)
+            check_value(encoded)
         return msgspec.Raw(encoded)
 
     async def put(self, job: NewJob | NewEvent, seconds: float) -> bool | None:
         """Return whether the job is new, once it is durable. None means that a lost response has hidden that."""
-        encoded = _encode_for_batch(job, seconds)
-        if encoded is None:
-            return await self._put_alone(job, seconds, may_be_added=False)
-        if self._batch is None or not self._batch.is_open or self._batch.trace_id != current_cause.get():
-            self._batch = Batch(self._add_all)
-        batch = self._batch
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + seconds
-        if await batch.add(encoded):
-            return True
-        return await self._put_alone(job, deadline - clock(), may_be_added=batch.may_have_run)
+        deadline = time.monotonic() + seconds
+        try:
+            with housekeeping():
+                return await self._add(job, min(seconds, CALL_TIMEOUT_SECONDS))
+        except OUTAGES as error:
+            first_error = error
+        return await self._bus._run_on_loop(lambda bus: type(self)(bus)._repeat(job, deadline, first_error))
 
-    async def _put_alone(self, job: NewJob | NewEvent, seconds: float, *, may_be_added: bool) -> bool | None:
-        """Add one job in a call of its own, retrying for up to `seconds` during an outage. Return as `put` does."""
-        arguments = {name: value for name, value in msgspec.structs.asdict(job).items() if value is not msgspec.UNSET}
-        last_error: CoveyError | None = None
+    async def _repeat(self, job: NewJob | NewEvent, deadline: float, last_error: CoveyError) -> bool | None:
+        """Try again for as long as an outage lasts, up to the deadline. Return as `put` does."""
+        may_be_added = last_error.may_have_run
 
-        async def put() -> Added:
+        async def put() -> bool:
             nonlocal may_be_added, last_error
             try:
-                return await start_component_if_missing(self._bus, self._add_one(arguments))
+                return await start_component_if_missing(self._bus, self._add(job, CALL_TIMEOUT_SECONDS))
             except CoveyError as error:
                 may_be_added |= error.may_have_run
                 error.may_have_run = may_be_added
@@ -180,22 +137,30 @@ class Producer:
                 may_be_added = True
                 raise
 
+        if (seconds := deadline - time.monotonic()) > 0:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):  # This also ends a try that is in flight.
+                    is_new = await repeat_in_outage(self._bus, put, math.inf)
+                    return None if may_be_added and not is_new else is_new
+        last_error.may_have_run = may_be_added
+        raise last_error
+
+    async def _add(self, job: Any, /, timeout: float) -> bool:
+        """Make one try, and return whether it has added the job."""
         try:
-            async with asyncio.timeout(seconds):  # This also ends a try that is in flight.
-                added = await repeat_in_outage(self._bus, put, math.inf)
-        except TimeoutError:
-            error = last_error or Timeout(f"the queues did not respond within {seconds:.3g} s", "see `covey doctor`")
-            error.failed_call = error.failed_call or f"{SERVICE}.{self._METHOD}"
-            error.may_have_run = may_be_added
-            raise error from None
-        return None if may_be_added and not added.created else added.created
+            is_new: bool | None = await self._bus.call("registry", "add_job", job, timeout=timeout)
+        except NoVerb:
+            if ability := name_new_ability(job):
+                raise not_run(Refused(f"{ability} needs a newer covey on this node", "upgrade it")) from None
+            is_new = None
+        if is_new is None:
+            return (await call_queue(self._bus, timeout=timeout).put(**list_arguments(job))).created
+        return is_new
 
-    async def _add_one(self, arguments: dict[str, Any]) -> Added:
-        return await call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).put(**arguments)
 
-    async def _add_all(self, encoded: list[msgspec.Raw]) -> list[bool]:
-        jobs = cast(list[NewJob], encoded)
-        return await call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).put_all(jobs=jobs, only_new=True)
+def list_arguments(job: NewJob | NewEvent) -> dict[str, Any]:
+    """Return the fields that are set."""
+    return {name: value for name, value in msgspec.structs.asdict(job).items() if value is not msgspec.UNSET}
 
 
 def _seconds_to_try(give_up_after: DurationLike | None) -> float:
@@ -203,16 +168,3 @@ def _seconds_to_try(give_up_after: DurationLike | None) -> float:
     if not (isinstance(seconds, int | float) and 0 < seconds <= MAX_SECONDS):
         raise UsageError(f"give_up_after must be a positive duration of at most a year, not {give_up_after!r}")
     return seconds
-
-
-def _encode_for_batch(job: NewJob | NewEvent, seconds: float) -> bytes | None:
-    """Return the encoded job for a shared call, or None if the job must be sent alone.
-
-    A shared call cannot carry one caller's deadline, and must leave some of the `seconds` for another try.
-    A job that cannot be encoded is also sent alone, so that its own call raises the error.
-    """
-    if remaining_seconds() < math.inf or seconds <= CALL_TIMEOUT_SECONDS:
-        return None
-    with suppress(CoveyError, TypeError):
-        return encode_item(job)
-    return None

@@ -18,7 +18,7 @@ import asyncio
 import logging
 import math
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Container
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 
@@ -39,6 +39,7 @@ from ...interfaces.queue import (
     RENEW_SECONDS,
     TIMEOUT_GRACE_SECONDS,
     Claim,
+    HeldClaim,
     JobDefaults,
     Outcome,
     call_queue,
@@ -92,6 +93,7 @@ class Worker:
         defaults: JobDefaults | None,
         on_stuck: Callable[[], object] | None,
         on_overdue: Callable[[], object] | None,
+        prefetched: Callable[[], Container[str]],
     ) -> None:
         self._bus = bus
         self._queue = handler.queue
@@ -99,6 +101,7 @@ class Worker:
         self._defaults = defaults
         self._on_stuck = on_stuck
         self._on_overdue = on_overdue
+        self._prefetched = prefetched
         self._loop = asyncio.get_running_loop()
         self._id = f"{bus.node.name[:64]}:{os.getpid()}:{os.urandom(6).hex()}"
         self._sequence = 0
@@ -310,13 +313,15 @@ class Worker:
         take = 0 if only_renew else max(self._free_slots() - postponed, 0)
         self._sequence += 1
         sent_at = lease_clock()
+        prefetched = self._prefetched()
+        # A finished job whose outcome must wait for a later exchange is listed too, so that it stays claimed.
+        held = (claim for claim in self._claims.states if claim not in outcomes)
         call = partial(
             call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).exchange,
             queue=self._queue,
             worker=self._id,
             sequence=self._sequence,
-            # A finished job whose outcome must wait for a later exchange is listed too, so that it stays claimed.
-            running=tuple(claim for claim in self._claims.states if claim not in outcomes),
+            running=tuple(HeldClaim(claim.id, claim.claim, claim.id in prefetched) for claim in held),
             outcomes=tuple(outcomes.values()),
             take=take,
             leaving=leaving,

@@ -9,6 +9,7 @@ from typing import Any
 from msgspec import UNSET
 
 from ....errors import KeyNotFound, TooLarge, UsageError
+from ...interfaces.job_keys import JobUsage
 from ...interfaces.registry import (
     GetResult,
     ListResult,
@@ -21,10 +22,9 @@ from ...interfaces.registry import (
 )
 from ...interfaces.registry_keys import check_key, check_prefixes, unpack_value
 from ..messages import Get, List, ListSystem, ReadJobUsage, StoreQuery
-from .quota import read_job_usage
-from ...interfaces.job_keys import JobUsage
 from ..state.store import Store, WatchBatch
 from ..state.watch_history import EVENT_OVERHEAD_BYTES
+from .quota import read_job_usage
 
 SYSTEM_PAGE_BYTES = 1024 * 1024
 """A new primary reads all groups' entries. It sends no heartbeat while it encodes a page, so pages are small."""

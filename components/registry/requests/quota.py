@@ -9,9 +9,16 @@ from __future__ import annotations
 from ....bus.messages import Role
 from ....errors import QuotaExceeded
 from ...client.locks.queue import MAX_LOCK_VALUE_BYTES
-from ...interfaces.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, QUOTA_KEY, USER_PREFIX, unpack_value
-from ..settings import ATTACHMENT_OVERHEAD_BYTES, DEFAULT_QUOTA_BYTES, KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, MAX_DATA_BYTES, MIB
 from ...interfaces.job_keys import UPGRADE_KEY, JobUsage
+from ...interfaces.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, QUOTA_KEY, USER_PREFIX, unpack_value
+from ..settings import (
+    ATTACHMENT_OVERHEAD_BYTES,
+    DEFAULT_QUOTA_BYTES,
+    KEY_OVERHEAD_BYTES,
+    LEASE_OVERHEAD_BYTES,
+    MAX_DATA_BYTES,
+    MIB,
+)
 from ..state.entries import LeasedTransaction, Transaction
 from ..state.store import Store
 from .validation import PackedOperations

@@ -19,9 +19,9 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from ....errors import Compacted
-from ...interfaces.registry_keys import QUEUES_PREFIX, SERVERS_KEY, unpack_server_list
+from ...interfaces.job_keys import QUEUES_PREFIX, JobUsage
+from ...interfaces.registry_keys import SERVERS_KEY, unpack_server_list
 from ..settings import BASE_FORMAT, KEY_OVERHEAD_BYTES, LEASE_FORMAT, Settings
-from ...interfaces.job_keys import JobUsage
 from .entries import (
     BatchedTransactions,
     Body,

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import covey
+from celery.worker import state
 
 from .routing import Binding, to_covey_name
 
@@ -61,6 +62,11 @@ class Delivery:
             self.outcome.set_result(error)
 
 
+def find_running_tags() -> set[str]:
+    """Return the delivery tags of the tasks that this process's worker has begun."""
+    return {request.message.delivery_tag for request in tuple(state.active_requests)}
+
+
 async def _identify(bus: covey.Connection) -> tuple[covey.Connection, asyncio.AbstractEventLoop]:
     return bus, asyncio.get_running_loop()
 
@@ -83,6 +89,7 @@ class Inbox:
         self._on_overdue = on_overdue
         self._pid = os.getpid()
         self._waiting: deque[Delivery] = deque(maxlen=MAX_WAITING_MESSAGES)
+        self._held: dict[str, dict[str, Any]] = {}  # The properties of each job's message.
         self._error: BaseException | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._listeners: dict[Binding, asyncio.Task[None]] = {}
@@ -198,12 +205,18 @@ class Inbox:
 
     async def _take_jobs(self, slots: int) -> None:
         queue = self._bus.queue(self._queue)
-        async with queue.work(self._hold, concurrency=slots, drain=math.inf, on_overdue=self._on_overdue):
+        async with queue.work(
+            self._hold, concurrency=slots, drain=math.inf, on_overdue=self._on_overdue, prefetched=self._list_prefetched
+        ):
             while True:
                 oldest = self._find_oldest()
                 await asyncio.sleep(STALL_SECONDS)
                 if oldest and oldest is self._find_oldest():
                     self._return_waiting_jobs()
+
+    def _list_prefetched(self) -> set[str]:
+        running = find_running_tags()
+        return {job_id for job_id, properties in self._held.items() if properties.get("delivery_tag") not in running}
 
     async def _hold(self, message: Any, job: covey.RunningJob) -> None:
         if not _is_message(message):
@@ -213,6 +226,7 @@ class Inbox:
         message["properties"]["delivery_info"]["redelivered"] = job.redelivered
         outcome: asyncio.Future[covey.CoveyError | None] = self._loop.create_future()
         delivery = Delivery(message, outcome)
+        self._held[job.id] = message["properties"]
         self._waiting.append(delivery)
         self._wake()
         try:
@@ -220,6 +234,8 @@ class Inbox:
         except asyncio.CancelledError:  # The job was removed, or has gone to another worker.
             self._withdraw(delivery)
             raise
+        finally:
+            self._held.pop(job.id, None)
         if error:
             raise error
 

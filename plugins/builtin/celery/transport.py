@@ -25,7 +25,7 @@ from kombu.transport import base, virtual
 from kombu.utils.uuid import uuid
 
 from .connection import connect
-from .inbox import Delivery, Inbox
+from .inbox import Delivery, Inbox, find_running_tags
 from .outages import grace, is_stopping, wait_in_task
 from .revocations import recall_revocation
 from .routing import Binding, Bindings, to_covey_name, to_topic
@@ -297,7 +297,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def _find_idle(self) -> dict[str, float]:
         """Return the times of the deliveries whose tasks are not running, by tag."""
-        running = {request.message.delivery_tag for request in tuple(state.active_requests)}
+        running = find_running_tags()
         return {tag: since for tag, (_, since) in self.unacknowledged.copy().items() if tag not in running}
 
     def _on_overdue(self) -> None:

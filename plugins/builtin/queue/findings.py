@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import covey
+from covey.components.interfaces.job_keys import DONE_ALLOWANCE, MAX_QUEUES
 from covey.components.interfaces.queue import QueueStats, Stats
 from msgspec.structs import replace
 
-from covey.components.interfaces.job_keys import DONE_ALLOWANCE, MAX_QUEUES
 from .machine import MAX_SUBSCRIPTIONS, MAX_WORKERS
 
 MAX_NAMED_QUEUES = 50
@@ -40,7 +40,9 @@ def check_queues(stats: Stats) -> list[covey.Finding]:
     hint = "see `covey queue ls {queue} --failing`, correct the cause, then retry them"
     findings += _report_jobs("doctor.jobs_failing", "jobs keep failing", failing, hint)
     paused = {queue.name: queue.ready for queue in stats.queues if queue.paused and queue.ready}
-    findings += _report_jobs("doctor.jobs_paused", "jobs wait in a paused queue", paused, "run `covey queue resume {queue}`")
+    findings += _report_jobs(
+        "doctor.jobs_paused", "jobs wait in a paused queue", paused, "run `covey queue resume {queue}`"
+    )
     if stats.held:  # The cluster is on hold after a restore, so no job can start. Another check reports that.
         return findings
     active = [queue for queue in stats.queues if not queue.paused]
@@ -90,7 +92,9 @@ def _check_room(subject: str, used: int, limit: int, refuses_from: float) -> lis
     is_size = subject != "queues"
     hint = "see `covey queue ls`, then start workers or remove jobs" + (", or raise `covey registry quota`" * is_size)
     return [
-        replace(each, code="doctor.queues_full", severity="error" if used >= refuses_from else "warning", subject=subject)
+        replace(
+            each, code="doctor.queues_full", severity="error" if used >= refuses_from else "warning", subject=subject
+        )
         for each in covey.check_limit(subject, used, limit, hint, in_bytes=is_size)
     ]
 

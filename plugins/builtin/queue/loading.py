@@ -46,7 +46,11 @@ class Loader:
     """Adds stored jobs to the table. `commit` applies an operation, and waits until the table's changes are stored."""
 
     def __init__(
-        self, storage: Storage, table: JobTable, bodies: Bodies, commit: Callable[[Callable[..., None]], Awaitable[None]]
+        self,
+        storage: Storage,
+        table: JobTable,
+        bodies: Bodies,
+        commit: Callable[[Callable[..., None]], Awaitable[None]],
     ) -> None:
         self._storage = storage
         self._table = table
@@ -94,7 +98,9 @@ class Loader:
                 self._table.jobs[key] = self._without_body(key, record)
 
     async def _list(self, name: str) -> None:
-        states = {entry.key: entry.value async for page in self._storage.read_pages(STATES_PREFIX, name) for entry in page}
+        states = {
+            entry.key: entry.value async for page in self._storage.read_pages(STATES_PREFIX, name) for entry in page
+        }
         oldest_new: tuple[int, float, JobKey] | None = None
         async for page in self._storage.read_pages(JOBS_PREFIX, name):
             for key, value, revision in page:

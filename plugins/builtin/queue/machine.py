@@ -19,12 +19,13 @@ That lets a late worker carry on, and it identifies a job that keeps stopping wo
 from __future__ import annotations
 
 import heapq
-from hashlib import blake2b
 from collections.abc import Sequence
+from hashlib import blake2b
 from random import Random
 from typing import Literal
 
 import covey
+from covey.components.interfaces.job_keys import FOLLOW_UP_ALLOWANCE, MAX_QUEUES, PLAIN_EVENT_SUFFIX
 from covey.components.interfaces.queue import (
     DEFAULT_ATTEMPTS,
     LEASE_SECONDS,
@@ -36,10 +37,10 @@ from covey.components.interfaces.queue import (
     Claim,
     Cutoff,
     Exchanged,
+    HeldClaim,
     JobDefaults,
     JobError,
     JobKey,
-    HeldClaim,
     JobList,
     Outcome,
     Published,
@@ -50,9 +51,18 @@ from covey.components.interfaces.queue import (
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from covey.components.interfaces.job_keys import FOLLOW_UP_ALLOWANCE, MAX_QUEUES, PLAIN_EVENT_SUFFIX
-
-from .records import MAX_LOST_CLAIMS, NO_DATA, OPTIONS, OVERHEAD_BYTES, Data, LostClaim, Publication, Record, Submission, matches
+from .records import (
+    MAX_LOST_CLAIMS,
+    NO_DATA,
+    OPTIONS,
+    OVERHEAD_BYTES,
+    Data,
+    LostClaim,
+    Publication,
+    Record,
+    Submission,
+    matches,
+)
 from .table import JobTable, Queue, Worker
 
 MIN_SHARED_BYTES = 512
@@ -254,7 +264,7 @@ class QueueMachine:
         lease.is_shared = len(assigned_ids) > 1
         can_take = self.can_hand_out(queue) and not leaving
         jobs = self._hand_out(queue, worker, sequence, take, defaults) if can_take else []
-        lease.has_free_slot = len(jobs) < take and not leaving
+        lease.has_free_slot = len(jobs) < take and not leaving and not self._runs_job_alone(queue, worker)
         lease.defaults = defaults
         return Exchanged(jobs, lost)
 
@@ -305,6 +315,10 @@ class QueueMachine:
         restored = replace(record, attempt=attempt, worker=worker, claim=claim.claim, lost_claims=others)
         self.table.move(key, restored, "running")
 
+    def _runs_job_alone(self, name: str, worker: str) -> bool:
+        assigned_ids = self.table.queues[name].workers[worker].deadlines
+        return any(self.table.jobs[name, job_id].runs_alone for job_id in assigned_ids)
+
     def _choose_jobs(self, name: str, worker: str, count: int) -> list[str]:
         """Return up to `count` of the first ready jobs, such that a job that runs alone shares no worker."""
 
@@ -313,7 +327,7 @@ class QueueMachine:
 
         queue = self.table.queues[name]
         assigned_ids = queue.workers[worker].deadlines
-        if any(map(runs_alone, assigned_ids)):
+        if self._runs_job_alone(name, worker):
             return []
         oldest = queue.by_state["ready"].first(count)
         if not any(map(runs_alone, oldest)):
@@ -455,7 +469,9 @@ class QueueMachine:
         return [
             name
             for name, queue in self.table.queues.items()
-            if queue.done_count and queue.sweep_at <= self.table.uptime and queue.oldest_done <= self._compute_expiry(name)
+            if queue.done_count
+            and queue.sweep_at <= self.table.uptime
+            and queue.oldest_done <= self._compute_expiry(name)
         ]
 
     def expire_done(self, name: str) -> float:

@@ -31,7 +31,7 @@ class Polls:
         self._open: dict[Subject, dict[asyncio.Event, str]] = {}  # With each poll's worker, if it has named itself.
 
     async def wait(self, subject: Subject, seconds: float, worker: str) -> bool:
-        """Wait up to `seconds` until the queue has a job to hand out, or the job is finished or gone. Return whether."""
+        """Return whether, within `seconds`, the queue has a job to hand out, or the job is finished or gone."""
         if isinstance(subject, str) and self._offers.awaits(subject, worker):
             return True
         if seconds and not self._can_end(subject):

@@ -34,7 +34,7 @@ class Ranking:
             self._heap = sorted(self._entries.values())
 
     def first(self, count: int, max_rank: float = math.inf, accepts: Callable[[str], bool] | None = None) -> list[str]:
-        """Return at most `count` ids, lowest rank first. `max_rank` limits its first part, and `accepts` filters them."""
+        """Return the first `count` ids that `accepts` admits. `max_rank` limits the first part of a rank."""
         found: list[str] = []
         visited = []
         while self._heap and len(found) < count and self._heap[0][0] <= max_rank:

@@ -7,23 +7,23 @@ from typing import Any, Literal
 
 import covey
 import msgspec
+from covey.components.interfaces.job_bodies import StoredJob, check_size, check_value, compress, decompress
 from covey.components.interfaces.queue import (
     DEFAULT_ATTEMPTS,
     MAX_VALUE_BYTES,
     NO_BODY,
+    Assignment,
+    Claim,
+    Cutoff,
     JobDefaults,
     JobDetails,
     JobError,
     JobKey,
-    Assignment,
-    Claim,
-    Cutoff,
     JobSummary,
     NewEvent,
     NewJob,
     State,
 )
-from covey.components.interfaces.job_keys import StoredJob, check_value, compress, decompress
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -57,9 +57,7 @@ class Data(msgspec.Struct, frozen=True, omit_defaults=True):
     def pack(self) -> bytes:
         """Return this as MessagePack; raises TooLarge, or BadArguments for an encoded body that does not decode."""
         packed = msgspec.msgpack.encode(self)
-        if len(packed) > MAX_VALUE_BYTES:
-            message = f"a job's body or result has {len(packed)} bytes, at most {MAX_VALUE_BYTES} are allowed"
-            raise covey.TooLarge(message, "store large data in a file, and pass its path")
+        check_size("a job's body or result has", len(packed), MAX_VALUE_BYTES)
         for value in (self.body, self.result):
             if value is not None:
                 check_value(msgspec.msgpack.encode(value))
@@ -287,7 +285,7 @@ def decode_done(value: object) -> Record:
 
 
 def decode_job(value: object, revision: int, now: float) -> Record:
-    """Return the job under a key, with its data. Nothing that a put has written is trusted, and its delay begins now."""
+    """Return the job under a key, with its data. What a put has written is not trusted, and its delay begins now."""
     if is_record(value):
         return decode_record(value)
     try:

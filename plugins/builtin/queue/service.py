@@ -8,18 +8,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import covey
+from covey.components.interfaces.job_bodies import check_value, name_new_ability
+from covey.components.interfaces.job_keys import MAX_QUEUES
 from covey.components.interfaces.queue import (
     MAX_WAIT_SECONDS,
     SERVICE,
     Added,
     Changed,
-    HeldClaim,
     Count,
     Cutoff,
     Exchanged,
+    HeldClaim,
     Identifier,
     JobDefaults,
     JobDetails,
@@ -38,7 +40,6 @@ from covey.components.interfaces.queue import (
     Topic,
 )
 
-from covey.components.interfaces.job_keys import MAX_QUEUES, check_value, name_new_ability
 from .dispatcher import Dispatcher
 from .done_jobs import DoneJobs
 from .findings import check_queues, report_plain_events
@@ -47,8 +48,8 @@ from .machine import Admission, Delivery, QueueMachine
 from .plain_events import PlainEvents
 from .records import Publication, Submission
 from .routing import Router
-from .transactions import format_subscription_key
 from .topics import ReservedNames, check_pattern, check_topic
+from .transactions import format_subscription_key
 
 T = TypeVar("T")
 
@@ -106,7 +107,7 @@ class QueueService:
     async def _write_job(self, job: NewJob) -> Added | covey.CoveyError | None:
         """Make the write that a client can make itself. Return None if the cluster still has the old format."""
         try:
-            is_new = await self._bus.call("registry", "add_job", job)
+            is_new = await self._bus.call("registry", "add_job", cast(Any, job))
         except covey.CoveyError as error:
             return error
         return None if is_new is None else Added(job.id, created=is_new)

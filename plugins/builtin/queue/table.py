@@ -11,15 +11,15 @@ import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
-from covey.components.interfaces.queue import LEASE_SECONDS, STATES, TIMEOUT_GRACE_SECONDS, JobDefaults, JobKey, State
 from covey.components.interfaces.job_keys import JobUsage
+from covey.components.interfaces.queue import LEASE_SECONDS, STATES, TIMEOUT_GRACE_SECONDS, JobDefaults, JobKey, State
 from msgspec.structs import replace
 
 from .notes import KnownPatterns, Notes, Owners
 from .ranking import Ranking
 from .records import OVERHEAD_BYTES, Record
-from .transactions import Changes
 from .subscriptions import Subscriptions
+from .transactions import Changes
 
 DEFAULT_QUOTA_BYTES = 2**30
 """Stands in for the registry's quota while no job is stored."""

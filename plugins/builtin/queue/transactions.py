@@ -91,10 +91,14 @@ def _group_steps(changes: Changes, is_old_format: bool) -> Iterator[list[_Step]]
 
     A shared body is there for as long as its jobs, and an offer until the claim that it has covered.
     """
-    bodies = {record.shared: record.data for record in changes.jobs.values() if record and record.shared and record.data}
+    bodies = {
+        record.shared: record.data for record in changes.jobs.values() if record and record.shared and record.data
+    }
     for name, data in bodies.items():
         yield [_Step([put(BODIES_PREFIX + name, encode_shared(data))], len(data) * 4 // 3)]
-    for _, keys in groupby(changes.jobs, key=lambda key: key[1]):  # The jobs of an event are adjacent, and share its id.
+    for _, keys in groupby(
+        changes.jobs, key=lambda key: key[1]
+    ):  # The jobs of an event are adjacent, and share its id.
         yield [_store_job(key, changes.jobs[key], is_old_format) for key in keys]
     for (kind, name), text in changes.notes.items():
         key = f"{PREFIX}{kind}/{blake2b(name.encode(), digest_size=16).hexdigest()}"  # A name may not fit into a key.

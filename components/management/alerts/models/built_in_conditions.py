@@ -118,10 +118,21 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "severity": "critical",
         "summary": "All queues have stopped, because their plugin does not work on the registry's primary.",
     },
+    "queues-nearly-full": {
+        "class": "Finding",
+        "event": 'Code == "doctor.queues_full"',
+        "summary": "Jobs or their results have used most of their share of the registry's quota.",
+    },
+    "queues-full": {
+        "class": "Finding",
+        "event": 'Code == "doctor.queues_full" && Severity == "error"',
+        "severity": "critical",
+        "summary": "The queues are full, and refuse new jobs.",
+    },
     "events-not-durable": {
         "class": "Finding",
         "event": 'Code == "doctor.events_not_durable"',
-        "summary": "A program publishes plain events, which the queues that have subscribed to them do not get.",
+        "summary": "Queues have missed plain events of a topic that they have subscribed to.",
     },
     "jobs-failed": {
         "class": "Finding",

@@ -1,78 +1,61 @@
-"""Which requests share a commit, and which need none. Each commit takes 2 ms of virtual time."""
+"""What the dispatcher stores, and when. Each commit takes 2 ms of virtual time, and a read takes none."""
 
 import asyncio
 from collections import Counter
-from datetime import UTC, datetime
 from functools import wraps
 
+import covey
+import msgspec
 import pytest
-from covey.bus.virtual_clock import VirtualClockLoop
-from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, NewJob, Outcome
-from covey.plugins.builtin.queue.bursts import GAP_SECONDS, GATHER_SECONDS, MIN_PUTS
-from covey.plugins.builtin.queue.dispatcher import WITHHELD_SECONDS, Dispatcher
+from covey.components.interfaces.job_bodies import MAX_BODY_BYTES, StoredJob, compress
+from covey.components.interfaces.job_keys import BODIES_PREFIX, DONE_PREFIX, JOBS_PREFIX, STATES_PREFIX, format_key
+from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, Outcome
+from covey.components.interfaces.registry_keys import QUOTA_KEY
+from covey.plugins.builtin.queue import bodies, storage
+from covey.plugins.builtin.queue.dispatcher import CONFIRMED_SECONDS, WITHHELD_SECONDS
+from covey.plugins.builtin.queue.machine import KEEP_SECONDS
 from covey.plugins.builtin.queue.offers import MAX_AGE_SECONDS, OFFER_SECONDS
-from covey.plugins.builtin.queue.records import LostClaim, Submission
+from covey.plugins.builtin.queue.records import LostClaim, Publication
 from msgspec.structs import replace
+from support.queues.simulated import SimulatedRegistry, run_virtually
 
 COMMIT_SECONDS = 0.002
+MOMENT_SECONDS = 0.0001
 
 
-class Site:
-    """One queue's dispatcher, and the storage for it."""
-
-    format, is_held, number_bound = 2, False, 0
+class Site(SimulatedRegistry):
+    """A dispatcher, and the workers of its queue `q`."""
 
     def __init__(self):
+        super().__init__()
         self.clock = asyncio.get_running_loop().time
-        self.skew = 0.0
-        self.stored = {}
-        self.commits = 0
         self.sequences = Counter()
         self.running = None
+        self.read_seconds = 0.0
 
-    async def take_over(self):
-        pass
-
-    async def read_jobs(self):
-        for item in self.stored.items():
-            yield item
-
-    async def read_subscriptions(self):
-        for item in ():
-            yield item
-
-    async def read_notes(self, kind):
-        return {}
-
-    async def commit_notes(self, changes):
-        pass
-
-    async def commit(self, changes):
-        await asyncio.sleep(COMMIT_SECONDS)
-        self.stored |= changes
-        self.commits += 1
+    def draw_latency(self, verb):
+        return {"txn": COMMIT_SECONDS, "ls": self.read_seconds}.get(verb, 0.0)
 
     async def start(self):
+        """Start a dispatcher. The earlier one crashes."""
         if self.running:
             self.running.cancel()
-        self.dispatcher = await Dispatcher.take_over(
-            self, lambda: datetime.fromtimestamp(self.clock() + self.skew, UTC)
-        )
+        self.dispatcher = await self.take_over(max_operations=500)
         self.running = asyncio.create_task(self.dispatcher.run())
 
-    async def put(self, job_id):
-        await self.dispatcher.put([Submission.pack(NewJob("q", str(job_id), attempts=1))])
+    async def put(self, job_id, body=None, **options):
+        self.add_job("q", str(job_id), body, **options)
+        await asyncio.sleep(MOMENT_SECONDS)
 
-    async def exchange(self, worker, take=1, outcomes=(), **options):
+    async def exchange(self, worker, take=1, outcomes=(), queue="q", **options):
         self.sequences[worker] += 1
-        report = {
-            "queue": "q",
-            "worker": worker,
-            "sequence": self.sequences[worker],
-            "outcomes": outcomes,
-            "take": take,
-        }
-        return (await self.dispatcher.exchange(report | options)).jobs
+        report = {"queue": queue, "worker": worker, "sequence": self.sequences[worker], "outcomes": outcomes}
+        return (await self.dispatcher.exchange(report | {"take": take} | options)).jobs
+
+    async def finish(self, count=1000, queue="q", result=None):
+        jobs = await self.exchange("finisher", count, queue=queue)
+        await self.exchange("finisher", 0, [Outcome(job.id, job.claim, result) for job in jobs], queue)
+        return jobs
 
     async def open_poll(self, worker, **options):
         assert not await self.exchange(worker, **options)
@@ -85,6 +68,10 @@ class Site:
         await awaitable
         return self.clock() - started_at
 
+    def status(self, job_id="job"):
+        record = self.read_job("q", job_id)
+        return record.state, record.attempt
+
 
 def on_site(test):
     @wraps(test)
@@ -93,9 +80,9 @@ def on_site(test):
             site = Site()
             await site.start()
             await test(**parameters | {"site": site})
+            assert not site.running.done()
 
-        with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
-            runner.run(main())
+        run_virtually(main())
 
     return run
 
@@ -105,34 +92,36 @@ def site():
     """A placeholder. `on_site` makes the site, which needs a running loop."""
 
 
+# --- offers ---
+
+
 @pytest.mark.parametrize("defaults", [None, JobDefaults(timeout=9)])
 @on_site
-async def test_an_idle_worker_gets_a_job_with_the_commit_of_its_put(site, defaults):
+async def test_an_idle_worker_starts_a_job_before_its_claim_is_stored(site, defaults):
     chosen = await site.open_poll("a", defaults=defaults)
     other = await site.open_poll("b")
-    put = asyncio.create_task(site.put("job"))
+    await site.put("job")
     assert await chosen
-    assert await site.time(site.exchange("a", defaults=defaults)) == pytest.approx(COMMIT_SECONDS)
-    assert put.done()
+    assert await site.time(site.exchange("a", defaults=defaults)) == 0
+    assert site.status() == ("ready", 0)
     await asyncio.sleep(1)
     assert not other.done()
-    record = site.stored["q", "job"]
-    assert (record.state, record.worker, record.attempt) == ("running", "a", 1)
+    assert site.status() == ("running", 1)
 
 
-@pytest.mark.parametrize("difference", [None, "worker", "sequence", "defaults", "outcomes", "age", "lapse"])
+@pytest.mark.parametrize("difference", [None, "worker", "sequence", "last attempt", "outcomes", "age", "fence"])
 @on_site
-async def test_an_exchange_waits_for_a_commit_if_it_differs_from_the_offer(site, difference):
+async def test_an_exchange_waits_for_a_commit_unless_the_offer_covers_it(site, difference):
     await site.put("earlier")
     [earlier] = await site.exchange("a")
     await site.open_poll("a", running=[earlier])
+    await asyncio.sleep(CONFIRMED_SECONDS if difference == "fence" else 0)
     await site.put("job")
-    await asyncio.sleep(1.5 * OFFER_SECONDS if difference == "lapse" else 0)
     site.skew = MAX_AGE_SECONDS if difference == "age" else 0
     options = {
         "worker": {"worker": "b", "running": []},
         "sequence": {"sequence": 99},
-        "defaults": {"defaults": JobDefaults(timeout=9)},
+        "last attempt": {"defaults": JobDefaults(attempts=1)},
         "outcomes": {"outcomes": [Outcome(earlier.id, earlier.claim)], "running": []},
     }.get(difference, {})
     exchange = site.exchange(**{"worker": "a", "running": [earlier]} | options)
@@ -140,77 +129,219 @@ async def test_an_exchange_waits_for_a_commit_if_it_differs_from_the_offer(site,
 
 
 @on_site
-async def test_an_offer_to_a_dead_worker_soon_lapses(site):
+async def test_a_dead_workers_open_poll_delays_a_job_briefly_and_uses_no_attempt(site):
     await site.open_poll("dead")
     poll = await site.open_poll("alive")
     await site.put("job")
-    assert await site.time(poll) == pytest.approx(OFFER_SECONDS)
-    await asyncio.sleep(2 * COMMIT_SECONDS)
-    assert site.stored["q", "job"].state == "ready"
+    assert await site.time(poll) == pytest.approx(OFFER_SECONDS - MOMENT_SECONDS)
     assert [job.attempt for job in await site.exchange("alive")] == [1]
 
 
+@pytest.mark.parametrize("has_job", [True, False])
 @on_site
-async def test_a_worker_without_a_free_slot_gets_no_offer(site):
-    await site.open_poll("full", take=0)
-    await site.open_poll("idle")
+async def test_after_a_crash_the_worker_with_the_offer_says_whether_it_has_the_job(site, has_job):
+    await site.open_poll("a")
     await site.put("job")
-    assert site.stored["q", "job"].worker == "idle"
+    running = await site.exchange("a") if has_job else []
+    await site.start()
+    assert not await site.exchange("b")
+    assert await site.dispatcher.wait_for("q", 20, "a")
+    await site.exchange("a", take=0, running=running)
+    assert site.status() == (("running", 1) if has_job else ("ready", 0))
 
 
-@pytest.mark.parametrize(("is_taken", "expected"), [(False, ("ready", 0)), (True, ("failed", 1))])
 @on_site
-async def test_after_a_change_of_dispatcher_only_a_job_that_was_taken_uses_an_attempt(site, is_taken, expected):
-    await site.open_poll("dying")
-    await site.put("job")
-    if is_taken:
-        assert await site.exchange("dying")
-        await asyncio.sleep(2 * OFFER_SECONDS)
-    assert site.stored["q", "job"].state == "running"
+async def test_an_inherited_offer_to_a_dead_worker_uses_no_attempt(site):
+    await site.open_poll("dead")
+    await site.put("job", attempts=1)
     await site.start()
     await asyncio.sleep(LEASE_SECONDS + 1)
-    record = site.stored["q", "job"]
-    assert (record.state, record.attempt) == expected
+    assert site.status() == ("ready", 0)
 
 
-@pytest.mark.parametrize(("take", "extra_commits"), [(4, MIN_PUTS), (100, 20)])
 @on_site
-async def test_exchanges_share_the_commits_of_a_burst(site, take, extra_commits):
+async def test_no_job_starts_after_a_pause_is_acknowledged_even_under_a_new_dispatcher(site):
+    await site.open_poll("a")
+    assert await site.dispatcher.execute(lambda machine: machine.pause("q", True))
+    await site.put("job")
+    assert not await site.exchange("a")
+    await site.start()
+    assert not await site.exchange("a")
+    poll = asyncio.create_task(site.dispatcher.wait_for("q", 20, "a"))
+    await site.dispatcher.execute(lambda machine: machine.pause("q", False))
+    assert await site.time(poll) < MOMENT_SECONDS
+    assert await site.exchange("a")
+
+
+# --- following the puts ---
+
+
+@on_site
+async def test_the_jobs_of_a_burst_share_commits(site):
     waits = []
 
     async def work():
         jobs = []
         while True:
-            jobs = await site.exchange("a", take, [Outcome(job.id, job.claim) for job in jobs])
-            waits.extend(site.clock() - site.stored["q", job.id].created for job in jobs)
-            await asyncio.sleep(0.0015)
+            jobs = await site.exchange("a", 100, [Outcome(job.id, job.claim) for job in jobs])
+            waits.extend(site.clock() - job.body for job in jobs)
+            if not jobs:
+                await site.dispatcher.wait_for("q", 20, "a")
 
     working = asyncio.create_task(work())
-    for number in range(100):
-        await site.put(number)
-        await asyncio.sleep(0.001)
-    assert site.commits <= 100 + extra_commits
-    await asyncio.sleep(GAP_SECONDS + COMMIT_SECONDS)
-    assert len(waits) == 100
-    assert max(waits) < 2 * GATHER_SECONDS
+    for number in range(200):
+        await site.put(number, site.clock())
+        await asyncio.sleep(0.0005)
+    await asyncio.sleep(0.1)
+    assert site.commits < 50
+    assert len(waits) == 200
+    assert max(waits) < 0.02
     working.cancel()
 
 
 @on_site
-async def test_a_caller_who_waits_for_a_result_ends_the_burst(site):
-    for number in range(MIN_PUTS):
-        await site.put(number)
-    result = asyncio.create_task(site.dispatcher.wait_for(("q", "0"), 1))
-    assert await site.time(site.exchange("a", take=100)) == pytest.approx(COMMIT_SECONDS)
-    result.cancel()
+async def test_jobs_run_by_priority_and_then_in_the_order_of_their_writes(site):
+    for job_id, priority in (("d", 0), ("c", 1), ("b", 1), ("a", 0), ("z", 9)):
+        await site.put(job_id, priority=priority)
+    await site.start()
+    await site.put("0")
+    assert [job.id for job in await site.exchange("a", take=9)] == list("zcbda0")
+
+
+@on_site
+async def test_a_delay_counts_by_the_dispatchers_time_and_outlasts_it(site):
+    site.skew = -1000  # The clock of the caller's node.
+    site.add_job("q", "job", delay=60)
+    site.skew = 0
+    await asyncio.sleep(30)
+    await site.start()
+    await asyncio.sleep(29)
+    assert not await site.exchange("a")
+    await asyncio.sleep(2)
+    assert await site.exchange("a")
+
+
+def stored(body):
+    return msgspec.to_builtins(StoredJob(body))
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        7,
+        {"body": 7},
+        stored(b"\x09\0\0\0junk"),
+        stored((MAX_BODY_BYTES + 1).to_bytes(4, "little") + b"junk"),
+        stored(compress(b"\xc1")),
+        stored(compress(b"\x91" * 65 + b"\x01")),
+        stored(compress(b"\x91" * 100_000 + b"\x01")),
+        stored(compress(b"\x01")) | {"attempts": 0},
+    ],
+)
+@on_site
+async def test_a_malformed_key_becomes_a_failed_job(site, value):
+    site.write(format_key(("q", "job")), value)
+    await site.put("healthy")
+    assert [job.id for job in await site.exchange("a", take=9)] == ["healthy"]
+    for _ in range(2):
+        job = await site.dispatcher.describe(("q", "job"), 0)
+        assert (job.state, job.error.code) == ("failed", covey.Malformed.code)
+        await site.start()
+    await site.dispatcher.query(lambda machine: machine.remove("q", "job", None), ("remove", "q"))
+    assert site.read_job("q", "job") is None
+
+
+@on_site
+async def test_a_small_queue_is_served_while_a_large_one_is_listed(site):
+    for number in range(5 * storage.PAGE_SIZE):
+        site.add_job("large", str(number))
+    await site.put("job")
+    site.read_seconds = 0.1
+    await site.start()
+    assert await site.exchange("a")
+    assert not site.dispatcher._table.queues["large"].is_listed
+    assert [queue.ready for queue in (await site.dispatcher.stats()).queues] == [5 * storage.PAGE_SIZE, 0]
+
+
+# --- what is stored ---
+
+
+@on_site
+async def test_a_body_is_written_once_and_read_again_if_it_is_not_kept(site):
+    bodies_of_jobs = {str(number): bytes([number]) * (bodies.MAX_CACHED_BYTES // 4 - 1000) for number in range(6)}
+    for job_id, body in bodies_of_jobs.items():
+        await site.put(job_id, body)
+    revision = site.store.mod_revision(format_key(("q", "0")))
+    [job] = await site.exchange("a")
+    await site.exchange("a", 0, [Outcome(job.id, job.claim, error=JobError("test", "later"), retry_after=0)])
+    assert site.store.mod_revision(format_key(("q", "0"))) == revision
+    assert len(site.store.get(format_key(("q", "0"), STATES_PREFIX)).value) < 300
+    assert not any(record.data for record in site.dispatcher._table.jobs.values())
+    assert {job.id: job.body for _ in range(6) for job in await site.finish()} == bodies_of_jobs
+
+
+@on_site
+async def test_a_done_job_keeps_its_id_and_result_only_in_the_registry_until_it_expires(site):
+    await site.put("job")
+    await site.finish(result=7)
+    assert not site.dispatcher._table.jobs
+    assert not site.list_keys(JOBS_PREFIX) + site.list_keys(STATES_PREFIX)
+    await site.start()
+    assert not site.add_job("q", "job")
+    assert (await site.dispatcher.describe(("q", "job"), 0)).result == 7
+    site.skew = KEEP_SECONDS
+    await asyncio.sleep(5)
+    assert not site.list_keys(DONE_PREFIX)
+    assert site.add_job("q", "job")
+
+
+@on_site
+async def test_an_events_body_is_stored_once_and_for_as_long_as_any_of_its_jobs(site):
+    for queue in "qr":
+        await site.dispatcher.execute(lambda machine, queue=queue: machine.subscribe(queue, "t"))
+    body = site.random.randbytes(100_000)
+    event = Publication.pack(NewEvent("t", "1", msgspec.Raw(msgspec.msgpack.encode(body))))
+    await site.dispatcher.publish([event])
+    assert site.store.queue_bytes < 1.5 * len(body)
+    for queue in "qr":
+        await site.start()
+        assert len(site.list_keys(BODIES_PREFIX)) == 1
+        assert [job.body for job in await site.finish(queue=queue)] == [body]
+    await asyncio.sleep(1)
+    assert not site.list_keys(BODIES_PREFIX)
+    assert not (await site.dispatcher.publish([event]))[0].published.created
+
+
+def fill(site, queue, cause=""):
+    """Add jobs until the queue is full, and return how many."""
+    for number in range(10_000):
+        try:
+            site.add_job(queue, f"{cause}{number}", site.random.randbytes(1000), cause)
+        except covey.QueueFull:
+            return number
+    pytest.fail("the queue has no limit")
+
+
+@on_site
+async def test_a_full_queue_leaves_room_for_other_queues_follow_ups_results_and_keys(site):
+    site.write(QUOTA_KEY, 2**20)
+    assert fill(site, "q") > 250
+    assert not site.add_job("q", "0")
+    assert fill(site, "other") > 10
+    assert fill(site, "q", cause="job:1") > 10
+    await asyncio.sleep(2)
+    await site.finish(count=50, result="x" * 1000)
+    assert (await site.dispatcher.describe(("q", "49"), 0)).result
+    assert site.store.data_bytes + 320 * len(site.store) - site.store.queue_bytes < 1000
 
 
 @on_site
 async def test_a_worker_whose_jobs_are_withheld_is_slowed_down(site):
     await site.put("suspect")
     lost = LostClaim("dead", 1, 1)
-    site.stored["q", "suspect"] = replace(site.stored["q", "suspect"], lost_claims=(lost, lost))
+    state = replace(site.read_job("q", "suspect"), data=b"", is_new=False, lost_claims=(lost, lost))
+    site.write(format_key(("q", "suspect"), STATES_PREFIX), msgspec.to_builtins(state))
     await site.start()
     running = await site.exchange("a", take=2)
     await site.put("healthy")
-    assert await site.time(site.exchange("a", running=running)) > WITHHELD_SECONDS
+    assert await site.time(site.exchange("a", running=running)) == pytest.approx(WITHHELD_SECONDS)

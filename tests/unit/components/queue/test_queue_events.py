@@ -4,9 +4,10 @@ import covey
 import pytest
 from covey.bus import messages
 from covey.components.interfaces import registry_keys
+from covey.components.interfaces.job_keys import PLAIN_EVENT_SUFFIX
 from covey.components.interfaces.queue import NewEvent, NewJob
 from covey.plugins.builtin.queue import machine as rules
-from covey.plugins.builtin.queue import notes, storage
+from covey.plugins.builtin.queue import notes, transactions
 from covey.plugins.builtin.queue.findings import check_queues
 from covey.plugins.builtin.queue.machine import QueueMachine
 from covey.plugins.builtin.queue.records import Publication, Submission
@@ -17,8 +18,9 @@ def publish(machine, event_id, size=0):
     return machine.publish(Publication.pack(NewEvent("t", str(event_id), bytes(size))))
 
 
-def subscribed(*queues, **options):
-    machine = QueueMachine(**options)
+def subscribed(*queues, limit_bytes=2**30):
+    machine = QueueMachine()
+    machine.table.usage.jobs.limit = machine.table.usage.plain_events.limit = limit_bytes
     for queue in queues:
         machine.subscribe(queue, "t")
     return machine
@@ -35,7 +37,7 @@ def test_one_full_queue_keeps_an_event_from_all_until_it_is_unsubscribed():
         machine.put(Submission.pack(NewJob("full", str(number))))
     machine.table.take_changes()
     assert publish(machine, 1).full_queues == ["full"]
-    assert machine.table.take_changes() == {}
+    assert machine.table.take_changes().is_empty
     assert machine.unsubscribe("full", None) == ["t"]
     assert publish(machine, 1).published.queues == ["mail"]
 
@@ -46,7 +48,7 @@ def test_what_0_9_has_stored_makes_its_topics_known():
     publish(old, 1)
     machine = QueueMachine()
     machine.table.load_subscription("q", "live.*")
-    for key, record in old.table.take_changes().items():
+    for key, record in old.table.take_changes().jobs.items():
         machine.table.load_stored(key, record)
     assert not publish(machine, 2).published.no_subscriber
     assert machine.table.known_patterns.take_changes().keys() == {"live.*", "t"}
@@ -62,10 +64,12 @@ def test_the_known_patterns_are_bounded_without_breaking_a_publisher(monkeypatch
     assert len(machine.table.known_patterns.texts) == 3
 
 
-def test_all_copies_of_an_event_count_against_the_limit():
-    machine = subscribed(*map(str, range(100)), limit_bytes=100_000)
-    assert publish(machine, 1, size=2000).full_queues
-    assert machine.table.bytes == 0
+def test_plain_events_have_a_room_of_their_own():
+    machine = subscribed("q", limit_bytes=100_000)
+    events = [Publication("t", f"{number}{PLAIN_EVENT_SUFFIX}", bytes(1000)) for number in range(200)]
+    stored, full_queues = machine.add_plain_events("t", events)
+    assert (50 < stored < 100, full_queues) == (True, {"q"})
+    assert publish(machine, 1).published.created
 
 
 def test_a_queue_that_fills_quickly_without_workers_is_reported_long_before_it_is_full():
@@ -90,15 +94,18 @@ def test_the_limits_refuse_a_subscription_but_no_event(monkeypatch):
     assert publish(machine, 1).published.queues == ["a", "b"]
 
 
-@pytest.mark.parametrize(("size", "expected"), [(0, [3, 3, 3]), (100_000, [3, 3, 3]), (250_000, [2, 1] * 3)])
+@pytest.mark.parametrize(("size", "expected"), [(0, [3, 3, 3]), (100_000, [3, 3, 3]), (180_000, [2, 1] * 3)])
 def test_the_jobs_of_an_event_share_a_transaction_if_they_fit(size, expected):
     machine = subscribed("a", "b", "c")
+    machine.table.shares_bodies = False
+    machine.table.take_changes()
     for number in range(3):
         publish(machine, number, size)
-    assert [len(each) for each in storage.split_transactions(machine.table.take_changes(), 5)] == expected
+    split = transactions.split_transactions(machine.table.take_changes(), 5, is_old_format=True)
+    assert list(map(len, split)) == expected
 
 
 def test_the_registry_accepts_the_key_of_every_admitted_subscription():
-    assert storage.MAX_KEY_BYTES == registry_keys.MAX_KEY_BYTES
+    assert transactions.MAX_KEY_BYTES == registry_keys.MAX_KEY_BYTES
     for pattern in ("x" * 255, "/a//%\n\0€.*"):
-        assert registry_keys.check_key(storage.format_subscription_key("q" * 100, pattern))
+        assert registry_keys.check_key(transactions.format_subscription_key("q" * 100, pattern))

@@ -47,8 +47,24 @@ def test_queues_beyond_the_fiftieth_share_a_finding() -> None:
 
 def test_each_limit_is_reported_before_it_is_reached() -> None:
     queues = [queue(f"q{number}", workers=4) for number in range(800)]
-    assert [finding.code for finding in check_queues(Stats(queues, 80, 100, False))] == 3 * ["doctor.limit"]
+    assert [finding.code for finding in check_queues(Stats(queues, 80, 100, False))] == 2 * ["doctor.queues_full"] + [
+        "doctor.limit"
+    ]
     assert not check_queues(Stats(queues[1:], 79, 100, False))
+
+
+def test_a_share_is_an_error_once_it_refuses_puts() -> None:
+    def list_severities(job_bytes: int, result_bytes: int) -> list[tuple[str, str]]:
+        return [
+            (each.subject, each.severity) for each in check_queues(Stats([], job_bytes, 100, False, result_bytes, 50))
+        ]
+
+    assert list_severities(90, 50) == [("jobs", "warning"), ("results", "warning")]
+    assert list_severities(100, 100) == [("jobs", "error"), ("results", "error")]
+
+
+def test_a_paused_queue_is_reported_only_as_that() -> None:
+    assert messages(queue(ready=2, oldest_seconds=61, paused=True)) == ["jobs wait in a paused queue: 2 in mail"]
 
 
 def test_the_hold_does_not_resolve_the_alert_of_waiting_jobs() -> None:

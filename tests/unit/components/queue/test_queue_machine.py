@@ -10,6 +10,7 @@ from covey.components.interfaces.queue import (
     TIMEOUT_GRACE_SECONDS,
     Changed,
     Claim,
+    HeldClaim,
     JobDefaults,
     JobError,
     NewJob,
@@ -17,8 +18,9 @@ from covey.components.interfaces.queue import (
 )
 from covey.plugins.builtin.queue import machine as rules
 from covey.plugins.builtin.queue.machine import QueueMachine
-from covey.plugins.builtin.queue.records import UNDECODABLE, Data, Submission, decode_record
-from covey.plugins.builtin.queue.storage import MAX_ETCD_TRANSACTION_JOBS, split_transactions
+from covey.plugins.builtin.queue.records import Data, Submission, decode_record
+from covey.plugins.builtin.queue.storage import MAX_ETCD_OPERATIONS
+from covey.plugins.builtin.queue.transactions import split_transactions
 
 ERROR = JobError("test", "it failed")
 
@@ -38,6 +40,12 @@ def with_running_job(**options):
     return machine
 
 
+def with_limits(limit_bytes):
+    machine = QueueMachine()
+    machine.table.usage.jobs.limit = machine.table.usage.results.limit = limit_bytes
+    return machine
+
+
 def status(machine):
     record = machine.find("q", "a")
     return record.state, record.attempt
@@ -45,8 +53,8 @@ def status(machine):
 
 def restart(machine, **options):
     successor = QueueMachine(**options)
-    for key, record in machine.table.take_changes().items():
-        successor.table.load(key, decode_record(msgspec.to_builtins(record)))
+    for key, record in machine.table.take_changes().jobs.items():
+        successor.table.load_stored(key, decode_record(msgspec.to_builtins(record)))
     return successor
 
 
@@ -146,6 +154,29 @@ def test_jobs_that_lose_two_workers_run_alone_and_only_then_use_attempts(timeout
     assert machine.find("q", "b").attempt == 1
 
 
+def test_a_job_that_was_only_prefetched_is_no_suspect():
+    machine = QueueMachine()
+    for name in ("killer", "a"):
+        put(machine, name, attempts=1)
+    for worker in ("first", "second"):
+        assert take(machine, worker) == ["killer", "a"]
+        machine.exchange("q", worker, 2, [HeldClaim("killer", 1), HeldClaim("a", 1, is_prefetched=True)])
+        machine.tick(LEASE_SECONDS)
+    assert machine.find("q", "killer").runs_alone
+    assert not machine.find("q", "a").runs_alone
+    assert status(machine) == ("ready", 0)
+
+
+def test_a_job_that_kills_each_worker_before_that_reports_its_beginning_still_fails():
+    machine = QueueMachine()
+    put(machine, attempts=1)
+    for number in range(rules.MAX_LOST_CLAIMS + 1):
+        assert take(machine, f"w{number}") == ["a"]
+        machine.exchange("q", f"w{number}", 2, [HeldClaim("a", 1, is_prefetched=True)])
+        machine.tick(LEASE_SECONDS)
+    assert status(machine) == ("failed", 1)
+
+
 def test_a_job_that_kills_a_process_costs_the_jobs_of_its_other_queues_no_attempt():
     machine = QueueMachine()
     put(machine, "killer", "first", attempts=2)
@@ -214,7 +245,7 @@ def test_jobs_that_fail_together_return_at_different_times():
 
 
 def test_full_queues_leave_space_for_another_and_its_result():
-    machine = QueueMachine(limit_bytes=100_000)
+    machine = with_limits(100_000)
     for queue in ("large", "second", "third"):
         admissions = [put(machine, str(number), queue) for number in range(500)]
         assert admissions[-1] == "too_many_bytes"
@@ -255,7 +286,7 @@ def test_operators_see_the_newest_failure_first_and_totals_that_outlast_the_jobs
     machine.exchange("q", "w", 5, outcomes=[Outcome("d", 1)])
     listed = machine.list_jobs("q", "failed", 2, newest_first=True).jobs
     assert [(job.id, job.error) for job in listed] == [("a", ERROR), ("c", ERROR)]
-    assert machine.find("q", "a").describe(("q", "a")).error.traceback == failure.traceback[-8000:]
+    assert machine.find("q", "a").error.traceback == failure.traceback[-8000:]
     machine.remove("q", None, None)
     (queue,) = machine.stats().queues
     assert (queue.completed_total, queue.failed_total) == (1, 3)
@@ -284,7 +315,7 @@ def test_a_repeated_outcome_or_put_changes_nothing(error):
     machine = restart(machine)
     assert not machine.exchange("q", "w", 3, outcomes=outcomes).lost
     assert put(machine) == "exists"
-    assert not machine.table.take_changes()
+    assert machine.table.take_changes().is_empty
 
 
 def test_failures_are_delayed_and_then_kept_until_retried():
@@ -312,16 +343,16 @@ def test_a_held_cluster_hands_out_nothing_and_uses_no_attempt():
 
 
 def test_full_queues_refuse_jobs_but_let_workers_finish():
-    machine = QueueMachine(limit_bytes=1000)
+    machine = with_limits(1000)
     assert [put(machine, name) for name in "abcda"] == ["created"] * 3 + ["too_many_bytes", "exists"]
     take(machine)
     failure = Outcome("c", 1, error=JobError("test", "x" * 5000), final=True)
-    machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1, "x" * 5000), Outcome("b", 1, "x" * 200), failure])
+    machine.exchange("q", "w", 2, outcomes=[Outcome("b", 1, "x" * 500), Outcome("a", 1, "x" * 5000), failure])
     assert status(machine) == ("done", 1)
     assert machine.find("q", "a").error.code == "queue.result_dropped"
     assert machine.find("q", "b").error is None
     assert machine.find("q", "c").state == "failed"
-    assert machine.stats().bytes <= 1250
+    assert len(machine.find("q", "c").error.message) == rules.SHORT_ERROR_CHARACTERS
 
 
 def test_an_emptied_queue_leaves_nothing_and_frees_its_place(monkeypatch):
@@ -331,8 +362,8 @@ def test_an_emptied_queue_leaves_nothing_and_frees_its_place(monkeypatch):
     machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1)])
     machine.table.now = rules.KEEP_SECONDS
     machine.tick(LEASE_SECONDS)
-    assert machine.table.take_changes() == {("q", "a"): None}
-    assert machine.stats() == QueueMachine().stats()
+    assert machine.table.take_changes().jobs == {("q", "a"): None}
+    assert not machine.stats().queues
     assert put(machine, queue="other") == "created"
 
 
@@ -355,16 +386,17 @@ FORMAT_1 = {"state": "ready", "number": 1, "data": "gaRib2R5Bw==", "attempts": 5
 
 
 def test_format_1_is_read():
-    assert decode_record(FORMAT_1).describe(("q", "a")).body == 7
+    record = decode_record(FORMAT_1)
+    assert record.describe(("q", "a"), record.data).body == 7
 
 
 @pytest.mark.parametrize("value", [7, FORMAT_1 | {"state": "new"}, FORMAT_1 | {"data": "gaRi"}])
 def test_an_undecodable_job_is_never_overwritten_but_can_be_removed(value):
     machine = QueueMachine()
-    machine.table.load(("q", "a"), decode_record(value))
-    assert machine.find("q", "a") is UNDECODABLE
+    machine.table.load_stored(("q", "a"), decode_record(value))
+    assert machine.find("q", "a").is_undecodable
     assert machine.retry("q", None) == Changed(0, 0)
-    assert not machine.table.take_changes()
+    assert machine.table.take_changes().is_empty
     assert machine.remove("q", None, "failed") == Changed(1, 0)
 
 
@@ -374,12 +406,15 @@ def test_a_deeply_nested_body_is_refused():
         Data(json.loads("[" * 65 + "]" * 65)).pack()
 
 
-def test_transactions_fit_etcd():
+@pytest.mark.parametrize(("is_old_format", "operations_per_job"), [(True, 1), (False, 3)])
+def test_transactions_fit_etcd(is_old_format, operations_per_job):
     machine = QueueMachine()
     for number in range(300):
         put(machine, str(number), body=bytes(260_000 if number < 8 else 1))
-    transactions = list(split_transactions(machine.table.take_changes(), MAX_ETCD_TRANSACTION_JOBS))
-    assert sum(map(len, transactions)) == 300
+    transactions = list(
+        split_transactions(machine.table.take_changes(), MAX_ETCD_OPERATIONS, is_old_format=is_old_format)
+    )
+    assert sum(map(len, transactions)) == 300 * operations_per_job
     assert all(len(each) < 120 and len(msgspec.json.encode(each)) < 2**20 for each in transactions)
 
 

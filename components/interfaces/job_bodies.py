@@ -1,0 +1,86 @@
+"""What a put stores, and the limits of a job's body. Pure: no I/O."""
+
+from __future__ import annotations
+
+from itertools import chain
+from typing import Any
+
+import lz4.block
+import msgspec
+
+from ...errors import BadArguments, TooLarge
+from .queue import MAX_VALUE_BYTES, Attempts, NewJob, Priority, Seconds, TimeoutSeconds
+
+MAX_BODY_BYTES = 8 * 2**20
+MAX_MARKED_BYTES = 7 * 2**20
+"""A worker gets a body with marks in two forms, which must fit into one message."""
+MAX_COMPRESSED_BYTES = 750 * 1024
+"""In base64, and with the job's headers and options, this fits into a registry value."""
+MAX_DEPTH = 64
+"""A value that only just decodes in the dispatcher could make a whole response undecodable for a worker."""
+
+_CONTAINERS = frozenset({dict, list, tuple})
+
+
+class StoredJob(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """The value that a put creates. `body` is compressed, and `at` is the time on the caller's node."""
+
+    body: bytes
+    job_headers: dict[str, str] = {}
+    at: float = 0.0
+    delay: Seconds = 0.0
+    attempts: Attempts | msgspec.UnsetType = msgspec.UNSET
+    timeout: TimeoutSeconds | msgspec.UnsetType | None = msgspec.UNSET
+    priority: Priority = 0
+
+
+def compress(encoded: bytes | msgspec.Raw) -> bytes:
+    """Return an encoded body as an LZ4 block, which follows its size in four little-endian bytes. Raises TooLarge."""
+    check_size("a job's body has", len(encoded), MAX_BODY_BYTES)
+    compressed: bytes = lz4.block.compress(encoded)
+    check_size("a job's body compresses to", len(compressed), MAX_COMPRESSED_BYTES)
+    return compressed
+
+
+def decompress(compressed: bytes) -> bytes:
+    """Reverse `compress`; raises TooLarge or BadArguments."""
+    check_size("a job's body has", int.from_bytes(compressed[:4], "little"), MAX_BODY_BYTES)
+    try:
+        encoded: bytes = lz4.block.decompress(compressed)
+    except (lz4.block.LZ4BlockError, ValueError) as error:
+        raise BadArguments(f"a job's body cannot be decompressed: {error}") from None
+    return encoded
+
+
+def check_size(subject: str, size: int, limit: int) -> None:
+    """Raise TooLarge if a size exceeds its limit. `subject` begins the message."""
+    if size > limit:
+        message = f"{subject} {size} bytes, at most {limit} are allowed"
+        raise TooLarge(message, "store large data in a file, and pass its path")
+
+
+def check_value(encoded: bytes | msgspec.Raw) -> None:
+    """Raise BadArguments or TooLarge unless every worker can decode a body or a result."""
+    too_deep = f"a job's body or result is nested more than {MAX_DEPTH} levels deep"
+    try:
+        level: list[Any] = [msgspec.msgpack.decode(encoded)]
+    except RecursionError:
+        raise TooLarge(too_deep) from None
+    except (ValueError, TypeError, msgspec.DecodeError) as error:
+        raise BadArguments(f"a job's body is invalid: {error}") from None
+    if len(encoded) > MAX_MARKED_BYTES and msgspec.msgpack.encode(level[0]) != bytes(encoded):
+        check_size("a job's body has secrets or unset fields, and", len(encoded), MAX_MARKED_BYTES)
+    for _ in range(MAX_DEPTH + 1):
+        containers = [value for value in level if type(value) in _CONTAINERS]
+        if not containers:
+            return
+        level = [*chain(*containers), *chain(*(each.values() for each in containers if type(each) is dict))]
+    raise TooLarge(too_deep)
+
+
+def name_new_ability(job: NewJob) -> str:
+    """Return what a job has that needs the newest format, or ""."""
+    if job.priority:
+        return "a job's priority"
+    size = len(job.body) + len(msgspec.msgpack.encode(job.job_headers)) + len(b"..body.headers")
+    return "a job of over 256 KiB" if job.compressed_body or size > MAX_VALUE_BYTES else ""
