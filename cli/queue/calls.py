@@ -10,11 +10,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+import msgspec
+
+from ...bus.codec import encode_item
 from ...bus.messages import topic_matches
 from ...bus.rpc.header_context import explicit_headers
 from ...bus.rpc.timing.retry_delay import RetryDelay
 from ...components.client.queue_start import are_queues_unused, start_queues
 from ...components.client.queues.events import EventProducer
+from ...components.client.queues.producer import with_body
 from ...components.interfaces.queue import (
     MAX_JOBS_PER_CALL,
     SERVICE,
@@ -23,6 +27,7 @@ from ...components.interfaces.queue import (
     Cutoff,
     JobDetails,
     JobList,
+    NewJob,
     QueueStats,
     State,
     call_queue,
@@ -149,8 +154,8 @@ async def list_completions(settings: Settings, queue: str | None, for_retry: boo
     return []
 
 
-async def add_job(session: Session, queue: str, given_id: str | None, fields: dict[str, Any]) -> Added:
-    """Add a job, retrying during an outage. `fields` are further arguments of the method `put`.
+async def add_job(session: Session, queue: str, given_id: str | None, body: Any, options: dict[str, Any]) -> Added:
+    """Add a job, retrying during an outage. `options` are further arguments of the method `put`.
 
     If it stays unknown whether the job was added, the error's hint gives the id with which a repetition is safe.
     """
@@ -169,7 +174,8 @@ async def add_job(session: Session, queue: str, given_id: str | None, fields: di
                 error.may_have_run = True
             raise error
 
-    call = partial(call_queue(session).put, queue=queue, id=job_id, job_headers=explicit_headers.get(), **fields)
+    job = with_body(NewJob(queue, job_id, **options), dict(explicit_headers.get()), msgspec.Raw(encode_item(body)))
+    call = partial(call_queue(session).put, **job.to_arguments())
     put = partial(_call_after_start, session, call)
     added = await RetryDelay(PUT_RETRY_SECONDS, PUT_RETRY_SECONDS).until_success(put, raise_if_final)
     if not added.created and not may_be_added:

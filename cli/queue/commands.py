@@ -143,10 +143,12 @@ def put(queue: str, body: str | None, as_json: bool, job_id: str | None, **optio
     """
     from .calls import add_job
 
-    fields = {name: value for name, value in options.items() if value is not None}
-    fields["body"] = read_body(body, as_json)
+    given = {name: value for name, value in options.items() if value is not None}
+    value = read_body(body, as_json)
     return run_query(
-        lambda session: add_job(session, queue, job_id, fields), lambda added: [added.id], timeout=PUT_TIMEOUT_SECONDS
+        lambda session: add_job(session, queue, job_id, value, given),
+        lambda added: [added.id],
+        timeout=PUT_TIMEOUT_SECONDS,
     )
 
 

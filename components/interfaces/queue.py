@@ -79,6 +79,10 @@ class NewJob(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     priority: Maybe[Priority] = msgspec.UNSET
     compressed_body: Maybe[bytes] = msgspec.UNSET
 
+    def to_arguments(self) -> dict[str, Any]:
+        """Return the fields that are set."""
+        return {name: value for name, value in msgspec.structs.asdict(self).items() if value is not msgspec.UNSET}
+
 
 class JobDefaults(msgspec.Struct, frozen=True):
     """A worker's options for the jobs whose producer has omitted them. None leaves a job's option as it is.

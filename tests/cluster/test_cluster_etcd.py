@@ -178,7 +178,7 @@ def test_backup_and_restore_move_a_cluster_between_the_engines(nodes: Callable[.
         move("etcd", lambda: etcd.configure(lab))
         twin = lab.folder / "twin.yaml"
         twin.write_text(first.file.read_text().replace("./n1", "./twin"))
-        restore = ["registry", "restore", str(lab.folder / "to-etcd.backup"), "--node", str(twin)]
+        restore = ["registry", "restore", str(lab.folder / "to-etcd.backup"), "--node", str(twin), "--force"]
         for option in ("--check", "--yes"):
             again = first.covey("--state", str(lab.folder / "twin"), *restore, option)
             assert again.code != 0 and "etcd already has data" in again.err, again

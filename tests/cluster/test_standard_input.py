@@ -163,7 +163,7 @@ PIPES = {
     ),
     ("registry restore", "file"): Pipe(
         "cat night.backup",
-        "covey registry restore - --node restored.yaml --yes",
+        "covey registry restore - --node restored.yaml --yes --force",
         "covey registry force restored --check | has intact",
     ),
     ("registry txn", "file"): Pipe(
@@ -295,10 +295,10 @@ QUESTIONS = {
         before="""
             rm -rf forced
             sed 's|/empty|/forced|' empty.yaml >forced.yaml
-            covey registry restore night.backup --node forced.yaml --yes
+            covey registry restore night.backup --node forced.yaml --yes --force
         """,
     ),
-    "registry restore": Question("night.backup --node empty.yaml"),
+    "registry restore": Question("night.backup --node empty.yaml --force"),
     "resource define": Question("Lamp --prompt Name --node n1", says=NO_PROMPT),
     "resource run": Question("GpuDevice 0 Echo --prompt Text --node n1", says=NO_PROMPT),
     "resource set": Question("Lamp desk --prompt Brightness", says=NO_PROMPT),
@@ -340,7 +340,7 @@ def test_the_rest_of_a_pipe_does_not_answer_a_question(lab: Shell) -> None:
     for line in (
         "echo y | covey condition undefine bright",
         echo("responses: {}") + " | covey cluster apply - --prune",
-        "cat night.backup | covey registry restore - --node empty.yaml",
+        "cat night.backup | covey registry restore - --node empty.yaml --force",
     ):
         answer = lab.run(line)
         assert (answer.code, "pass --yes" in answer.err) == (USAGE, True), answer

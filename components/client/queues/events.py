@@ -16,7 +16,7 @@ from ....bus.rpc.services.service import current_cause
 from ....config.fields.quantity_text import DurationLike
 from ....errors import CoveyError, NoSubscriber, not_run
 from ...interfaces.queue import DURABLE_HEADER, MAX_VALUE_BYTES, SERVICE, NewEvent, call_queue
-from .producer import Producer, list_arguments
+from .producer import Producer
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ class EventProducer(Producer):
             log.warning("the durable event %r has reached only the subscribed queues: %s", topic, error)
 
     async def _add(self, event: NewEvent, timeout: float) -> bool:
-        published = await call_queue(self._bus, timeout=timeout).publish(**list_arguments(event))
+        published = await call_queue(self._bus, timeout=timeout).publish(**msgspec.structs.asdict(event))
         if published.no_subscriber:
             message = f"no queue has ever subscribed to {event.topic!r}, so the event was not stored"
             error = NoSubscriber(message, "check the topic, and start its subscriber first; see `covey queue ls`")

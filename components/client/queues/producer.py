@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 import msgspec
 
+from ....bus.lease_clock import lease_clock
 from ....bus.rpc.client import Client, encode_body
 from ....bus.rpc.header_context import housekeeping, skips_middleware
 from ....bus.rpc.middleware import Message, Wrapping, select_middleware
@@ -26,6 +26,7 @@ from ....config.fields.quantity_text import DurationLike, to_seconds
 from ....errors import CoveyError, NoVerb, Refused, UsageError, not_run
 from ...interfaces.job_bodies import MAX_BODY_BYTES, check_size, check_value, compress, name_new_ability
 from ...interfaces.queue import MAX_SECONDS, MAX_VALUE_BYTES, NO_BODY, SERVICE, NewEvent, NewJob, call_queue
+from ...interfaces.registry import call_registry
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
 
 log = logging.getLogger(__name__)
@@ -112,7 +113,7 @@ class Producer:
 
     async def put(self, job: NewJob | NewEvent, seconds: float) -> bool | None:
         """Return whether the job is new, once it is durable. None means that a lost response has hidden that."""
-        deadline = time.monotonic() + seconds
+        deadline = lease_clock() + seconds
         try:
             with housekeeping():
                 return await self._add(job, min(seconds, CALL_TIMEOUT_SECONDS))
@@ -137,7 +138,7 @@ class Producer:
                 may_be_added = True
                 raise
 
-        if (seconds := deadline - time.monotonic()) > 0:
+        if (seconds := deadline - lease_clock()) > 0:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):  # This also ends a try that is in flight.
                     is_new = await repeat_in_outage(self._bus, put, math.inf)
@@ -147,20 +148,16 @@ class Producer:
 
     async def _add(self, job: Any, /, timeout: float) -> bool:
         """Make one try, and return whether it has added the job."""
+        arguments = job.to_arguments()
         try:
-            is_new: bool | None = await self._bus.call("registry", "add_job", job, timeout=timeout)
+            is_new = await call_registry(self._bus, timeout=timeout).add_job(**arguments)
         except NoVerb:
             if ability := name_new_ability(job):
                 raise not_run(Refused(f"{ability} needs a newer covey on this node", "upgrade it")) from None
             is_new = None
         if is_new is None:
-            return (await call_queue(self._bus, timeout=timeout).put(**list_arguments(job))).created
+            return (await call_queue(self._bus, timeout=timeout).put(**arguments)).created
         return is_new
-
-
-def list_arguments(job: NewJob | NewEvent) -> dict[str, Any]:
-    """Return the fields that are set."""
-    return {name: value for name, value in msgspec.structs.asdict(job).items() if value is not msgspec.UNSET}
 
 
 def _seconds_to_try(give_up_after: DurationLike | None) -> float:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import covey
 from covey.components.interfaces.job_bodies import check_value, name_new_ability
@@ -107,7 +107,7 @@ class QueueService:
     async def _write_job(self, job: NewJob) -> Added | covey.CoveyError | None:
         """Make the write that a client can make itself. Return None if the cluster still has the old format."""
         try:
-            is_new = await self._bus.call("registry", "add_job", cast(Any, job))
+            is_new = await self._bus.call("registry", "add_job", job.to_arguments())
         except covey.CoveyError as error:
             return error
         return None if is_new is None else Added(job.id, created=is_new)

@@ -53,7 +53,7 @@ async def test_a_topic_that_never_had_a_queue_is_an_error_after_the_plain_event(
     async with bus.subscribe("order.*") as events:
         publishes = (bus.publish(topic, 1, durable=True) for topic in ("order.placed", "order.plaecd"))
         stored, error = await asyncio.gather(*publishes, return_exceptions=True)
-        assert [(await anext(events)).topic for _ in range(2)] == ["order.placed", "order.plaecd"]
+        assert {(await anext(events)).topic for _ in range(2)} == {"order.placed", "order.plaecd"}
     assert (stored, type(error), error.may_have_run) == (None, covey.NoSubscriber, False)
     assert (await call_queue(bus).publish(topic="order.plaecd", id="as in 0.9.0")).queues == []
 
@@ -179,45 +179,43 @@ async def test_middleware_sees_one_event_whose_headers_reach_jobs_and_subscriber
     assert middleware.seen == [("event", "t")]
 
 
-def test_a_plain_event_on_any_node_is_reported_for_a_while(cluster, monkeypatch):
-    monkeypatch.setattr(plain_events, "REPORT_SECONDS", 10.0)
+def test_a_plain_event_on_any_node_reaches_each_subscribed_queue_once(cluster):
     first, second = cluster(2)
 
     async def main():
-        await second.bus.publish("order.old", None)
-        for topic in ("order.*", "*"):
-            await second.bus.queue("q").subscribe(topic)
-        await asyncio.sleep(1)
-        await second.bus.publish("order.placed", None, durable=True)
-        await asyncio.sleep(1)
-        assert await read_findings(second.bus, "doctor.events_not_durable") == []
-        await second.bus.queue("q").unsubscribe("*")
-        await second.bus.publish("order.paid", None)
-        await asyncio.sleep(1)
-        for bus in (first.bus, second.bus):
-            (finding,) = await read_findings(bus, "doctor.events_not_durable")
-            assert f"{second.bus.name}@2 has published 'order.paid'" in finding.message
-        assert await read_events(first.bus, "q") == [("order.placed", None)]
-        await asyncio.sleep(10)
+        await second.bus.publish("order.old", 0)
+        for queue, topic in (("q", "order.*"), ("q", "*"), ("r", "order.paid")):
+            await second.bus.queue(queue).subscribe(topic)
+        await second.bus.publish("order.placed", 1, durable=True)
+        for bus, body in ((second.bus, 2), (first.bus, 3)):
+            await bus.publish("order.paid", body)
+            await asyncio.sleep(1)
+        assert await read_events(first.bus, "q") == [("order.placed", 1), ("order.paid", 2), ("order.paid", 3)]
+        assert await read_events(first.bus, "r") == [("order.paid", 2), ("order.paid", 3)]
         assert await read_findings(second.bus, "doctor.events_not_durable") == []
 
     first.run(main())
 
 
 @on_node
-async def test_a_busy_pattern_is_watched_again_after_a_pause(node):
+async def test_a_flood_of_plain_events_is_reported_for_a_while_and_stops_no_durable_event(node, monkeypatch):
+    monkeypatch.setattr(plain_events, "REPORT_SECONDS", 30.0)
+    monkeypatch.setattr(plain_events, "MAX_JOBS_PER_SECOND", 200)
     bus = node.bus
     await bus.queue("q").subscribe("t")
-    await asyncio.sleep(1)
-    with covey.headers({DURABLE_HEADER: "1"}):
-        for _ in range(plain_events.MAX_EVENTS_PER_SECOND):
-            await bus.publish("t", None)
-    await asyncio.sleep(1)
+    for number in range(30_000):
+        await bus.publish("t", number)
+    await bus.publish("t", "durable", durable=True)
+    await asyncio.sleep(3)
+    (finding,) = await read_findings(bus, "doctor.events_not_durable")
+    assert "too fast" in finding.message
     assert not (await bus.call("bus", "subscriptions", topic="t"))["subscriptions"]
     await asyncio.sleep(plain_events.PAUSE_SECONDS)
-    await bus.publish("t", None)
-    await asyncio.sleep(1)
-    assert await read_findings(bus, "doctor.events_not_durable")
+    assert 1 < await bus.queue("q").purge() < 1000
+    await bus.publish("t", "later")
+    await asyncio.sleep(30)
+    assert await read_events(bus, "q") == [("t", "later")]
+    assert await read_findings(bus, "doctor.events_not_durable") == []
 
 
 @on_node

@@ -11,11 +11,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone
 from functools import partial, reduce
 from pathlib import Path
+from random import Random
+from unittest.mock import ANY, Mock
 
 import covey
 import pytest
-from covey.bus.rpc.services.service import current_cause
-from covey.components.interfaces.queue import LEASE_SECONDS, MAX_VALUE_BYTES, call_queue, job_trace_id
+from covey.components.client.queues import api
+from covey.components.interfaces.queue import LEASE_SECONDS, MAX_VALUE_BYTES, call_queue
 from covey.plugins.builtin.tracing.middleware import OpenTelemetry
 from covey.testing import clock, cluster, node
 from opentelemetry import baggage, context
@@ -59,47 +61,73 @@ async def read_stats(node):
 
 
 @on_node
-async def test_a_jobs_puts_share_a_call_only_with_each_other(node, queue):
-    """The call has the job's trace id, by which a tap finds the jobs that it has added."""
-    go = asyncio.Event()
-    following = node.bus.queue("next")
-    calls = {}
-    real_call = node.bus.call
-
-    async def call(service, method, *arguments, **keywords):
-        if method in ("put", "put_all") and current_cause.get():
-            calls.setdefault(current_cause.get(), []).append(method)
-        return await real_call(service, method, *arguments, **keywords)
-
-    async def fan_out(_):
-        await go.wait()  # Both jobs continue in the same loop iteration.
-        await asyncio.gather(*map(following.put, range(3)))
-
-    jobs = [await queue.put(id=id) for id in "ab"]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(node.bus, "call", call)
-        async with queue.work(fan_out, concurrency=2):
-            await asyncio.sleep(1)
-            go.set()
-            await asyncio.gather(*(job.result() for job in jobs))
-    assert calls == {job_trace_id("q", id): ["put_all"] for id in "ab"}
+async def test_a_put_makes_one_call_which_needs_no_dispatcher(node, queue):
+    await queue.put()
+    await node.bus.call("dcm", "plugin_block", name="covey-queue", reason="a test")
+    assert (await queue.put(7, id="a")).is_new
+    await node.bus.call("dcm", "plugin_unblock", name="covey-queue")
+    async with queue.work(lambda body: body):
+        assert await queue.job("a").result(60) == 7
 
 
 @on_node
-async def test_concurrent_puts_share_a_call_whose_response_may_be_lost(node, queue):
-    await queue.put()
-    with failing(node.bus, "put"):
-        await asyncio.gather(*map(queue.put, range(3)))
-    with failing(node.bus, "put_all", after_effect=True):
-        await asyncio.gather(*map(queue.put, range(3)))
-    assert (await read_stats(node)).ready == 7
+async def test_a_body_of_megabytes_is_accepted_if_it_compresses_well(node, queue):
+    body = [{"task": "add", "arguments": [number % 100, "x" * 200]} for number in range(35_000)]
+    async with queue.work(lambda body: body[-1]):
+        assert await (await queue.put(body)).result(60) == body[-1]
+
+
+@on_node
+async def test_jobs_start_by_priority_and_not_while_their_queue_is_paused(node, queue):
+    for job_id, priority in (("c", 0), ("b", 1), ("a", 9)):
+        await queue.put(0, id=job_id, priority=priority)
+    assert await call_queue(node.bus).pause(queue="q")
+    sleeper = Sleeper()
+    async with queue.work(sleeper):
+        await asyncio.sleep(60)
+        assert sleeper.started.empty()
+        assert await call_queue(node.bus).pause(queue="q", paused=False)
+        assert [(await sleeper.started.get()).id for _ in range(3)] == list("abc")
+    with pytest.raises(covey.BadArguments):
+        await queue.put(priority=10)
+
+
+@on_node
+async def test_a_program_lists_retries_and_removes_jobs(node, queue):
+    assert (await queue.jobs(), await queue.retry(), await queue.remove("a")) == ([], 0, 0)
+    jobs = [await queue.put(int(job_id != "d"), id=job_id, attempts=1) for job_id in "abcd"]
+    async with queue.work(lambda body: 1 / (1 - body)):
+        await jobs[-1].result()
+    assert [(job.id, job.error.message) for job in await queue.jobs("failed", limit=1)] == [("a", ANY)]
+    assert [job.id for job in await queue.jobs()] == list("abcd")
+    assert (await queue.retry("b"), await queue.remove("b", state="failed"), await queue.remove("a")) == (1, 0, 1)
+    assert (await queue.retry(), await queue.remove(state="done")) == (1, 1)
+    assert {job.id: job.state for job in await queue.jobs()} == {"b": "ready", "c": "ready"}
+    with pytest.raises(covey.JobNotFound):
+        await queue.retry("a")
+    with pytest.raises(covey.UsageError):
+        await queue.remove()
+
+
+@on_node
+async def test_waiters_beyond_the_limit_of_long_polls_poll_rarely_and_say_so(node, queue, monkeypatch, caplog):
+    monkeypatch.setattr("covey.bus.rpc.calls.long_polls.MAX_LONG_POLLS_PER_CALLER", 10)
+    api._warn_of_crowding.cache_clear()
+    jobs = [await queue.put(0) for _ in range(30)]
+    monkeypatch.setattr(node.bus, "call", call := Mock(wraps=node.bus.call))
+    results = asyncio.gather(*(job.result() for job in jobs))
+    await asyncio.sleep(100)
+    assert call.call_count < 30 * 20
+    assert caplog.text.count("too many waiting callers") == 1
+    async with queue.work(Sleeper()):
+        assert await results == [1] * 30
 
 
 @on_node
 async def test_a_refused_put_does_not_fail_a_concurrent_one(node, queue):
     await queue.put()
     for options, expected in [
-        ({"body": bytes(MAX_VALUE_BYTES)}, covey.TooLarge),
+        ({"body": Random(0).randbytes(800_000)}, covey.TooLarge),
         ({"body": object()}, covey.UsageError),
         ({"attempts": 0}, covey.BadArguments),
     ]:
@@ -167,7 +195,7 @@ async def test_a_delay_can_be_an_aware_datetime(node, queue):
 
 @on_node
 async def test_a_large_body_is_refused_without_a_call(node, queue):
-    with failing(node.bus, "put"), failing(node.bus, "publish"):
+    with failing(node.bus, "add_job"), failing(node.bus, "publish"):
         for store in (queue.put, partial(node.bus.publish, "t", durable=True)):
             with pytest.raises(covey.TooLarge) as caught:
                 await store(bytes(12 * 2**20), id="a")
@@ -281,9 +309,9 @@ async def test_retry_sets_the_delay(node, queue, after):
 @on_node
 async def test_lost_responses_add_no_job_and_use_no_attempt(node, queue):
     sleeper = Sleeper()
-    with failing(node.bus, "put", after_effect=True), pytest.raises(covey.ConnectionLost) as raised:
+    with failing(node.bus, "add_job", after_effect=True), pytest.raises(covey.ConnectionLost) as raised:
         await queue.put(1)
-    with failing(node.bus, "put", times=2, after_effect=True):
+    with failing(node.bus, "add_job", times=2, after_effect=True):
         job = await queue.put(1, id=raised.value.details["id"])
     assert (await read_stats(node)).ready == 1
     async with queue.work(sleeper):
@@ -407,7 +435,7 @@ async def test_put_tells_whether_it_has_added_the_job(node, queue):
     jobs = await asyncio.gather(*(queue.put(id=job_id) for job_id in "abb"))
     assert [job.is_new for job in jobs] == [False, True, False]
     for job_id, expected in (("c", None), (None, True)):
-        with failing(node.bus, "put", times=1, after_effect=True):
+        with failing(node.bus, "add_job", times=1, after_effect=True):
             assert (await queue.put(id=job_id)).is_new is expected
     assert queue.job("a").is_new is None
 
@@ -555,13 +583,13 @@ async def test_each_failed_attempt_is_logged_in_the_handlers_context(node, queue
 
 
 @on_node
-async def test_a_dropped_result_is_neither_none_nor_a_refusal(node, queue, monkeypatch):
+async def test_a_dropped_result_is_neither_none_nor_a_refusal(node, queue):
     async def handle(body):
-        return "x" * 1000
+        return "x" * 250_000
 
-    monkeypatch.setattr("covey.plugins.builtin.queue.machine.OUTCOME_ALLOWANCE", 0)
-    monkeypatch.setattr("covey.plugins.builtin.queue.machine.RESERVE_ALLOWANCE", 0)
+    await node.bus.call("dcm", "registry_quota", quota_bytes=2**20)
     async with queue.work(handle):
+        await (await queue.put()).result()
         with pytest.raises(covey.ResultDropped, match=r"is done.*no room") as raised:
             await (await queue.put()).result()
     assert raised.value.may_have_run

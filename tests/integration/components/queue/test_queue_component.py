@@ -1,5 +1,7 @@
 """The queue component on in-process nodes, through its wire interface."""
 
+import random
+
 import covey
 import pytest
 from covey.testing import clock, cluster
@@ -37,7 +39,7 @@ def test_a_job_is_added_taken_and_completed_through_different_nodes(cluster, clo
     with pytest.raises(covey.JobNotFound):
         call(2, "job", id="a/b")
     with pytest.raises(covey.TooLarge):
-        call(2, "put", id="large", body=bytes(300_000))
+        call(2, "put", id="large", body=random.Random(0).randbytes(800_000))
     for job_id in ("", "a\n", "x" * 129):
         with pytest.raises(covey.BadArguments):
             call(2, "put", id=job_id)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -128,12 +130,31 @@ def test_an_application_needs_the_topic_at_both_ends_and_the_queue_to_subscribe(
     first.run(main())
 
 
-def test_a_plain_event_for_a_subscribed_queue_raises_an_alert(node: HostedNode) -> None:
+def test_a_plain_event_that_a_queue_misses_raises_an_alert(node: HostedNode) -> None:
     node.run(node.bus.queue("mail").subscribe("order.placed"))
     node.clock.advance("1s")
-    node.run(node.bus.publish("order.placed", None))
+    node.run(node.bus.publish("order.placed", bytes(300_000)))
     node.clock.advance("60s")
     assert firing(node) == {"events-not-durable"}
+
+
+def test_full_queues_raise_a_warning_and_then_a_critical_alert(node: HostedNode) -> None:
+    async def fill(count: int) -> None:
+        for _ in range(count):
+            await node.bus.queue("mail").put(os.urandom(30_000), delay=9999)
+
+    node.call("dcm", "registry_quota", quota_bytes=2**20)
+    node.run(fill(11))
+    node.clock.advance("60s")
+    assert firing(node) == {"queues-nearly-full"}
+    with pytest.raises(covey.QueueFull, match="covey registry quota"):
+        node.run(fill(11))
+    node.clock.advance("60s")
+    assert firing(node) == {"queues-nearly-full", "queues-full"}
+    node.run(node.bus.registry.put("/app/key", "x" * 100_000))
+    node.run(node.bus.queue("mail").purge())
+    node.clock.advance("60s")
+    assert not firing(node)
 
 
 def test_the_name_is_reserved_before_first_use_and_a_block_is_explained(node: HostedNode) -> None:
@@ -236,7 +257,7 @@ def test_a_dispatcher_raises_format_1_and_keeps_its_jobs(node: HostedNode) -> No
 
     node.run(store_old_values())
     node.run(node.bus.queue("mail").put(8))
-    assert node.call("registry", "get", key="/queues/dispatcher")["value"] == {"format": 2}
+    assert node.call("registry", "get", key="/queues/dispatcher")["value"] == {"format": 3}
     exchange = {"queue": "mail", "worker": "w", "sequence": 1, "take": 2, "defaults": {"attempts": 9}}
     jobs = node.call(SERVICE, "exchange", **exchange)["jobs"]
     assert [(job["body"], job["attempts"]) for job in jobs] == [(7, 5), (8, 9)]
@@ -248,8 +269,9 @@ def test_a_block_on_the_primary_is_explained_and_raises_an_alert(cluster: Callab
     primary.call("dcm", "plugin_block", name=SERVICE, reason="a test")
     primary.clock.advance("80s")
     assert firing(other) == {"queues-down"}
+    assert other.call(SERVICE, "put", queue="mail", id="a")["created"]
     with pytest.raises(QueuesDown, match="blocked on n1, the registry's primary"):
-        other.call(SERVICE, "put", queue="mail", id="a")
+        other.call(SERVICE, "job", queue="mail", id="a")
     with pytest.raises(Refused, match="blocked on n1"):
         primary.run(job.result())
     primary.call("dcm", "plugin_unblock", name=SERVICE)
@@ -287,16 +309,20 @@ async def test_a_backlog_is_not_read_to_start_the_component(monkeypatch: pytest.
     watch.assert_not_called()
 
 
-def test_a_job_for_an_idle_worker_is_stored_as_an_offer(node: HostedNode) -> None:
-    async def put_for_idle_worker(queue: str) -> str:
-        """Return the stored state of a job whose worker polls, but never takes it."""
-        await node.bus.queue("other").put()  # This starts the component.
-        methods = call_queue(node.bus)
-        await methods.exchange(queue=queue, worker="w", sequence=1, take=1)
-        poll = asyncio.create_task(methods.wait_ready(queue=queue, wait=2, worker="w"))
-        await asyncio.sleep(1)
-        await node.bus.queue(queue).put(id="a")
-        assert await poll
-        return (await node.bus.registry.get(f"/queues/jobs/{queue}/a")).value["state"]
+def test_an_application_can_create_the_keys_of_its_queues_but_not_change_them(node: HostedNode) -> None:
+    node.call("dcm", "cluster_apply", text=grant("shop.*"), timeout=60)
 
-    assert node.run(put_for_idle_worker("mail")) == "running"
+    async def main() -> None:
+        async with covey.connect(node.state, name=AS_USER) as app:
+            for body in ("first", "second"):
+                await app.queue("shop.mail").put(body, id="a")
+            with pytest.raises(Denied):
+                await app.call("registry", "add_job", queue="bank", id="a")
+            for write in (app.registry.delete, partial(app.registry.put, value=1)):
+                with pytest.raises(Denied):
+                    await write("/queues/jobs/shop.mail/a")
+            with pytest.raises(Denied):
+                await app.call("registry", "txn", follow_up=True)
+            assert (await call_queue(app).job(queue="shop.mail", id="a")).body == "first"
+
+    node.run(main())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 from collections.abc import Callable
 
@@ -14,8 +15,13 @@ __all__ = ["clock", "cluster"]  # fixtures
 
 pytestmark = pytest.mark.slow
 
-SECRET = "hunter2-hunter2"
-SPELLINGS = [SECRET, *(base64.b64encode(bytes(offset) + SECRET.encode())[4:-4].decode() for offset in range(3))]
+SECRET = "hunter2-Xq7vLm0"
+"""Nothing in it repeats, so compression leaves it as it is."""
+
+
+def is_shown(text: str, shown: str) -> bool:
+    encoded = (base64.b64encode(bytes(offset) + text.encode())[4:-4].decode() for offset in range(3))
+    return any(spelling in shown for spelling in (text, *encoded))
 
 
 def test_the_secrets_of_bodies_and_results_are_hidden_on_every_node(cluster: Callable[[int], HostedCluster]) -> None:
@@ -29,15 +35,19 @@ def test_the_secrets_of_bodies_and_results_are_hidden_on_every_node(cluster: Cal
         await queue.subscribe("login")
         async with queue.work(check):
             await second.bus.publish("login", {"password": SecretStr(SECRET)}, durable=True)
+            await second.bus.publish("login", {"password": SecretStr(SECRET), "shared": bytes(999)}, durable=True)
             job = await queue.put({"password": SecretStr(SECRET)})
             assert await job.result(timeout=20) == f"{SECRET}!"
-        await second.bus.queue("other").put("plain-body")
+            await second.bus.publish("login", {"password": SecretStr(SECRET)})
+            await queue.put({"password": SecretStr(SECRET), "large": bytes(300_000)})
+            await asyncio.sleep(1)
+        await second.bus.queue("other").put("an unmarked body")
         for node in (first, second):
             tap = (await node.bus.call("bus", "tap_attach", payload=True, last=600))["tap"]
             shown = ""
             while records := (await node.bus.call("bus", "tap_next", tap=tap, wait=0))["records"]:
                 shown += repr(records)
-            assert "plain-body" in shown
-            assert not [spelling for spelling in SPELLINGS if spelling in shown]
+            assert is_shown("an unmarked body", shown)
+            assert not is_shown(SECRET, shown)
 
     first.run(main())
