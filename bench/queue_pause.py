@@ -91,10 +91,12 @@ async def measure_stop(system: Any, stop_signal: int) -> dict[str, float]:
     return {**{name: 1000 * seconds for name, seconds in pauses.items()}, "failed": failures}
 
 
-def measure_round(name: str) -> dict[str, float]:
+def measure_round(name: str, backlog: int) -> dict[str, float]:
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         if name == "covey":
-            return asyncio.run(measure_stop(Covey(stack), SIGNALS[name]))
+            system = Covey(stack)
+            asyncio.run(system.add_backlog(backlog))
+            return asyncio.run(measure_stop(system, SIGNALS[name]))
         from lib.queue_jetstream import JetStream
 
         return asyncio.run(measure_stop(JetStream(stack, Path(directory), fetch_size=1), SIGNALS[name]))
@@ -103,13 +105,14 @@ def measure_round(name: str) -> dict[str, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--backlog", type=int, default=0, help="the jobs that wait in another queue of covey")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     missing = SYSTEMS["nats"].missing_requirement()
     rounds: dict[str, list[dict[str, float]]] = defaultdict(list)
     for _ in range(options.rounds):
         for name in ["covey"] if missing else SIGNALS:
-            rounds[name].append(measure_round(name))
+            rounds[name].append(measure_round(name, options.backlog))
     report = {
         name: {figure: summarize([each[figure] for each in results]) for figure in results[0]}
         for name, results in rounds.items()

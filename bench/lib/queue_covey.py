@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, asynccontextmanager
 
@@ -49,6 +50,11 @@ class Covey:
     def leader_pid(self) -> int:
         return self.cluster[self._primary].pid
 
+    async def add_backlog(self, count: int) -> None:
+        """Add small jobs to another queue, which has no worker."""
+        async with self.cluster[self._primary].connect() as bus:
+            await repeat_concurrently(bus.queue("backlog").put, count)
+
     @asynccontextmanager
     async def connect(self, on_leader: bool) -> AsyncIterator[CoveyClient]:
         node = next(node for node in self.cluster if (node.number == self._primary) == on_leader)
@@ -73,13 +79,18 @@ class CoveyClient:
         return True
 
     async def work(self, on_start: Callable[[], None]) -> None:
-        """Complete jobs until cancelled."""
+        """Complete jobs until cancelled. None may run twice."""
+        runs: Counter[bytes] = Counter()
 
         async def handle(body: bytes) -> None:
+            runs[body] += 1
             on_start()
 
-        async with self._queue.work(handle, concurrency=AT_ONCE):
-            await asyncio.Event().wait()
+        try:
+            async with self._queue.work(handle, concurrency=AT_ONCE):
+                await asyncio.Event().wait()
+        finally:
+            assert runs.total() == len(runs), f"{len(runs)} jobs ran {runs.total()} times"
 
     async def publish(self, count: int) -> None:
         """Add `count` jobs as durable events."""

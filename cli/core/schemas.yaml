@@ -151,6 +151,8 @@ answers:
   queue.put: queue:Added
   queue.retry: queue:Changed
   queue.rm: queue:Changed
+  queue.pause: &pause_change {queue: text, paused: bool, changed: bool}
+  queue.resume: *pause_change
   queue.subscribe: &subscription_change {queue: text, topics: [text]}
   queue.unsubscribe: *subscription_change
 

@@ -10,7 +10,7 @@ import covey
 import msgspec
 import pytest
 from covey.components.interfaces.job_keys import JOBS_PREFIX
-from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, Outcome
+from covey.components.interfaces.queue import LEASE_SECONDS, Assignment, JobDefaults, JobError, NewEvent, Outcome
 from covey.plugins.builtin.queue import storage
 from covey.plugins.builtin.queue.dispatcher import Dispatcher
 from covey.plugins.builtin.queue.findings import check_queues
@@ -89,11 +89,21 @@ def test_each_job_runs_once_while_its_worker_lives(seed, monkeypatch):
     assert world.list_statuses() == [("done", 1)] * len(JOBS)
 
 
+class Sequence:
+    last = 0
+
+    def __next__(self):
+        self.last += 1
+        return self.last
+
+
 class PollingWorld(World):
     """Workers wait with long polls, and some die during one. Jobs come singly or in bursts.
 
     A job with one attempt must have a stored claim when it starts. The others may start under an offer.
     """
+
+    EARLY = JobDefaults(starts_early=True)
 
     def __init__(self, seed, loss=0.1):
         super().__init__(seed, loss)
@@ -118,25 +128,31 @@ class PollingWorld(World):
             await self.work_until_killed(f"{name}{number}")
 
     async def work_until_killed(self, name):
-        sequence = count(1)
+        sequence = Sequence()
+        running = []
         outcomes = []
         while True:
-            response = await self.exchange("q", name, sequence, outcomes, 2, delay=0.02)
+            response = await self.exchange("q", name, sequence, outcomes, 2, 0.02, running=running, defaults=self.EARLY)
             assert not response.lost
-            for job in response.jobs:
-                is_stored = self.read_job("q", job.id).worker == name
-                assert is_stored or job.attempts > 1
-                self.early_starts += not is_stored
-            self.runs.update(job.id for job in response.jobs)
-            outcomes = [Outcome(job.id, job.claim) for job in response.jobs]
+            jobs = [job for job in response.jobs if job not in running]
+            assert all(self.read_job("q", job.id).worker == name for job in jobs)
+            self.runs.update(job.id for job in jobs)
+            outcomes = [Outcome(job.id, job.claim) for job in (*running, *jobs)]
+            running = []
             if outcomes:
                 await asyncio.sleep(self.random.choice([0, 0.3]))
-            else:
-                poll = asyncio.create_task(self.send(lambda dispatcher: dispatcher.wait_for("q", 1, name), delay=0.001))
-                self.open_polls.add(poll)
-                if self.random.random() < 0.05:
-                    return await asyncio.sleep(1)
-                await poll
+                continue
+            poll = asyncio.create_task(self.send(lambda dispatcher: dispatcher.wait_for_job("q", 1, name), delay=0.001))
+            self.open_polls.add(poll)
+            if self.random.random() < self.loss / 2:
+                return await asyncio.sleep(1)
+            await asyncio.wait([poll], timeout=self.random.uniform(0, 2))  # A renewal may overtake it.
+            job = poll.result() if poll.done() else None
+            if isinstance(job, Assignment) and job.claim == sequence.last + 1:
+                assert job.attempts > 1
+                self.runs[job.id] += 1
+                self.early_starts += 1
+                running = [job]
 
     async def run(self):
         async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
@@ -145,7 +161,7 @@ class PollingWorld(World):
             await self.produce_all()
             rival.cancel()  # Leases start again with each dispatcher, and those of the dead must have time to expire.
             self.loss = 0
-            await asyncio.sleep(LEASE_SECONDS + 15)
+            await asyncio.sleep(2 * LEASE_SECONDS)
             for task in (*background, *self.open_polls):
                 task.cancel()
 

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import covey
 import pytest
+from covey.components.interfaces.job_keys import FENCE_KEY, JOBS_PREFIX, parse_key
 from covey.plugins.builtin.queue.records import decode_record
-from covey.plugins.builtin.queue.storage import FENCE_KEY, FENCE_VALUES, JOBS_PREFIX, _parse_key
+from covey.plugins.builtin.queue.storage import FENCE_VALUES
 from covey.plugins.builtin.queue.table import JobTable
 from covey.testing import Node
 from upgrade.releases import FIXTURES, V0_7, V0_8, V0_9, since
@@ -27,9 +28,9 @@ def test_a_job_in_each_state_is_read_whole(version: str) -> None:
     stored, jobs = read_json(release / "registry.json"), read_json(release / "jobs.json")
     assert stored[FENCE_KEY] in FENCE_VALUES.values()
     stored = {key: value for key, value in stored.items() if key.startswith(JOBS_PREFIX)}
-    records = {_parse_key(key): decode_record(value) for key, value in stored.items()}
+    records = {parse_key(key): decode_record(value) for key, value in stored.items()}
     assert is_whole(list(records.values()), list(stored.values()))
-    assert is_whole({key[1]: record.describe(key) for key, record in records.items()}, jobs)
+    assert is_whole({key[1]: record.describe(key, record.data) for key, record in records.items()}, jobs)
     assert {job["state"] for job in jobs.values()} == {"ready", "delayed", "running", "failed", "done"}
 
 
@@ -59,6 +60,7 @@ def check_jobs_finish(node: Node) -> None:
     """The release's worker still has its claim, and a new worker gets the other jobs with their headers."""
     outcome = {"id": "running", "claim": 1, "result": "late"}
     node.call("covey-queue", "exchange", queue=QUEUE, worker="worker-1", sequence=3, outcomes=[outcome])
+    assert not any(node.call("covey-queue", "put", queue=QUEUE, id=each)["created"] for each in ("running", "ready"))
     node.call("covey-queue", "retry", queue=QUEUE, id="failed")
 
     def echo(body: dict[str, str], job: covey.RunningJob) -> list[object]:
@@ -84,7 +86,7 @@ def check_events(node: Node) -> None:
 
 @pytest.mark.system
 @pytest.mark.cluster
-@pytest.mark.parametrize(("version", "source"), [(V0_7, "backup"), (V0_8, "state directory")])
+@pytest.mark.parametrize(("version", "source"), [(V0_7, "backup"), (V0_8, "state directory"), (V0_9, "backup")])
 def test_a_node_finishes_the_jobs_of_a_release(version: str, source: str, node: Node) -> None:
     """These releases wrote the formats 1 and 2. A job is stored in the same way in both sources."""
     release = FIXTURES / version / "queues"

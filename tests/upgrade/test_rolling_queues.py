@@ -75,6 +75,8 @@ def test_a_rolling_upgrade_keeps_every_job_with_its_headers_and_its_place() -> N
         with running_worker(PREVIOUS, first), running_worker(CURRENT, third):
             add_jobs(PREVIOUS, first)
             for upgraded in (second, first, third):
+                with covey.connect_sync(second.state) as bus, pytest.raises(covey.Refused, match="priority"):
+                    bus.queue("urgent").put(priority=9)
                 upgrade(upgraded)
                 cluster.wait_voting(1, 2, 3)
                 for primary in nodes:
@@ -83,6 +85,7 @@ def test_a_rolling_upgrade_keeps_every_job_with_its_headers_and_its_place() -> N
                         add_jobs(version, node)
 
         with covey.connect_sync(first.state) as bus, running_worker(PREVIOUS, first):
+            assert bus.queue(PREVIOUS).put(2, priority=9).result(PATIENCE) == [2, {}]
             bus.queue(PREVIOUS).subscribe("order.*")
             job_id = bus.call("covey-queue", "publish", topic="order.placed", id="a", body=1)["id"]
             assert bus.queue(PREVIOUS).job(job_id).result(PATIENCE) == [1, {}]

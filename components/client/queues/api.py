@@ -352,7 +352,7 @@ class Queue:
         options = _given_options(attempts, timeout)
         if owner is not None:
             options["owner"] = owner
-        defaults = self._read_defaults(options) if options else None
+        defaults = self._read_defaults(options)
 
         def work() -> AbstractAsyncContextManager[None]:
             job_handler = JobHandler(self._bus, self.name, handler, concurrency or 1, isolate)

@@ -22,6 +22,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Container
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 
+from msgspec.structs import replace
+
 from ....bus.codec import encode_item
 from ....bus.lease_clock import lease_clock
 from ....bus.rpc.client import Client
@@ -38,6 +40,7 @@ from ...interfaces.queue import (
     RECORDED_BATCH_BYTES,
     RENEW_SECONDS,
     TIMEOUT_GRACE_SECONDS,
+    Assignment,
     Claim,
     HeldClaim,
     JobDefaults,
@@ -90,7 +93,7 @@ class Worker:
         self,
         bus: Client,
         handler: JobHandler,
-        defaults: JobDefaults | None,
+        defaults: JobDefaults,
         on_stuck: Callable[[], object] | None,
         on_overdue: Callable[[], object] | None,
         prefetched: Callable[[], Container[str]],
@@ -98,7 +101,7 @@ class Worker:
         self._bus = bus
         self._queue = handler.queue
         self._handler = handler
-        self._defaults = defaults
+        self._defaults = replace(defaults, starts_early=True)
         self._on_stuck = on_stuck
         self._on_overdue = on_overdue
         self._prefetched = prefetched
@@ -108,6 +111,8 @@ class Worker:
         self._renewed_at = lease_clock()
         self._last_usable_at = lease_clock()
         """When a slot was last seen to be free or to run a job."""
+        self._must_confirm = False
+        """Whether a poll has brought a job, and the dispatcher waits to hear whether it has started."""
         self._is_stuck = False
         self._is_lease_overdue = False
         self._backoff = RetryDelay(*BACKOFF_SECONDS)
@@ -292,15 +297,26 @@ class Worker:
     def _is_exchange_due(self) -> bool:
         """Return whether an exchange is worthwhile now, to take a job or to report an outcome."""
         can_take = self._claims.may_get_more and self._free_slots() > 0
-        return can_take or bool(self._claims.list_outcomes())
+        return can_take or self._must_confirm or bool(self._claims.list_outcomes())
 
     async def _wait_for_jobs(self) -> None:
         """Once the queue seems empty, make one long poll for a ready job. If there is one, prompt an exchange."""
         await self._changed.until(lambda: not self._claims.may_get_more)
         methods = call_queue(self._bus, timeout=MAX_WAIT_SECONDS + CALL_TIMEOUT_SECONDS)
-        if await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS, worker=self._id):
+        ready = await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS, worker=self._id)
+        if ready:
             self._claims.may_get_more = True
             self._changed.notify()
+        if isinstance(ready, Assignment):
+            self._must_confirm = True
+            if ready.claim == self._sequence + 1 and self._free_slots() > 0:  # A later exchange has given it back.
+                self._start_if_claimed(ready)
+
+    def _start_if_claimed(self, assignment: Assignment) -> None:
+        """After a late response or a suspension of this process, another worker may have done the job already."""
+        timeout = math.inf if assignment.timeout is None else assignment.timeout
+        if lease_clock() - self._renewed_at < min(LEASE_SECONDS, timeout + TIMEOUT_GRACE_SECONDS):
+            self._claims.start(assignment)
 
     async def _exchange(self, leaving: bool = False, only_renew: bool = False) -> None:
         """Make one exchange: renew the lease, report outcomes, cancel lost jobs and start new ones.
@@ -312,10 +328,11 @@ class Worker:
         postponed = len(unreported) - len(outcomes)
         take = 0 if only_renew else max(self._free_slots() - postponed, 0)
         self._sequence += 1
+        self._must_confirm = False
         sent_at = lease_clock()
         prefetched = self._prefetched()
         # A finished job whose outcome must wait for a later exchange is listed too, so that it stays claimed.
-        held = (claim for claim in self._claims.states if claim not in outcomes)
+        held = dict.fromkeys(claim for claim in self._claims.states if claim not in outcomes)
         call = partial(
             call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).exchange,
             queue=self._queue,
@@ -342,14 +359,10 @@ class Worker:
         for claim in response.lost:
             if not self._claims.may_report_late(claim):
                 self._drop_lost_job(claim)
+        new_jobs = [job for job in response.jobs if Claim(job.id, job.claim) not in held]
         if take:
-            self._claims.may_get_more = len(response.jobs) == take
-        elapsed = lease_clock() - sent_at
-        for assignment in response.jobs:
-            # After a late response or a suspension of this process, another worker may have done the job already.
-            timeout = math.inf if assignment.timeout is None else assignment.timeout
-            is_still_claimed = elapsed < min(LEASE_SECONDS, timeout + TIMEOUT_GRACE_SECONDS)
-            is_draining = self._drain_deadline is not None
-            if is_still_claimed and not is_draining:
-                self._claims.start(assignment)
+            self._claims.may_get_more = len(new_jobs) == take
+        if self._drain_deadline is None:
+            for assignment in new_jobs:
+                self._start_if_claimed(assignment)
         self._changed.notify()

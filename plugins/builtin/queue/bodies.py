@@ -40,6 +40,10 @@ class Bodies:
             self._bytes -= ENTRY_BYTES + len(data)
         return record.data or data
 
+    def peek(self, key: JobKey, record: Record) -> bytes | None:
+        """Return a job's data if it is in memory."""
+        return record.data or self._cache.get((key, record.number))
+
     async def read(self, key: JobKey, record: Record) -> bytes | None:
         """Return the data of a job whose record is stored, or None if the job has ended meanwhile."""
-        return record.data or self._cache.get((key, record.number)) or await self._storage.read_data(key, record)
+        return self.peek(key, record) or await self._storage.read_data(key, record)

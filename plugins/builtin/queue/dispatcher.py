@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 import covey
-from covey.components.interfaces.queue import RENEW_SECONDS, Exchanged, JobDetails, JobKey, Stats
+from covey.components.interfaces.queue import RENEW_SECONDS, Assignment, Exchanged, JobDetails, JobKey, Stats
 
 from .bodies import Bodies
 from .done_jobs import DoneJobs
@@ -114,22 +114,24 @@ class Dispatcher:
             await self.done_jobs.recall_keys((name, outcome.id) for outcome in outcomes)
 
         await self._prepare(("exchange", name), prepare)
-        offered = self._offers.find_job(name, worker, report["sequence"]) if self._can_use_offer(name) else None
-        changes_before = len(self._table.changes)
+        awaited = self._offers.list_awaited(name, worker)
+        listed = [claim.id for claim in report.get("running", ()) if claim.id in awaited]
 
         def apply(machine: QueueMachine) -> tuple[Exchanged, list[Record], bool]:
             response = machine.exchange(**report)
+            confirmed = [job_id for job_id in listed if all(job_id != claim.id for claim in response.lost)]
+            response.jobs.extend(self._table.jobs[name, job_id].assign(job_id) for job_id in confirmed)
             if self._storage.has_newest_format:
-                self._offers.update(name, worker, has_new_claims=bool(response.jobs))
+                self._offers.update(name, worker, has_new_claims=bool(response.jobs or awaited))
             return response, [self._table.jobs[name, job.id] for job in response.jobs], machine.can_hand_out(name)
 
-        def is_offered(result: tuple[Exchanged, list[Record], bool]) -> bool:
-            """Whether the exchange has only claimed the offered job, for an attempt that is not its last."""
+        def only_confirms(result: tuple[Exchanged, list[Record], bool]) -> bool:
+            """Whether the worker only says that it has the offered job, which another dispatcher would believe too."""
             response, _, _ = result
-            is_only_change = len(self._table.changes) == changes_before + 1 and not (outcomes or response.lost)
-            return is_only_change and [job.id for job in response.jobs if job.attempts > 1] == [offered]
+            is_confirmed = bool(awaited) and awaited == listed == [job.id for job in response.jobs]
+            return is_confirmed and not (outcomes or response.lost)
 
-        response, records, has_ready_jobs = await self._apply(apply, ("exchange", name), is_offered)
+        response, records, has_ready_jobs = await self._apply(apply, ("exchange", name), only_confirms)
         if take and has_ready_jobs and not response.jobs:  # The jobs are withheld because one runs alone.
             await asyncio.sleep(WITHHELD_SECONDS)
         bodies = await self._read_bodies(name, [job.id for job in response.jobs], records)
@@ -173,6 +175,14 @@ class Dispatcher:
         if must_be_current:
             await _reading(self._follower.catch_up())
         return await self._polls.wait(subject, 0.0 if self._has_ended else seconds, worker)
+
+    async def wait_for_job(self, name: str, seconds: float, worker: str) -> bool | Assignment:
+        """Make a worker's long poll. Return the job itself if the worker may start it under its offer."""
+        is_ready = await self.wait_for(name, seconds, worker)
+        self._table.now = self._now().timestamp()
+        key = self._offers.find_job(name, worker) if is_ready and self._can_use_offer(name) else None
+        data = key and self._bodies.peek(key, self._table.jobs[key])
+        return add_body(self._offers.use(key, worker), data) if key and data else is_ready
 
     async def _add_each(
         self,
@@ -235,10 +245,12 @@ class Dispatcher:
         """Whether an exchange could overtake a put that has returned. An idle worker's poll tells it of the next."""
         lease = self._table.queues[name].workers.get(worker) if name in self._table.queues else None
         is_idle = lease is not None and lease.has_free_slot
-        return not is_idle or (self._follower.is_pausing and not self._machine.can_hand_out(name))
+        has_job = self._machine.can_hand_out(name) or self._offers.list_awaited(name, worker)
+        return not is_idle or (self._follower.is_pausing and not has_job)
 
     def _can_use_offer(self, name: str) -> bool:
-        return name not in self._committing_queues and self._clock() - self._storage.confirmed_at < CONFIRMED_SECONDS
+        is_confirmed = not self._has_ended and self._clock() - self._storage.confirmed_at < CONFIRMED_SECONDS
+        return is_confirmed and name not in self._committing_queues and self._machine.can_hand_out(name)
 
     async def _read_bodies(self, name: str, ids: list[str], records: list[Record]) -> list[bytes | None]:
         """Return the data of jobs that were handed out. A job that was removed meanwhile has none."""

@@ -1,6 +1,6 @@
 """Learns of the jobs that puts create in the registry.
 
-A *burst* is a quick series of puts. During one, the follower pauses between its polls, so that several jobs share a
+A *burst* is a quick series of changes. During one, the follower pauses between its polls, so that several jobs share a
 poll, a worker's exchange and a commit. Whoever must see the latest put asks it to catch up.
 """
 
@@ -14,8 +14,10 @@ from .storage import Entry, Storage
 
 BURST_JOBS = 3
 BURST_SECONDS = 0.006
-"""A burst has at least `BURST_JOBS` puts within this time."""
-PAUSE_SECONDS = 0.01
+"""A burst has at least `BURST_JOBS` puts within this time, or as many changes in one poll."""
+BURST_PAUSE_SECONDS = 0.01
+JOB_PAUSE_SECONDS = 0.001
+"""The pause after a single job, in which its worker is woken first."""
 POLL_SECONDS = 20.0
 
 
@@ -34,11 +36,13 @@ class Follower:
         """Follow until cancelled. Raises CoveyError, also after a compaction or another takeover."""
         clock = asyncio.get_running_loop().time
         while True:
-            count = await self._poll(POLL_SECONDS)
-            self._arrivals.extend([clock()] * min(count, BURST_JOBS))
-            if count and len(self._arrivals) == BURST_JOBS and clock() - self._arrivals[0] < BURST_SECONDS:
+            jobs, changes = await self._poll(POLL_SECONDS)
+            self._arrivals.extend([clock()] * min(jobs, BURST_JOBS))
+            is_quick = jobs and len(self._arrivals) == BURST_JOBS and clock() - self._arrivals[0] < BURST_SECONDS
+            is_burst = is_quick or changes >= BURST_JOBS
+            if is_burst or jobs:
                 self.is_pausing = True
-                await asyncio.sleep(PAUSE_SECONDS)
+                await asyncio.sleep(BURST_PAUSE_SECONDS if is_burst else JOB_PAUSE_SECONDS)
                 self.is_pausing = False
 
     async def catch_up(self) -> None:
@@ -48,11 +52,11 @@ class Follower:
             while self._revision < revision:
                 await self._poll(0.0)
 
-    async def _poll(self, seconds: float) -> int:
-        """Read the next changes, and return the number of new jobs. A concurrent poll may have read some already."""
-        entries, revision = await self._storage.watch_jobs(self._revision + 1, seconds)
+    async def _poll(self, seconds: float) -> tuple[int, int]:
+        """Return the numbers of the next new jobs, and of all changes. A concurrent poll may have read some already."""
+        entries, changes, revision = await self._storage.watch_jobs(self._revision + 1, seconds)
         entries = [entry for entry in entries if entry.revision > self._revision]
         self._revision = max(self._revision, revision)
         if entries:
             self._on_jobs(entries)
-        return len(entries)
+        return len(entries), changes

@@ -351,8 +351,7 @@ class QueueMachine:
             record = self.table.jobs[queue, job_id].claimed(worker, claim, defaults)
             self.table.move((queue, job_id), record, "running")
             self.table.queues[queue].last_start = self.table.uptime
-            job = Assignment(job_id, claim, None, {}, record.attempt, record.attempts, record.timeout)
-            jobs.append(replace(job, topic=record.topic or UNSET, has_lost_worker=bool(record.lost_claims) or UNSET))
+            jobs.append(record.assign(job_id))
             size += len(record.data) or record.size
             if size >= MAX_HANDOUT_BYTES:
                 break

@@ -32,7 +32,7 @@ class Polls:
 
     async def wait(self, subject: Subject, seconds: float, worker: str) -> bool:
         """Return whether, within `seconds`, the queue has a job to hand out, or the job is finished or gone."""
-        if isinstance(subject, str) and self._offers.awaits(subject, worker):
+        if isinstance(subject, str) and self._offers.list_awaited(subject, worker):
             return True
         if seconds and not self._can_end(subject):
             event = asyncio.Event()

@@ -207,6 +207,11 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         record = replace(record, **{option: value for option, value in values.items() if value is not None})
         return replace(record, attempts=max(record.attempts, record.attempt))  # It may have used more already.
 
+    def assign(self, job_id: str) -> Assignment:
+        """Return the running attempt for its worker, without the body."""
+        job = Assignment(job_id, self.claim, None, {}, self.attempt, self.attempts, self.timeout)
+        return replace(job, topic=self.topic or UNSET, has_lost_worker=bool(self.lost_claims) or UNSET)
+
     @property
     def rank(self) -> tuple[float, ...]:
         """The job's place among those in the same state. The lowest is the next to leave it."""

@@ -155,14 +155,14 @@ class Storage:
         """Return the registry's revision."""
         return (await self._bus.registry.ls(FENCE_KEY, limit=1, timeout=TIMEOUT_SECONDS)).revision
 
-    async def watch_jobs(self, start: int, seconds: float) -> tuple[list[Entry], int]:
-        """Return the jobs that puts have created from a revision on, and the last revision that this covers."""
+    async def watch_jobs(self, start: int, seconds: float) -> tuple[list[Entry], int, int]:
+        """Return the jobs that were written from a revision on, the number of all changes, and the last revision."""
         arguments = {"prefix": (JOBS_PREFIX, TAKEOVER_KEY, HOLD_KEY), "from_revision": start, "wait": seconds}
         changes = await self._bus.call_as(_Changes, "registry", "watch", arguments, timeout=seconds + TIMEOUT_SECONDS)
         if any(change.key in (TAKEOVER_KEY, HOLD_KEY) for change in changes.events):
             raise _superseded()
         puts = (each for each in changes.events if each.value is not None and _is_job_key(each.key))
-        return [Entry(parse_key(each.key), each.value, each.revision) for each in puts], changes.to
+        return [Entry(parse_key(each.key), each.value, each.revision) for each in puts], len(changes.events), changes.to
 
     async def read_pages(self, prefix: str, queue: str) -> AsyncIterator[list[Entry]]:
         """Yield a queue's keys of one kind. No page is empty, and each is read when it is asked for."""

@@ -59,6 +59,7 @@ class Queues(Area):
         self._last_worker: asyncio.Task[None] | None = None
         """The worker that runs what is left once the faults have ended."""
         self._wound_down = False
+        self._paused_at = math.inf
 
     @step("locks", weight=4, node=NODES, count=(1, 8), seconds=(0, 2, 25), delay=(0, 0, 20), failures=(0, 0, 2))
     async def put_jobs(self, node: str, count: int, seconds: float, delay: float, failures: int) -> None:
@@ -70,7 +71,11 @@ class Queues(Area):
         record = self._jobs[number]
         attempts = ATTEMPTS if number % 2 else None  # The workers have the same number.
         try:
-            job = await self.world.buses[node].queue(QUEUE).put(number, delay=delay, attempts=attempts)
+            job = (
+                await self.world.buses[node]
+                .queue(QUEUE)
+                .put(number, delay=delay, attempts=attempts, priority=number % 3)
+            )
         except covey.CoveyError as error:
             if self.world.is_calm_since(record.put_at - GRACE_SECONDS):
                 self.world.report("job-refused", f"a put on {node} failed with {error.code}")
@@ -104,6 +109,30 @@ class Queues(Area):
             return
         while not record.has_returned and not self._may_be_discarded(record):  # noqa: ASYNC110
             await asyncio.sleep(5)
+
+    @step("locks", node=NODES, count=(1, 8))
+    async def publish_plain_events_to_queue(self, node: str, count: int) -> None:
+        for _ in range(count):
+            self._jobs.append(JobRecord(self.world.now(), seconds=0, failures=0))
+            self._producers.append(self.world.spawn(self._publish_plain(node, len(self._jobs) - 1)))
+
+    async def _publish_plain(self, node: str, number: int) -> None:
+        """Publish a plain event, and wait until its job has run unless a fault may have lost it."""
+        record = self._jobs[number]
+        with suppress(covey.CoveyError):
+            await self.world.buses[node].queue(QUEUE).subscribe(TOPIC)
+            await self.world.buses[node].publish(TOPIC, number)
+            await asyncio.sleep(5)
+            if self.world.is_calm_since(record.put_at - GRACE_SECONDS):
+                while not record.has_returned and not self._may_be_discarded(record):  # noqa: ASYNC110
+                    await asyncio.sleep(5)
+
+    @step("locks", commands=("queue pause", "queue resume"), on=NODES, is_paused=(True, False))
+    async def pause_queue(self, on: str, is_paused: bool) -> None:
+        self._paused_at = math.inf
+        answer = await self.world.covey(f"queue {'pause' if is_paused else 'resume'} {QUEUE}", on)
+        if is_paused and answer.code == 0:
+            self._paused_at = self.world.now()
 
     @step("locks", node=NODES)
     async def put_and_cancel_job(self, node: str) -> None:
@@ -151,6 +180,8 @@ class Queues(Area):
         record.runs += 1
         if record.is_cancelled and not self._may_be_discarded(record):
             self.world.report("cancelled-job-ran", f"job {number} started after it was cancelled")
+        if record.put_at > self._paused_at and not self._may_be_discarded(JobRecord(self._paused_at, 0, 0)):
+            self.world.report("paused-job-ran", f"job {number} started although its queue is paused")
         if record.is_completed and not self._may_be_discarded(record):
             self.world.report("completed-job-ran", f"job {number} started after its result was returned")
         since = record.put_at - GRACE_SECONDS
@@ -174,8 +205,12 @@ class Queues(Area):
         await self.world.covey(line, on)
 
     async def repair(self) -> None:
-        """Remove the failed jobs, which would keep an alert firing, and start a worker for the others."""
+        """End a pause, remove the failed jobs, which would keep an alert firing, and start a worker for the others."""
         listing = await self.world.query("covey-queue", "jobs", queue=QUEUE, state="failed")
+        self._paused_at = math.inf
+        stats = await self.world.query("covey-queue", "stats") if listing else None
+        if stats and any(queue.get("paused") for queue in stats["queues"]):
+            await self.world.query("covey-queue", "pause", queue=QUEUE, paused=False)
         if listing and listing["total"]:
             await self.world.query("covey-queue", "remove", queue=QUEUE, state="failed")
         if listing and not self._last_worker and not self._wound_down:

@@ -180,8 +180,8 @@ def test_put_sends_a_string_unless_asked_for_json(bus: Any, covey: Any) -> None:
     covey("queue", "put", "mail", "1.10", "--id", "007", "--job-timeout", "1m", "--header", "tenant=a")
     covey("queue", "put", "mail", "1.10", "--json")
     text, number = sent(bus, "put")
-    assert text == {"queue": "mail", "id": "007", "body": "1.10", "timeout": 60, "job_headers": {"tenant": "a"}}
-    assert number["body"] == 1.1
+    assert [msgspec.msgpack.decode(each.pop("body")) for each in (text, number)] == ["1.10", 1.1]
+    assert text == {"queue": "mail", "id": "007", "delay": 0, "timeout": 60, "job_headers": {"tenant": "a"}}
 
 
 @pytest.mark.parametrize("last_error", [ConnectionLost, QueuesDown])

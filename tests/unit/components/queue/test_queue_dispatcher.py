@@ -11,16 +11,17 @@ from covey.components.interfaces.job_bodies import MAX_BODY_BYTES, StoredJob, co
 from covey.components.interfaces.job_keys import BODIES_PREFIX, DONE_PREFIX, JOBS_PREFIX, STATES_PREFIX, format_key
 from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, Outcome
 from covey.components.interfaces.registry_keys import QUOTA_KEY
-from covey.plugins.builtin.queue import bodies, storage
+from covey.plugins.builtin.queue import bodies, offers, storage
 from covey.plugins.builtin.queue.dispatcher import CONFIRMED_SECONDS, WITHHELD_SECONDS
 from covey.plugins.builtin.queue.machine import KEEP_SECONDS
-from covey.plugins.builtin.queue.offers import MAX_AGE_SECONDS, OFFER_SECONDS
+from covey.plugins.builtin.queue.offers import OFFER_SECONDS
 from covey.plugins.builtin.queue.records import LostClaim, Publication
 from msgspec.structs import replace
 from support.queues.simulated import SimulatedRegistry, run_virtually
 
 COMMIT_SECONDS = 0.002
 MOMENT_SECONDS = 0.0001
+EARLY = JobDefaults(timeout=99, starts_early=True)
 
 
 class Site(SimulatedRegistry):
@@ -58,8 +59,8 @@ class Site(SimulatedRegistry):
         return jobs
 
     async def open_poll(self, worker, **options):
-        assert not await self.exchange(worker, **options)
-        poll = asyncio.create_task(self.dispatcher.wait_for("q", 20, worker))
+        assert not await self.exchange(worker, **{"defaults": EARLY} | options)
+        poll = asyncio.create_task(self.dispatcher.wait_for_job("q", 20, worker))
         await asyncio.sleep(0.001)
         return poll
 
@@ -95,66 +96,61 @@ def site():
 # --- offers ---
 
 
-@pytest.mark.parametrize("defaults", [None, JobDefaults(timeout=9)])
 @on_site
-async def test_an_idle_worker_starts_a_job_before_its_claim_is_stored(site, defaults):
-    chosen = await site.open_poll("a", defaults=defaults)
+async def test_an_idle_workers_poll_brings_a_job_before_its_claim_is_stored(site):
+    chosen = await site.open_poll("a")
     other = await site.open_poll("b")
-    await site.put("job")
-    assert await chosen
-    assert await site.time(site.exchange("a", defaults=defaults)) == 0
-    assert site.status() == ("ready", 0)
+    await site.put("job", 7)
+    job = chosen.result()
+    assert (job.body, job.claim, job.timeout, site.status()) == (7, 2, 99, ("ready", 0))
+    confirming = asyncio.ensure_future(site.exchange("a", running=[job], defaults=EARLY))
+    assert (await site.time(confirming), confirming.result()) == (0, [job])
     await asyncio.sleep(1)
     assert not other.done()
     assert site.status() == ("running", 1)
 
 
-@pytest.mark.parametrize("difference", [None, "worker", "sequence", "last attempt", "outcomes", "age", "fence"])
+@pytest.mark.parametrize("difference", [None, "old worker", "last attempt", "size", "age", "fence"])
 @on_site
-async def test_an_exchange_waits_for_a_commit_unless_the_offer_covers_it(site, difference):
-    await site.put("earlier")
-    [earlier] = await site.exchange("a")
-    await site.open_poll("a", running=[earlier])
+async def test_a_claim_is_stored_first_unless_the_offer_covers_it(site, monkeypatch, difference):
+    poll = await site.open_poll("a", **{"defaults": None} if difference == "old worker" else {})
     await asyncio.sleep(CONFIRMED_SECONDS if difference == "fence" else 0)
-    await site.put("job")
-    site.skew = MAX_AGE_SECONDS if difference == "age" else 0
-    options = {
-        "worker": {"worker": "b", "running": []},
-        "sequence": {"sequence": 99},
-        "last attempt": {"defaults": JobDefaults(attempts=1)},
-        "outcomes": {"outcomes": [Outcome(earlier.id, earlier.claim)], "running": []},
-    }.get(difference, {})
-    exchange = site.exchange(**{"worker": "a", "running": [earlier]} | options)
-    assert await site.time(exchange) == pytest.approx(COMMIT_SECONDS if difference else 0)
+    site.add_job("q", "job", bytes(10**5 if difference == "size" else 1), attempts=1 + (difference != "last attempt"))
+    if difference == "age":
+        monkeypatch.setattr(offers, "MAX_AGE_SECONDS", 0)
+    assert (await poll is True) == bool(difference)
+    assert await site.time(site.exchange("a")) == pytest.approx(COMMIT_SECONDS)
+    assert site.status() == ("running", 1)
 
 
 @on_site
-async def test_a_dead_workers_open_poll_delays_a_job_briefly_and_uses_no_attempt(site):
+async def test_a_job_that_needs_a_stored_claim_waits_only_briefly_for_a_dead_worker(site):
     await site.open_poll("dead")
     poll = await site.open_poll("alive")
-    await site.put("job")
+    await site.put("job", attempts=1)
     assert await site.time(poll) == pytest.approx(OFFER_SECONDS - MOMENT_SECONDS)
-    assert [job.attempt for job in await site.exchange("alive")] == [1]
 
 
 @pytest.mark.parametrize("has_job", [True, False])
 @on_site
 async def test_after_a_crash_the_worker_with_the_offer_says_whether_it_has_the_job(site, has_job):
-    await site.open_poll("a")
+    poll = await site.open_poll("a")
     await site.put("job")
-    running = await site.exchange("a") if has_job else []
     await site.start()
     assert not await site.exchange("b")
-    assert await site.dispatcher.wait_for("q", 20, "a")
-    await site.exchange("a", take=0, running=running)
+    assert await site.dispatcher.wait_for_job("q", 20, "a") is True
+    await site.exchange("a", take=0, running=[poll.result()] if has_job else [])
+    await asyncio.sleep(1)
     assert site.status() == (("running", 1) if has_job else ("ready", 0))
 
 
+@pytest.mark.parametrize("has_crashed", [True, False])
 @on_site
-async def test_an_inherited_offer_to_a_dead_worker_uses_no_attempt(site):
+async def test_a_dead_workers_open_poll_uses_no_attempt(site, has_crashed):
     await site.open_poll("dead")
-    await site.put("job", attempts=1)
-    await site.start()
+    await site.put("job")
+    if has_crashed:
+        await site.start()
     await asyncio.sleep(LEASE_SECONDS + 1)
     assert site.status() == ("ready", 0)
 

@@ -98,6 +98,7 @@ def test_the_built_in_conditions_test_only_codes_of_the_brief_report() -> None:
         "jobs_stalled",
         "jobs_waiting",
         "queues_down",
+        "queues_full",
         "quota",
         "rollout",
     }
