@@ -76,7 +76,7 @@ def _make_durability_check(copy: Copy) -> covey.App:
 
     async def require_durable(event: covey.Event) -> None:
         if DURABLE_HEADER not in event.headers:
-            raise covey.UsageError(f"'{event.topic}' was published without durable=True, so no queue got it")
+            raise covey.UsageError(f"'{event.topic}' was published without durable=True, so its queue can miss it")
 
     app = covey.App(f"{copy.name}-check")
     topics = {topic for plan in copy.handlers.queues.values() for topic in plan.topics}

@@ -37,8 +37,8 @@ READERS = (
         "[use the bus](../develop/bus.md) directly.\nA class whose name begins with `Sync` is the blocking form of the "
         "class without that prefix, which describes the methods of both.",
         first="""
-            App connect connect_sync Connection Client SyncConnection Event Subscription Stream Queue Job RunningJob
-            cancelled Registry Lock Lease Request verb Role headers Middleware Message to_seconds
+            App connect connect_sync Connection Client SyncConnection Event Subscription Stream Queue Job JobSummary
+            RunningJob cancelled Registry Lock Lease Request verb Role headers Middleware Message to_seconds
         """,
         modules="""
             apps.* bus.messages bus.models bus.rpc.client bus.rpc.services.* bus.rpc.typed.*

@@ -248,8 +248,8 @@ class QueueService:
     async def wait_ready(
         self, request: covey.Request, *, queue: QueueName, wait: Seconds, worker: Identifier | None = None
     ) -> bool | Assignment:
-        """Wait up to `wait` seconds for a job to be available in the queue, and return whether one is."""
-        await (self._require_grant if worker else self._require_read_grant)(request, queue)
+        """Wait up to `wait` seconds for a job to be available, and return whether one is, or else the job itself."""
+        await self._require_grant(request, queue)
 
         async def poll(dispatcher: Dispatcher) -> bool | Assignment:
             return await dispatcher.wait_for_job(queue, min(wait, MAX_WAIT_SECONDS), worker or "")
