@@ -109,7 +109,9 @@ def test_the_routine_long_polls_are_those_that_the_handlers_declare() -> None:
 CHANGING_METHODS = {
     "bus": "cancel cut drop_retained heal tap_play",
     "controller": "read",
-    "covey-queue": "exchange forget pause publish publish_all put put_all remove retry subscribe unsubscribe wait_ready",
+    "covey-queue": """
+        exchange forget pause publish publish_all put put_all remove retry subscribe unsubscribe wait_ready
+    """,
     "dcm": """
         address_define address_modify address_undefine called cluster_apply cluster_define cluster_modify
         cluster_offline cluster_online cluster_resume cluster_rollback cluster_undefine component_wake definition_gone

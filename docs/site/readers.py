@@ -46,7 +46,7 @@ READERS = (
             components.client.locks.* components.client.operations.* components.client.queues.*
             components.client.registry.* components.client.resource* components.daemon.process.systemd_notify
             components.interfaces.cluster_file components.interfaces.groups components.interfaces.health
-            components.interfaces.nodes components.interfaces.registry
+            components.interfaces.nodes components.interfaces.queue components.interfaces.registry
         """,
     ),
     Reader(

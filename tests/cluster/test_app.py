@@ -278,7 +278,7 @@ async def test_a_plain_method_stores_events_and_jobs_after_its_caller_has_given_
         bus.publish("order.placed", "event", durable=True, id="a")
         bus.queue("mail").put("job", id="a")
         with suppress(covey.TooLarge):
-            bus.queue("mail").put(bytes(10**6), id="large")
+            bus.queue("mail").put(bytes(10**7), id="large")
         bus.publish("order.placed", bytes(10**6), durable=True, id="large")
 
     async with app.running():

@@ -49,7 +49,10 @@ TESTED_ELSEWHERE = {
     "failover.promote": "integration/components/management/failover/test_failover_replication.py",
     "failover.fence": "integration/components/management/failover/test_failover_devices.py",
     **{f"queue.{verb}": "unit/cli/test_cli_queue.py" for verb in ("ls", "show", "put", "retry", "rm")},
-    **{f"queue.{verb}": "cluster/test_durable_events_live.py" for verb in ("subscribe", "unsubscribe")},
+    **{
+        f"queue.{verb}": "cluster/test_durable_events_live.py"
+        for verb in ("subscribe", "unsubscribe", "pause", "resume")
+    },
     "lab.run": "cluster/test_examples.py",
     "registry.offline": "cluster/test_cluster_servers.py",
     "registry.online": "cluster/test_cluster_servers.py",

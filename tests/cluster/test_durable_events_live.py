@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import json
+import os
 import random
 import shutil
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import covey
 import pytest
 from covey.components.client.blocking.send_queue import BURST_MESSAGES
 from covey.components.interfaces.queue import MAX_VALUE_BYTES
-from covey.plugins.builtin.queue.machine import LIMIT_BYTES
 from covey.testing import Cluster
 from support.queues.faults import Fault, add_jobs_through_fault, kill_component, restart, restart_worker
 from support.queues.site import EventSite, running_site
@@ -55,6 +57,12 @@ def test_the_commands_subscribe_publish_and_unsubscribe(cluster: Callable[..., C
     shown = node.covey("queue", "show", "audit", job["id"]).out
     assert all(text in shown for text in ("order.placed", '"book"', "tenant"))
     assert "order.*" in node.covey("queue", "unsubscribe", "audit", "-o", "json").out
+    for command, is_paused in (("pause", True), ("resume", False)):
+        assert [
+            json.loads(node.covey("queue", command, "audit", "-o", "json").out)["data"]["changed"] for _ in range(2)
+        ] == [True, False]
+        assert ("audit (paused)" in node.covey("queue", "ls").out) == is_paused
+    assert "no queue named adit" in node.covey("queue", "pause", "adit").err
 
 
 def test_a_restore_brings_back_the_subscriptions_and_events_of_its_backup(
@@ -86,24 +94,23 @@ def test_a_restore_brings_back_the_subscriptions_and_events_of_its_backup(
 
 def test_a_full_queue_is_reported_early_then_named_and_can_be_unsubscribed(cluster: Callable[..., Cluster]) -> None:
     node = cluster(1)[1]
-    body = bytes(MAX_VALUE_BYTES - 100)
+    node.call("dcm", "registry_quota", quota_bytes=32 * 2**20)
+    make_body = partial(os.urandom, MAX_VALUE_BYTES - 100)
     with covey.connect_sync(node.state) as bus:
         bus.queue("abandoned").subscribe("order.*")
-        for _ in range(LIMIT_BYTES // MAX_VALUE_BYTES // 8):
-            bus.publish("order.large", body, durable=True)
+        for _ in range(8):
+            bus.publish("order.large", make_body(), durable=True)
         assert "unsubscribe abandoned" in node.call("covey-queue", "findings")[0]["hint"]
         with pytest.raises(covey.QueueFull):
-            for _ in range(LIMIT_BYTES // MAX_VALUE_BYTES):
-                bus.publish("order.large", body, durable=True)
+            for _ in range(64):
+                bus.publish("order.large", make_body(), durable=True)
         bus.queue("mail").subscribe("order.large")
         with pytest.raises(covey.QueueFull, match="the subscribed queue 'abandoned' is full"):
-            bus.publish("order.large", body, durable=True)
+            bus.publish("order.large", make_body(), durable=True)
         assert node.call("covey-queue", "jobs", queue="mail")["total"] == 0
-        with pytest.raises(covey.QueueFull, match="'abandoned' has used its share"):
-            bus.queue("abandoned").put(body)
-        assert bus.queue("other").put(body).state() == "ready"
+        assert bus.queue("other").put(make_body()).state() == "ready"
         bus.queue("abandoned").unsubscribe("order.*")
-        bus.publish("order.large", body, durable=True)
+        bus.publish("order.large", make_body(), durable=True)
         assert node.call("covey-queue", "jobs", queue="mail")["total"] == 1
 
 

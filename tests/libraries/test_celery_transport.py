@@ -253,9 +253,10 @@ def test_a_retry_after_an_uncertain_put_adds_no_second_job(app, open_connection,
         app.send_task("t", queue=name, retry=False)
 
 
-def test_a_task_that_is_too_large_cannot_be_encoded(app, name):
-    with pytest.raises(EncodeError, match="at most 262144"):
-        app.send_task("t", ["x" * 300_000], queue=name)
+def test_only_a_task_of_many_megabytes_is_too_large(app, name):
+    app.send_task("t", ["x" * 5_000_000], queue=name)
+    with pytest.raises(EncodeError, match="at most 8388608"):
+        app.send_task("t", ["x" * 9_000_000], queue=name)
 
 
 def test_unsupported_settings_are_reported(app, open_connection, name):

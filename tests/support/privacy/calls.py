@@ -58,6 +58,7 @@ def _queues() -> dict[str, Arguments]:
         "exchange": each(queue=queues, worker="reader", sequence=1, take=10),
         "job": each(queue=queues, id=ids),
         "jobs": each(queue=queues, state=(None, "failed")) + each(queue=QUEUE, failing=True),
+        "pause": each(queue=QUEUE, paused=False),
         "publish": [event, {"topic": OWN_TOPIC, "id": "new"}],
         "publish_all": each(events=[event]),
         "put": each(queue=QUEUE, id=ids),
@@ -137,6 +138,7 @@ def _registry(site: Site) -> dict[str, Arguments]:
     return {
         "registry.backup_part": each(token=backup["token"], part=0),
         "registry.delete": each(key=foreign, if_revision=1),
+        "registry.add_job": each(queue="bank", id="planted"),
         "registry.enqueue": each(key=("/app/shop", "/app/shop/lock", foreign), value=0, lease=leases),
         "registry.get": each(key=keys) + each(key=foreign, consistency="stale"),
         "registry.lease_grant": each(ttl=60),

@@ -3,6 +3,8 @@ covey queue put reports --id nightly --delay 1h
 covey queue ls
 covey queue show reports nightly
 covey queue retry thumbnails --failed
+covey queue pause thumbnails
+covey queue resume thumbnails
 covey queue rm reports nightly
 covey queue rm thumbnails --all --yes
 covey queue subscribe audit 'order.*'
