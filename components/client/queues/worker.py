@@ -66,6 +66,9 @@ STUCK_SECONDS = 10.0
 LEASE_CHECK_SECONDS = 1.0
 """The time between the calls of `on_overdue`. The first comes at least this long before the lease can end."""
 
+LINGER_SECONDS = 0.003
+"""How long after an exchange an outcome waits for the other jobs, so that quick ones share the next exchange."""
+
 MAX_OUTCOME_BYTES = 128 * 1024
 """An exchange ends with the outcome that reaches this size."""
 
@@ -258,7 +261,10 @@ class Worker:
             await asyncio.sleep(seconds)
         else:
             self._backoff.reset()
+            linger_until = self._loop.time() + LINGER_SECONDS
             await self._changed.until(self._is_exchange_due, RENEW_SECONDS)
+            if self._claims.list_outcomes() and not self._must_confirm:
+                await self._changed.until(lambda: not self._claims.list_running(), linger_until - self._loop.time())
 
     def _update_is_stuck(self) -> None:
         """Update `_is_stuck`: whether cancelled handlers that do not end have held all slots for `STUCK_SECONDS`."""

@@ -13,9 +13,11 @@ from collections.abc import Callable
 from .storage import Entry, Storage
 
 BURST_JOBS = 3
-BURST_SECONDS = 0.006
+BURST_SECONDS = 0.04
 """A burst has at least `BURST_JOBS` puts within this time, or as many changes in one poll."""
-BURST_PAUSE_SECONDS = 0.01
+BURST_PAUSE_SECONDS = 0.02
+CALM_SECONDS = 0.5
+"""How long quick puts are no burst after a pause has gathered nothing. Each may be waiting for the previous job."""
 JOB_PAUSE_SECONDS = 0.001
 """The pause after a single job, in which its worker is woken first."""
 POLL_SECONDS = 20.0
@@ -35,11 +37,16 @@ class Follower:
     async def run(self) -> None:
         """Follow until cancelled. Raises CoveyError, also after a compaction or another takeover."""
         clock = asyncio.get_running_loop().time
+        is_burst = False
+        calm_until = 0.0
         while True:
+            polled_at = clock()
             jobs, changes = await self._poll(POLL_SECONDS)
+            if is_burst and changes < BURST_JOBS:
+                calm_until = polled_at + CALM_SECONDS
             self._arrivals.extend([clock()] * min(jobs, BURST_JOBS))
-            is_quick = jobs and len(self._arrivals) == BURST_JOBS and clock() - self._arrivals[0] < BURST_SECONDS
-            is_burst = is_quick or changes >= BURST_JOBS
+            is_quick = jobs > 0 and len(self._arrivals) == BURST_JOBS and clock() - self._arrivals[0] < BURST_SECONDS
+            is_burst = changes >= BURST_JOBS or (is_quick and clock() >= calm_until)
             if is_burst or jobs:
                 self.is_pausing = True
                 await asyncio.sleep(BURST_PAUSE_SECONDS if is_burst else JOB_PAUSE_SECONDS)

@@ -191,8 +191,19 @@ async def test_the_jobs_of_a_burst_share_commits(site):
     await asyncio.sleep(0.1)
     assert site.commits < 50
     assert len(waits) == 200
-    assert max(waits) < 0.02
+    assert max(waits) < 0.03
     working.cancel()
+
+
+@on_site
+async def test_jobs_that_each_wait_for_the_previous_one_are_hardly_delayed(site):
+    async def run_chain():
+        for number in range(100):
+            await site.put(number)
+            await site.dispatcher.wait_for("q", 20, "a")
+            await site.finish(count=1)
+
+    assert await site.time(run_chain()) < 100 * 3 * COMMIT_SECONDS
 
 
 @on_site
