@@ -50,11 +50,12 @@ BUILTIN_PLUGINS = Path("plugins/builtin")
 APPS = Path("apps")
 """`covey.App`, which a third party could have written too."""
 WIRE_TYPES = {
+    "celery": ("covey.components.interfaces.queue",),
     "queue": (
         "covey.components.interfaces.queue",
         "covey.components.interfaces.job_bodies",
         "covey.components.interfaces.job_keys",
-    )
+    ),
 }
 """The private modules that a built-in plugin shares with its client."""
 IMPURE_MODULES = {

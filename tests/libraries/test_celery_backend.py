@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
@@ -30,10 +31,12 @@ from covey.plugins.builtin.celery.connection import connect
 from covey.testing import Node, running_cluster
 from kombu import pools
 from kombu.exceptions import EncodeError, OperationalError
+from support.waiting import block_until
 
 pytestmark = pytest.mark.xdist_group("celery-backend")
 
 PATIENCE = 60
+PREFIX = "/app/celery/"
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +49,7 @@ def node() -> Iterator[Node]:
 def bus(node: Node) -> Iterator[covey.SyncConnection]:
     with covey.connect_sync(node.state, wait_for_ready=True) as bus:
         yield bus
-        bus.registry.delete_prefix(store.PREFIX)
+        bus.registry.delete_prefix(PREFIX)
         store.get_store.cache_clear()
 
 
@@ -60,7 +63,7 @@ def app(node: Node, bus: covey.SyncConnection) -> Iterator[Celery]:
 
 
 def list_leases(bus: covey.SyncConnection) -> set[str | None]:
-    return {entry.lease for entry in bus.registry.ls(f"{store.PREFIX}results/")}
+    return {entry.lease for entry in bus.registry.ls(f"{PREFIX}results/")}
 
 
 WORKER_PROGRAM = """
@@ -178,7 +181,7 @@ def test_an_error_that_is_too_large_is_shortened(app: Celery) -> None:
 
 def test_a_result_expires_without_beat(app: Celery, bus: covey.SyncConnection) -> None:
     app.conf.update(result_expires=None, result_failure_expires=1)
-    with bus.registry.watch(f"{store.PREFIX}results/") as watch:
+    with bus.registry.watch(f"{PREFIX}results/") as watch:
         app.backend.mark_as_done("kept", 1)
         watch.get(PATIENCE)
         app.backend.mark_as_failure("expiring", ValueError())
@@ -188,14 +191,14 @@ def test_a_result_expires_without_beat(app: Celery, bus: covey.SyncConnection) -
 
 def test_processes_share_a_lease_until_it_is_full(app: Celery, bus: covey.SyncConnection) -> None:
     def write(name: object) -> None:
-        store.Store(app.backend.url).write({f"{store.PREFIX}results/{name}": 0}, 3000)
+        store.Store(app.backend.url).write({f"{PREFIX}results/{name}": 0}, 3000)
 
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(write, range(8)))
     [lease] = list_leases(bus)
     assert [each["lease"] for each in bus.call("registry", "leases") if each["ttl"] == 3150] == [lease]
     room = 4096 - len(bus.call("registry", "lease_ttl", lease=lease)["keys"])
-    bus.registry.txn(then=[{"op": "put", "key": f"{store.PREFIX}{key}", "lease": lease} for key in range(room)])
+    bus.registry.txn(then=[{"op": "put", "key": f"{PREFIX}{key}", "lease": lease} for key in range(room)])
     write("a")
     write("b")
     assert len(list_leases(bus)) == 2
@@ -206,11 +209,11 @@ def test_a_new_lease_ends_overdue_ones_and_renews_those_beyond_a_year(app: Celer
     """Each election restarts the leases' timers, which could otherwise keep results forever."""
 
     def write(name: str, lifetime: float) -> str | None:
-        store.Store(app.backend.url).write({f"{store.PREFIX}results/{name}": 0}, lifetime)
-        return bus.registry.get(f"{store.PREFIX}results/{name}").lease
+        store.Store(app.backend.url).write({f"{PREFIX}results/{name}": 0}, lifetime)
+        return bus.registry.get(f"{PREFIX}results/{name}").lease
 
     lasting, overdue = write("lasting", 10 * store.MAX_TTL_SECONDS), write("overdue", 1000)
-    record = bus.registry.get(f"{store.PREFIX}leases/{os.getuid()}/all/{overdue}")
+    record = bus.registry.get(f"{PREFIX}leases/{os.getuid()}/all/{overdue}")
     bus.registry.put(record.key, {**record.value, "ends_at": 0}, lease=overdue)
     marker = bus.call("registry", "lease_grant", ttl=store.MAX_TTL_SECONDS)["lease"]
     newest = write("newest", 2000)
@@ -219,21 +222,27 @@ def test_a_new_lease_ends_overdue_ones_and_renews_those_beyond_a_year(app: Celer
     assert remaining[lasting] > remaining[marker]
 
 
-def test_results_leave_room_in_the_registry_and_callers_learn_that_it_is_full(
-    app: Celery, node: Node, bus: covey.SyncConnection, request: pytest.FixtureRequest
+def test_a_result_waits_for_room_in_the_registry_and_the_doctor_reports_an_error(
+    app: Celery, node: Node, bus: covey.SyncConnection, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
     request.addfinalizer(lambda: node.covey("registry", "quota", "1GiB"))
     assert node.covey("registry", "quota", "1MiB").code == 0
-    with pytest.raises(EncodeError, match="no room for Celery's results") as refusal:
-        for number in range(100):
-            app.backend.mark_as_done(f"done-{number}", "x" * 20_000)
-    for number in range(200):
-        app.backend.mark_as_failure(f"failed-{number}", refusal.value)
-    with pytest.raises(EncodeError, match="no room"):
-        app.AsyncResult("failed-0").get(PATIENCE)
-    with pytest.raises(covey.QuotaExceeded, match="no room"):
-        app.AsyncResult("failed-199").get(PATIENCE)
-    bus.registry.put(f"{store.PREFIX}another-program", "x" * 90_000)
+    with ThreadPoolExecutor(1) as threads:
+        stored = threads.map(partial(app.backend.mark_as_done, result="x" * 10_000), map(str, range(100)))
+        block_until(lambda: "no room for Celery's results" in caplog.text)
+        findings = node.call("dcm", "doctor", timeout=PATIENCE)
+        assert [each["severity"] for each in findings if each["code"] == "doctor.quota"] == ["error"]
+        bus.registry.put(f"{PREFIX}another-program", "x" * 60_000)
+        assert node.covey("registry", "quota", "2MiB").code == 0
+        assert [app.AsyncResult(str(number)).get(PATIENCE) for number in range(100)] == ["x" * 10_000] * 100
+        assert len(list(stored)) == 100
+
+
+def test_a_namespace_has_its_own_results(app: Celery, node: Node, bus: covey.SyncConnection) -> None:
+    with Celery(backend=f"covey://shop{node.state}", set_as_current=False) as shop:
+        shop.backend.mark_as_done("a", 1)
+        assert (shop.AsyncResult("a").result, app.AsyncResult("a").state) == (1, states.PENDING)
+    assert bus.registry.ls("/app/celery-shop/results/") and not bus.registry.ls(PREFIX)
 
 
 # --- waiting ---
@@ -355,7 +364,7 @@ def test_a_part_that_finishes_twice_counts_once(parts: Chord, app: Celery, bus: 
     parts.finish(None, "added")
     assert not parts.sent
     parts.finish(2)
-    assert not bus.registry.ls(f"{store.PREFIX}chords/")
+    assert not bus.registry.ls(f"{PREFIX}chords/")
     for index in (2, 10, None):
         parts.finish(index)
     assert parts.sent == [[2, 10, "added"]]
@@ -403,10 +412,22 @@ def test_a_bad_part_fails_the_body_after_the_last_part(
 def test_a_chord_whose_first_part_has_expired_fails(parts: Chord, app: Celery, bus: covey.SyncConnection) -> None:
     app.backend.set_chord_size("chord", 2)
     parts.finish(0)
-    bus.registry.delete_prefix(f"{store.PREFIX}chords/chord/parts/")
+    bus.registry.delete_prefix(f"{PREFIX}chords/chord/parts/")
     parts.finish(1)
     with pytest.raises(ChordError, match="have expired"):
         app.AsyncResult("body").get(0)
+
+
+def test_a_nested_chord_whose_header_has_expired_fails(parts: Chord, app: Celery) -> None:
+    header = [app.GroupResult("inner", [app.AsyncResult("part-0")]), app.AsyncResult("part-1")]
+    app.backend.apply_chord(("chord", header), parts.body)
+    app.backend.set_chord_size("chord", 2)
+    parts.finish(0)
+    app.backend.delete_group("chord")
+    parts.finish(1)
+    with pytest.raises(ChordError, match="have expired"):
+        app.AsyncResult("body").get(0)
+    assert not parts.sent
 
 
 def test_a_cold_shutdown_does_not_wait_to_store_that_it_has_cancelled_a_task(

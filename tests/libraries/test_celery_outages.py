@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import contextmanager
 
+import covey
 import pytest
 from celery import chord
 from covey.plugins.builtin.celery.connection import connect
@@ -117,13 +118,27 @@ def test_a_hard_time_limit_that_a_reconnection_has_put_off_fails_no_task(cluster
     assert [run for run in read_runs(tmp_path) if run != "prefetched"] == ["first", "second", "slow", "slow"]
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_accepted_workflows_finish_although_callers_have_filled_the_queues(cluster, step, tmp_path, request):
+    request.addfinalizer(lambda: cluster[1].covey("registry", "quota", "1GiB"))
+    assert cluster[1].covey("registry", "quota", "1MiB").code == 0
+    results = [(step.si("first") | step.si("second")).delay(), step.delay("retried", retries=1)]
+    queue = connect(step.app.conf.broker_url).queue(tmp_path.name)
+    request.addfinalizer(queue.purge)
+    with pytest.raises(covey.QueueFull):
+        while True:
+            queue.put(os.urandom(30_000), delay=3600)
+    with running_worker(cluster[1], tmp_path, "-c", "2"):
+        assert [result.get(TIMEOUT_SECONDS) for result in results] == ["second", "retried"]
+
+
+@pytest.mark.parametrize("pool", ["prefork", "spawn", "threads"])
 def test_a_worker_that_stops_while_its_node_is_down_leaves_its_tasks_to_another(cluster, step, tmp_path, pool):
     results = [
         (step.si("first", waits=True) | step.si("second")).delay(),
         step.delay("retried", waits=True, retries=1),
     ]
-    with running_worker(cluster[3], tmp_path, "-c", "2", "-P", pool) as worker:
+    options = ["--", "worker.pool_start_method=spawn"] if pool == "spawn" else ["-P", pool]
+    with running_worker(cluster[3], tmp_path, "-c", "2", *options) as worker:
         block_until(lambda: len(read_runs(tmp_path)) == 2)
         with stopped(cluster, 3):
             (tmp_path / "go").touch()

@@ -10,10 +10,12 @@ import sys
 import time
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
+from uuid import uuid4
 
 import covey
 import pytest
@@ -26,7 +28,7 @@ from celery.worker.consumer import Mingle
 from covey.components.client.queues import worker as queue_worker
 from covey.plugins.builtin.celery import inbox, outages, transport
 from covey.plugins.builtin.celery.connection import call_when_online, connect
-from covey.plugins.builtin.celery.routing import to_covey_name
+from covey.plugins.builtin.celery.namespace import to_covey_name
 from covey.testing import running_cluster
 from kombu import Connection, Exchange, Queue, pools
 from kombu.exceptions import ChannelError, EncodeError, OperationalError
@@ -259,11 +261,54 @@ def test_only_a_task_of_many_megabytes_is_too_large(app, name):
         app.send_task("t", ["x" * 9_000_000], queue=name)
 
 
+@pytest.mark.parametrize(("limit", "priorities"), [(2, [99, 1, 0]), (10, [10, 5, 1, 0]), (255, [255, 100, 1, 0])])
+def test_the_highest_priority_comes_first_in_a_queue_that_has_a_limit(open_connection, name, limit, priorities):
+    queue = Queue(name, max_priority=limit)
+    connection = open_connection()
+    for priority in reversed(priorities):
+        send(connection, name, priority, priority=priority, declare=[queue])
+    receiver = Receiver(open_connection(), queue)
+    assert [receiver.get().payload for _ in priorities] == priorities
+
+
+def test_declaring_a_queue_counts_its_messages_and_consumers(open_connection, name):
+    assert Queue(name)(open_connection()).queue_declare()[1:] == (0, 0)
+    send(open_connection(), name, *range(6))
+    Receiver(open_connection(), name, prefetch_count=1).get()
+    assert Queue(name)(open_connection()).queue_declare()[1:] == (5, 1)
+
+
+@pytest.mark.parametrize("kind", ["direct", "fanout"])
+def test_a_header_keeps_each_type_that_redis_carries(open_connection, name, kind):
+    headers = {"a": uuid4(), "b": [Decimal("1.10"), 2**100, b"\xff"], "c": datetime(2027, 1, 1)}  # noqa: DTZ001
+    queue = Queue(name, Exchange(name, kind), name, auto_delete=kind == "fanout")
+    receiver = Receiver(open_connection(), queue)
+    send(open_connection(), name, 1, headers=headers, exchange=name, declare=[queue.exchange])
+    assert receiver.get().headers == headers
+
+
+def test_a_namespace_has_its_own_queues_bindings_and_events(open_connection, node, bus, name):
+    shop = open_connection().clone(hostname=f"covey://shop{node.state}")
+    for kind in ("direct", "fanout"):
+        queue = Queue(f"{name}{kind}", Exchange(f"{name}{kind}", kind), "key", auto_delete=kind == "fanout")
+        with shop.clone() as named:
+            receivers = {"shop": Receiver(named, queue), "default": Receiver(open_connection(), queue)}
+            for body, receiver in receivers.items():
+                send(receiver.connection, "key", body, exchange=queue.exchange)
+            assert [receiver.get().payload for receiver in receivers.values()] == list(receivers)
+    assert sum(bus.queue(f"celery-shop.{name}direct").count().values()) == 1
+    assert bus.registry.ls("/app/celery-shop/bindings/")
+    with pytest.raises(covey.UsageError, match="not a host"):
+        connect("covey://example.org")
+
+
 def test_unsupported_settings_are_reported(app, open_connection, name):
     with pytest.warns(CeleryWarning, match="the priority of a task"):
         app.send_task("t", queue=name, priority=3)
-    with pytest.warns(CeleryWarning, match="x-max-priority"):
-        Queue(name, max_priority=9)(open_connection()).declare()
+    with pytest.warns(CeleryWarning, match="x-queue-type"):
+        Queue(name, queue_arguments={"x-queue-type": "quorum"})(open_connection()).declare()
+    with pytest.raises(ChannelError, match="x-message-ttl"):
+        Queue(name, message_ttl=1)(open_connection()).declare()
     with pytest.warns(CeleryWarning, match="global_keyprefix"):
         open_connection(transport_options={"global_keyprefix": "a"}).connect()
     with pytest.raises(ChannelError, match="headers"):
@@ -379,7 +424,7 @@ def test_a_kept_task_that_ends_unacknowledged_returns_at_the_next_reconnection(o
     ("errors", "expected"),
     [
         ([covey.NoQuorum("lost"), covey.Denied("refused")], covey.Denied),
-        ([covey.QueueFull("full")], covey.QueueFull),
+        ([covey.QueueFull("full"), covey.QuotaExceeded("full"), covey.TooLarge("refused")], covey.TooLarge),
         ([covey.NoQuorum("lost"), SoftTimeLimitExceeded()], Reject),
         ([SoftTimeLimitExceeded()], SoftTimeLimitExceeded),
     ],

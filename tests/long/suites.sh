@@ -75,6 +75,13 @@ suite_libraries() {
 suite_celery() {
     python -m pip install --quiet --disable-pip-version-check pytest-timeout
     pytest -v --tb=short -n "${WORKERS:-4}" tests/cluster/test_celery_integration.py
+    for version in 5.5 5.6; do
+        local directory=$VENV/celery-$version
+        command "$PYTHON" -m venv --clear "$directory"
+        "$directory/bin/pip" install --quiet --disable-pip-version-check --editable '.[celery]' "celery~=$version.0" \
+            pytest pytest-xdist anyio hypothesis gevent
+        "$directory/bin/pytest" -q --tb=short -n "${WORKERS:-4}" --suite=system tests/libraries/test_celery_*.py
+    done
     COVEY_QUEUE_SEED=$SEED pytest -v --tb=short tests/cluster/test_celery_faults.py
 }
 

@@ -67,13 +67,16 @@ class SyncQueue(SyncPart):
         attempts: int = OMITTED_ATTEMPTS,
         timeout: DurationLike | None = None,
         priority: int = 0,
+        cause: str = "",
         give_up_after: DurationLike | None = None,
     ) -> SyncJob:
         """Add a job, and return once it is durable."""
 
         def put(bus: Connection) -> Coroutine[Any, Any, Job]:
             options: dict[str, Any] = {"id": id, "delay": delay, "attempts": attempts, "timeout": timeout}
-            return bus.queue(self.name).put(body, **options, priority=priority, give_up_after=give_up_after)
+            return bus.queue(self.name).put(
+                body, **options, priority=priority, cause=cause, give_up_after=give_up_after
+            )
 
         execution = thread_execution.get()
         if execution and execution.is_method:  # Only a task can outlast the method's deadline.

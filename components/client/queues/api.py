@@ -189,13 +189,14 @@ class Queue:
         attempts: int = OMITTED_ATTEMPTS,
         timeout: DurationLike | None = None,
         priority: int = 0,
+        cause: str = "",
         give_up_after: DurationLike | None = None,
     ) -> Job:
         """Add a job, and return once it is durable. If the queue still has a job with this `id`, return that instead.
 
         The job waits for `delay`, a duration or an aware `datetime`. It is started up to `attempts` times, for
         `timeout` seconds each. If you omit one of these two, a worker's option of that name replaces the default.
-        Ready jobs start by their `priority`, from 9 down to 0, and then oldest first.
+        Ready jobs start by their `priority`, from 9 down to 0, and then oldest first. `cause` is the trace id.
 
         Raises QueueFull, TooLarge or Denied, or the error of an outage that lasts for `give_up_after`, by default 20 s.
         The job may then exist: to try again safely, pass the error's `details["id"]` as `id`.
@@ -214,7 +215,7 @@ class Queue:
             job.is_new = True if id is None else is_new  # Nobody else can have added a random id.
 
         message = Message("job", self.name, dict(explicit_headers.get()), body, job_id=job.id)
-        await self._producer.send(message, job.id, give_up_after, add)
+        await self._producer.send(message, job.id, cause, give_up_after, add)
         return job
 
     def job(self, id: str) -> Job:

@@ -12,7 +12,6 @@ import msgspec
 from ....bus.headers import check_headers
 from ....bus.rpc.header_context import HeaderBlock, explicit_headers
 from ....bus.rpc.middleware import Message
-from ....bus.rpc.services.service import current_cause
 from ....config.fields.quantity_text import DurationLike
 from ....errors import CoveyError, NoSubscriber, not_run
 from ...interfaces.queue import DURABLE_HEADER, MAX_VALUE_BYTES, SERVICE, NewEvent, call_queue
@@ -37,12 +36,7 @@ class EventProducer(Producer):
         """Publish an event as `Connection.publish` describes. Middleware sees both steps as one event."""
         event_id = os.urandom(12).hex() if id is None else id
         message = Message("event", topic, dict(explicit_headers.get()), body)
-        cause_token = current_cause.set(cause) if cause else None
-        try:
-            await self.send(message, event_id, give_up_after, partial(self._store_and_send, topic, event_id))
-        finally:
-            if cause_token:
-                current_cause.reset(cause_token)
+        await self.send(message, event_id, cause, give_up_after, partial(self._store_and_send, topic, event_id))
 
     async def _store_and_send(
         self, topic: str, id: str, headers: dict[str, str], body: msgspec.Raw, seconds: float

@@ -20,6 +20,7 @@ from ....bus.rpc.client import Client, encode_body
 from ....bus.rpc.header_context import housekeeping, skips_middleware
 from ....bus.rpc.middleware import Message, Wrapping, select_middleware
 from ....bus.rpc.services.execution import executions
+from ....bus.rpc.services.service import current_cause
 from ....bus.rpc.timing.retry_delay import OUTAGES
 from ....bus.secret_values import secret_headers
 from ....config.fields.quantity_text import DurationLike, to_seconds
@@ -76,13 +77,15 @@ class Producer:
     def __init__(self, bus: Client) -> None:
         self._bus = bus
 
-    async def send(self, message: Message, id: str, give_up_after: DurationLike | None, store: Store) -> None:
+    async def send(
+        self, message: Message, id: str, cause: str, give_up_after: DurationLike | None, store: Store
+    ) -> None:
         """Run `store` for a job or an event inside the middleware. An error gets the `id` as a detail.
 
         A method that outlives its caller may have committed what the message announces. So its message is sent in a
         new task, which has no deadline.
         """
-        sending = self._send_in_middleware(message, id, _seconds_to_try(give_up_after), store)
+        sending = self._send_in_middleware(message, id, cause, _seconds_to_try(give_up_after), store)
         execution = None if self._bus._is_direct else executions.get(asyncio.current_task())
         if not (execution and execution.is_method and execution.outlives_caller):
             await sending
@@ -92,9 +95,10 @@ class Producer:
             with logging_loss(self._SUBJECT.format(message.topic)):
                 await asyncio.create_task(sending)
 
-    async def _send_in_middleware(self, message: Message, id: str, seconds: float, store: Store) -> None:
+    async def _send_in_middleware(self, message: Message, id: str, cause: str, seconds: float, store: Store) -> None:
         middleware = () if skips_middleware.get() else select_middleware(self._bus.middleware, "outgoing")
         topic, body = message.topic, message.body
+        cause_token = current_cause.set(cause or current_cause.get())
         try:
             async with Wrapping(middleware, "outgoing", message) if middleware else nullcontext():
                 encoded = self._encode_body(topic, body)
@@ -102,6 +106,8 @@ class Producer:
         except CoveyError as error:
             error.details["id"] = id
             raise
+        finally:
+            current_cause.reset(cause_token)
 
     def _encode_body(self, topic: str, body: object) -> msgspec.Raw:
         """Return a body as it is sent in every try, however other tasks change it. Raises TooLarge or UsageError."""

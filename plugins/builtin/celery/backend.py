@@ -24,7 +24,7 @@ from kombu.exceptions import EncodeError, OperationalError
 from .chords import ChordCounter
 from .job_ids import sending_once
 from .outages import T, grace, wait_in_task
-from .store import ERROR_SHARE, PREFIX, RESULT_SHARE, get_store, guard
+from .store import get_store, guard
 from .transport import return_interrupted_job
 from .waiting import following, split_keys
 
@@ -40,11 +40,9 @@ OUTAGE_SECONDS = 60.0
 IDLE_SECONDS = 1.0
 """The time between a waiting caller's calls of `on_interval`, as on Redis."""
 
-REFUSALS = (covey.TooLarge, covey.QuotaExceeded)
-
 
 class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
-    """The backend of the URLs `covey://` and `covey:///PATH`."""
+    """The backend of the URLs `covey://NAME/PATH`."""
 
     supports_autoexpire = True
     supports_failure_expires = True
@@ -56,6 +54,7 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
         self.url: str = self.url or "covey://"
         self._store = get_store(self.url)
         self._failure_expires = self.prepare_expires(self.app.conf.get("result_failure_expires"))
+        self._chord_lifetime = self.prepare_expires(self.app.conf.get("result_chord_expires"))
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
@@ -86,17 +85,17 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
     # --- storing ---
 
     def get(self, key: bytes) -> bytes | None:
-        entry = wait_in_task(partial(self._store.read, _registry_key(key)))
+        entry = wait_in_task(partial(self._store.read, self._registry_key(key)))
         return _unpack(entry.value) if entry else None
 
     def mget(self, keys: Iterable[bytes]) -> list[bytes | None]:
         return [self.get(key) for key in keys]
 
     def set(self, key: bytes, value: str | bytes) -> None:
-        self._retry(lambda: self._store.write({_registry_key(key): self._pack(value)}, self.expires))
+        self._retry(lambda: self._store.write({self._registry_key(key): self._pack(value)}, self.expires))
 
     def delete(self, key: bytes) -> None:
-        self._retry(lambda: self._store.bus.registry.delete(_registry_key(key)))
+        self._retry(lambda: self._store.bus.registry.delete(self._registry_key(key)))
 
     def mark_as_failure(
         self, task_id: str, exc: Exception, traceback: Any = None, request: Any = None, *more: Any, **options: Any
@@ -127,7 +126,7 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def _read_state(self, task_id: str) -> str | None:
         """Return a task's state, or None in an outage."""
         with _ignoring_outage():
-            entry = self._store.read(_registry_key(self.get_key_for_task(task_id)))
+            entry = self._store.read(self._registry_key(self.get_key_for_task(task_id)))
             return str(entry.value.get("state") if entry else states.PENDING)
         return None
 
@@ -138,23 +137,20 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
             meta = self._get_result_meta(result, state, traceback, request)
             if state == states.RETRY and not current_task:  # A cold shutdown cancels the task, and must not wait.
                 with _ignoring_outage():
-                    self._write_meta(task_id, meta, RESULT_SHARE)
+                    self._write_meta(task_id, meta)
                 return result
-            self._retry(lambda: self._write_meta(task_id, meta, RESULT_SHARE))
-        except REFUSALS as refusal:
+            self._retry(lambda: self._write_meta(task_id, meta))
+        except covey.TooLarge as refusal:
             if state not in states.EXCEPTION_STATES:
                 raise _explain(refusal) from None  # Celery fails a task whose result raises an EncodeError.
             meta = self._get_result_meta(self.prepare_exception(_explain(refusal, result)), state, None, None)
-            try:
-                self._retry(lambda: self._write_meta(task_id, meta, ERROR_SHARE))
-            except covey.QuotaExceeded as error:  # Raising it would keep Celery from calling the error callbacks.
-                log.error("cannot store the failure of the task %s: %s", task_id, error)
+            self._retry(lambda: self._write_meta(task_id, meta))
         return result
 
-    def _write_meta(self, task_id: str, meta: Meta, share: float) -> None:
+    def _write_meta(self, task_id: str, meta: Meta) -> None:
         """Store a task's state, unless it has succeeded: a second delivery must not replace its result."""
-        key = _registry_key(self.get_key_for_task(task_id))
-        value = {"state": meta["status"], **self._pack(self.encode({**meta, "task_id": str(task_id)}), share)}
+        key = self._registry_key(self.get_key_for_task(task_id))
+        value = {"state": meta["status"], **self._pack(self.encode({**meta, "task_id": str(task_id)}))}
         lifetime = self._failure_expires if meta["status"] == states.FAILURE else self.expires
         entry = None  # Most tasks write only once, so the first attempt saves the read.
         while not self._store.write({key: value}, lifetime, [guard(key, entry)]):
@@ -162,14 +158,14 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
             if entry and entry.value.get("state") == states.SUCCESS:
                 return
 
-    def _pack(self, payload: str | bytes, share: float = RESULT_SHARE) -> dict[str, str]:
-        """Return a serializer's output as a registry value. Raises TooLarge, or QuotaExceeded beyond the `share`."""
+    def _pack(self, payload: str | bytes) -> dict[str, str]:
+        """Return a serializer's output as a registry value. Raises TooLarge, or QuotaExceeded."""
         is_text = isinstance(payload, str)
         text = payload if isinstance(payload, str) else base64.b64encode(payload).decode()
         size = len(text.encode())
         if size > MAX_RESULT_BYTES:
             raise covey.TooLarge(f"it takes {size:,} bytes, and the limit is {MAX_RESULT_BYTES:,}")
-        self._store.require_room(size, share)
+        self._store.require_room(size)
         return {"text" if is_text else "base64": text}
 
     # --- waiting ---
@@ -204,7 +200,7 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
     ) -> Iterator[tuple[str, Meta]]:
         """Yield the tasks' results as they become ready. With `max_iterations`, yield only those that are."""
         deadline = math.inf if timeout is None else time.monotonic() + timeout
-        pending = {_registry_key(self.get_key_for_task(task_id)): task_id for task_id in task_ids}
+        pending = {self._registry_key(self.get_key_for_task(task_id)): task_id for task_id in task_ids}
         revisions: dict[str, int] = {}
 
         def receive(key: str, value: Any, revision: int) -> Iterator[tuple[str, Meta]]:
@@ -230,9 +226,6 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
                     raise ResultTimeout("The operation timed out.")
                 if change := next_change(min(seconds_left, IDLE_SECONDS)):
                     yield from receive(change.key, change.value, change.revision)
-                elif seconds_left > IDLE_SECONDS:
-                    with _ignoring_outage():  # In a full registry, not even the task's failure may arrive.
-                        self._store.require_room(0, timeout=IDLE_SECONDS)
                 if on_interval and pending:
                     with _ignoring_outage():  # For a chain, this reads the states of the earlier tasks.
                         on_interval()
@@ -244,6 +237,7 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
         chord_id, results = header_result_args
         is_lazy = isinstance(results, UserList)  # Iterating would exhaust the header's generator too early.
         if not is_lazy and any(isinstance(result, GroupResult) for result in results):
+            self._retry(self._counter(chord_id).mark_nested)
             self.save_group(chord_id, self.app.GroupResult(chord_id, results))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
@@ -263,9 +257,9 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
         result = self.encode_result(result, state)
         try:
             value = self._retry(lambda: self._pack(self.encode([request.id, state, result])))
-        except REFUSALS as refusal:
+        except covey.TooLarge as refusal:
             error = self.prepare_exception(_explain(refusal, result if state in states.EXCEPTION_STATES else None))
-            value = self._retry(partial(self._pack, self.encode([request.id, states.FAILURE, error]), ERROR_SHARE))
+            value = self._retry(partial(self._pack, self.encode([request.id, states.FAILURE, error])))
         is_complete = self._retry(lambda: counter.finish_part(request.id, request.group_index, value))
         if is_complete and (outcome := self._retry(counter.read_parts)):
             revision, parts = outcome
@@ -274,7 +268,7 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
             self._retry(counter.delete)
 
     def _counter(self, chord_id: str) -> ChordCounter:
-        return ChordCounter(self._store, str(chord_id), self.chord_expires)
+        return ChordCounter(self._store, str(chord_id), self._chord_lifetime)
 
     def _start_body(self, body: Any, chord_id: str, parts: list[Any] | None) -> None:
         try:
@@ -296,7 +290,7 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
             with allow_join_result():
                 return header.join_native(timeout=self.app.conf.result_chord_join_timeout)
         if parts is None:
-            raise ChordError("The results of the first parts have expired: raise result_chord_expires")
+            raise ChordError("The results of the first parts have expired: raise result_expires")
         results = []
         for part in parts:
             task_id, state, result = self.decode(_unpack(part))
@@ -306,10 +300,9 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
             results.append(result)
         return results
 
-
-def _registry_key(key: bytes) -> str:
-    """Return the registry's key for one of Celery's. Its ending keeps it from being a prefix of another key."""
-    return f"{PREFIX}results/{quote(key, safe='')}/value"
+    def _registry_key(self, key: bytes) -> str:
+        """Return the registry's key for one of Celery's. Its ending keeps it from being a prefix of another key."""
+        return f"{self._store.prefix}results/{quote(key, safe='')}/value"
 
 
 def _unpack(value: dict[str, str]) -> bytes:
@@ -335,7 +328,7 @@ def _explain(refusal: covey.CoveyError, task_error: object = None) -> Exception:
 
 def _is_outage(error: BaseException) -> bool:
     """Return whether an error can pass. A node that is starting has no registry yet."""
-    if isinstance(error, covey.NoService | OperationalError):
+    if isinstance(error, covey.NoService | covey.QuotaExceeded | OperationalError):
         return True
     return isinstance(error, covey.CoveyError) and error.is_transient
 

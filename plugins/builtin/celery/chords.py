@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 import covey
 
-from .store import PREFIX, Store, guard
+from .store import Store, guard
 
 MIN_LIFETIME_SECONDS = 86_400
 """The keys are deleted when the chord ends, so they can outlast a short `result_expires`, as a slow header does."""
@@ -24,12 +24,16 @@ class ChordCounter:
     def __init__(self, store: Store, chord_id: str, lifetime: float | None) -> None:
         self._store = store
         self._lifetime = lifetime and max(lifetime, MIN_LIFETIME_SECONDS)
-        self._prefix = f"{PREFIX}chords/{quote(chord_id, safe='')}/"
+        self._prefix = f"{store.prefix}chords/{quote(chord_id, safe='')}/"
         self._key = f"{self._prefix}0-counter"  # It sorts first, so it is deleted before the parts.
 
     def set_size(self, size: int) -> None:
         """Record the number of parts. Celery does so before it sends the last one."""
         self._update(f"size/{size}", None, size=size)
+
+    def mark_nested(self) -> None:
+        """Record that the header has groups in it, so that the list of its parts is not its result."""
+        self._update("nested", None, is_nested=True)
 
     def add_part(self, task_id: str) -> None:
         """Expect one more part."""
@@ -41,15 +45,18 @@ class ChordCounter:
         return _is_complete(self._update(f"parts/{position}-{quote(task_id, safe='')}", value, increment="finished"))
 
     def read_parts(self) -> tuple[int, list[Any] | None] | None:
-        """Return the revision that completed the chord, and the parts in order, or None for these if some have expired.
+        """Return the revision that completed the chord, and the parts in order.
 
-        Return None if another worker has ended the chord meanwhile.
+        The parts are None if some have expired, or the header is nested. The whole result is None if another worker
+        has ended the chord meanwhile.
         """
         entries = self._store.bus.registry.ls(self._prefix)
         if not entries or entries[0].key != self._key or not _is_complete(entries[0].value):
             return None
         parts = [entry.value for entry in entries if entry.key.startswith(f"{self._prefix}parts/")]
-        return entries[0].mod_revision, parts if len(parts) == entries[0].value["finished"] else None
+        counter = entries[0].value
+        is_whole = len(parts) == counter["finished"] and not counter.get("is_nested")
+        return entries[0].mod_revision, parts if is_whole else None
 
     def delete(self) -> None:
         """End the chord. A part that finishes again finds no size, and so cannot complete it again."""

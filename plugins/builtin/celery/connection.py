@@ -6,11 +6,11 @@ import os
 import time
 from collections.abc import Callable
 from functools import partial
-from urllib.parse import unquote
 
 import covey
 from kombu.transport import TRANSPORT_ALIASES
 
+from .namespace import parse_url
 from .outages import T, wait_in_task
 
 # `celery report` and `celery inspect conf` parse the URL without `broker_transport`, and kombu has no entry points.
@@ -20,14 +20,11 @@ _connections: dict[str | None, covey.SyncConnection] = {}
 
 
 def connect(url: str | None) -> covey.SyncConnection:
-    """Return this process's connection to the node of `covey://` or `covey:///PATH`; raises NoDaemon.
+    """Return this process's connection to the node of a URL; raises NoDaemon.
 
     It is never closed, and connects again by itself after a fork or a restart of the node.
     """
-    path = unquote((url or "").partition("://")[2])
-    if path and not path.startswith("/"):
-        raise covey.UsageError(f"{url!r} names a host", "write covey:// for the local node, or covey:///PATH")
-    state = path.rstrip("/") or os.environ.get("COVEY_STATE")
+    state = parse_url(url)[1] or os.environ.get("COVEY_STATE")
     if state not in _connections:
         # A fork could inherit a lock while it is held. Without one, a thread that loses the race drops its connection.
         _connections.setdefault(state, covey.connect_sync(state))

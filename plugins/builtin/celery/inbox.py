@@ -20,8 +20,11 @@ from typing import Any
 
 import covey
 from celery.worker import state
+from covey.components.interfaces.queue import job_trace_id
 
-from .routing import Binding, to_covey_name
+from .messages import unpack_message
+from .routing import Binding
+from .sending import TRACE
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +87,7 @@ class Inbox:
     ) -> None:
         self._connection = connection
         self._bus, self._loop = connection.run_async(_identify)
-        self._queue = to_covey_name(queue)
+        self._queue = queue
         self._wake = wake
         self._on_overdue = on_overdue
         self._pid = os.getpid()
@@ -116,12 +119,12 @@ class Inbox:
         if slots > self.slots:
             self._loop.call_soon_threadsafe(self._grow, slots)
 
-    def listen(self, binding: Binding, *, accepts: Callable[[dict[str, Any]], bool]) -> None:
+    def listen(self, binding: Binding, pattern: str, *, accepts: Callable[[dict[str, Any]], bool]) -> None:
         """Receive the binding's events from now on, from all nodes."""
 
         async def subscribe(bus: covey.Connection) -> None:
             if binding not in self._listeners:
-                events = bus.subscribe(binding.topics, node="all")
+                events = bus.subscribe(pattern, node="all")
                 self._listeners[binding] = self._start(self._listen(events, accepts))
                 await events.ready()
 
@@ -219,11 +222,14 @@ class Inbox:
         return {job_id for job_id, properties in self._held.items() if properties.get("delivery_tag") not in running}
 
     async def _hold(self, message: Any, job: covey.RunningJob) -> None:
-        if not _is_message(message):
-            raise covey.Failed("the job is not a message of Celery")
+        try:
+            message = unpack_message(message)
+        except ValueError as problem:
+            raise covey.Failed(f"the job is not a message of Celery: {problem}") from None
         if not self.slots:
             raise _make_busy_error()
         message["properties"]["delivery_info"]["redelivered"] = job.redelivered
+        message["properties"][TRACE] = job_trace_id(job.queue, job.id)
         outcome: asyncio.Future[covey.CoveyError | None] = self._loop.create_future()
         delivery = Delivery(message, outcome)
         self._held[job.id] = message["properties"]
@@ -242,19 +248,16 @@ class Inbox:
     async def _listen(self, events: covey.Subscription, accepts: Callable[[dict[str, Any]], bool]) -> None:
         async with events:
             async for event in events:
+                try:
+                    message = unpack_message(event.body)
+                except ValueError:
+                    continue
                 # A retained event is old. It could be the command that has shut down the last worker.
-                if not event.welcome and _is_message(event.body) and accepts(event.body):
-                    self._waiting.append(Delivery(event.body))
+                if not event.welcome and accepts(message):
+                    self._waiting.append(Delivery(message))
                     self._wake()
 
 
 def _make_busy_error() -> covey.Retry:
     """Celery has not seen the task, so this uses no attempt, and the task does not count as redelivered."""
     return covey.Retry("Celery has no room for the task", after=0, uses_attempt=False)
-
-
-def _is_message(body: object) -> bool:
-    match body:
-        case {"body": str() | bytes(), "headers": dict(), "properties": {"delivery_info": dict()}}:
-            return True
-    return False

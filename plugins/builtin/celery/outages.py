@@ -1,4 +1,4 @@
-"""Lets a worker's task wait for the end of an outage.
+"""Lets a worker's task wait for the end of an outage. A lack of room for its next step or its result counts as one.
 
 Celery sends a task's next step and stores its result as a part of the task. It takes an error in these for a failure of
 the task, and acknowledges the message. So the error of an outage must not reach it.
@@ -7,7 +7,8 @@ the task, and acknowledges the message. So the error of an outage must not reach
 from __future__ import annotations
 
 import logging
-import mmap
+import os
+import socket
 import time
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -15,7 +16,7 @@ from typing import Any, TypeVar
 import covey
 from celery import current_app
 from celery.exceptions import Reject, SoftTimeLimitExceeded, WorkerShutdown
-from celery.signals import worker_shutting_down
+from celery.signals import worker_init, worker_shutting_down
 from celery.worker import state
 
 log = logging.getLogger(__name__)
@@ -30,8 +31,10 @@ STOP_SECONDS = 45.0
 GRACE_SECONDS = 5.0
 """How long a task has after an outage to send its next step and store its result, even past its hard time limit."""
 
-_shutdown_flag = mmap.mmap(-1, 1)
-"""Shared with the processes of the prefork pool, which Celery does not tell about a shutdown."""
+SHUTDOWN_VARIABLE = "COVEY_CELERY_SHUTDOWN"
+"""Names the abstract socket that a worker binds when it shuts down. Celery does not tell the processes of its pool."""
+
+_shutdown_sockets: list[socket.socket] = []
 
 
 class Abandoned(WorkerShutdown):  # type: ignore[misc]
@@ -65,7 +68,10 @@ grace = GracePeriod()
 
 def is_stopping() -> bool:
     """Return whether this process belongs to a worker that is shutting down."""
-    return state.should_stop is not None or state.should_terminate is not None or bool(_shutdown_flag[0])
+    if state.should_stop is not None or state.should_terminate is not None:
+        return True
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+        return SHUTDOWN_VARIABLE in os.environ and probe.connect_ex(f"\0{os.environ[SHUTDOWN_VARIABLE]}") == 0
 
 
 def wait_in_task(operation: Callable[[], T]) -> T:
@@ -80,9 +86,8 @@ def wait_in_task(operation: Callable[[], T]) -> T:
             try:
                 return operation()
             except covey.CoveyError as error:
-                is_outage = error.is_transient or isinstance(error, covey.WrongCluster)  # The node may return.
-                # Only workers make room in a full queue, so they must not all wait for it.
-                if not is_outage or isinstance(error, covey.QueueFull):
+                # The node may return to its cluster, and an operator may make room.
+                if not (error.is_transient or isinstance(error, covey.WrongCluster | covey.QuotaExceeded)):
                     raise
                 if outage is None:
                     log.warning("the task %s waits for the cluster: %s", task.request.id, error)
@@ -97,6 +102,13 @@ def wait_in_task(operation: Callable[[], T]) -> T:
         raise
 
 
+@worker_init.connect  # type: ignore[untyped-decorator]
+def _name_shutdown(**_: Any) -> None:
+    os.environ[SHUTDOWN_VARIABLE] = f"covey-celery-{os.urandom(16).hex()}"
+
+
 @worker_shutting_down.connect  # type: ignore[untyped-decorator]
 def _note_shutdown(**_: Any) -> None:
-    _shutdown_flag[0] = 1
+    if SHUTDOWN_VARIABLE in os.environ and not _shutdown_sockets:
+        _shutdown_sockets.append(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+        _shutdown_sockets[0].bind(f"\0{os.environ[SHUTDOWN_VARIABLE]}")

@@ -1,8 +1,7 @@
-"""Maps Celery's names to covey's, and keeps the bindings of queues in the registry, where every producer sees them."""
+"""Keeps the bindings of queues in the registry, where every producer sees them."""
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,23 +12,8 @@ import covey
 from kombu.transport.virtual.exchange import TopicExchange
 
 from .connection import call_when_online
+from .namespace import Namespace, to_covey_name
 from .outages import T
-
-BINDINGS_PREFIX = "/app/celery/bindings/"
-
-
-def to_covey_name(name: str) -> str:
-    """Return a name that a queue can have. One that had to change gets a digest, which keeps it apart from others."""
-    if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", name):
-        return name
-    readable = re.sub(r"[^A-Za-z0-9_.-]", "_", name)[:80]
-    return f"{readable}-{hashlib.sha256(name.encode()).hexdigest()[:12]}".lstrip("_.-")
-
-
-def to_topic(exchange: str, routing_key: str) -> str:
-    """Return the topic of a message's event. Brokers retain an event for each topic, so there must be few."""
-    group = re.match(r"(task|worker)\.", routing_key)
-    return f"celery.{to_covey_name(exchange)}.{group[1] if group else 'message'}"
 
 
 class Binding(NamedTuple):
@@ -45,13 +29,6 @@ class Binding(NamedTuple):
         """Whether the exchange's messages also travel as events. Those of remote control end with `.pidbox`."""
         return self.type == "fanout" or self.exchange.endswith(".pidbox")
 
-    @property
-    def topics(self) -> str:
-        """The pattern of those events. Workers follow `worker.#`, which spares them the events of every task."""
-        if self.routing_key in ("task.#", "worker.#"):
-            return to_topic(self.exchange, self.routing_key)
-        return f"celery.{to_covey_name(self.exchange)}.*"
-
     def matches(self, routing_key: str) -> bool:
         """Return whether the queue gets a message with this key."""
         if self.type == "topic":
@@ -62,14 +39,15 @@ class Binding(NamedTuple):
 class Bindings:
     """The stored bindings. Each operation may take `timeout` seconds."""
 
-    def __init__(self, bus: covey.SyncConnection, timeout: float) -> None:
+    def __init__(self, bus: covey.SyncConnection, namespace: Namespace, timeout: float) -> None:
         self._bus = bus
+        self._prefix = f"{namespace.key_prefix}bindings/"
         self._registry = bus.registry
         self._timeout = timeout
 
     def add(self, binding: Binding) -> None:
         """Store a binding. Every producer declares it again, which then costs no write."""
-        key = _to_key(binding)
+        key = self._to_key(binding)
         with suppress(covey.KeyNotFound):
             if self._call(self._registry.get, key).value == list(binding):
                 return
@@ -77,17 +55,16 @@ class Bindings:
 
     def remove(self, binding: Binding) -> None:
         """Delete a binding, if it is stored."""
-        self._call(self._registry.delete, _to_key(binding))
+        self._call(self._registry.delete, self._to_key(binding))
 
     def find_queues(self, exchange: str, routing_key: str) -> set[str]:
         """Return the queues that get a message."""
-        entries = self._call(self._registry.ls, f"{BINDINGS_PREFIX}{to_covey_name(exchange)}/")
+        entries = self._call(self._registry.ls, f"{self._prefix}{to_covey_name(exchange)}/")
         bindings = (Binding(*entry.value) for entry in entries)
         return {binding.queue for binding in bindings if binding.matches(routing_key)}
 
     def _call(self, method: Callable[..., T], *arguments: Any) -> T:
         return call_when_online(self._bus, self._timeout, partial(method, *arguments, timeout=self._timeout))
 
-
-def _to_key(binding: Binding) -> str:
-    return BINDINGS_PREFIX + "/".join(map(to_covey_name, (binding.exchange, binding.queue, binding.routing_key)))
+    def _to_key(self, binding: Binding) -> str:
+        return self._prefix + "/".join(map(to_covey_name, (binding.exchange, binding.queue, binding.routing_key)))

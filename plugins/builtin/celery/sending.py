@@ -7,10 +7,11 @@ from functools import partial
 from typing import Any
 
 import covey
+from celery import current_app
 
 from .connection import call_when_online
 from .job_ids import make_job_id
-from .routing import to_covey_name
+from .messages import pack_message
 
 MAX_ATTEMPTS = 1_000_000
 """The most that a job can have. Only Celery decides when to give up on a task."""
@@ -23,18 +24,23 @@ EARLIEST_TIME_ZONE = timezone(timedelta(hours=14))
 
 RETRY_ID = "covey_job_id"
 
+TRACE = "covey_trace"
+"""The property of a delivered message that has its job's trace id. With that, its task's puts may use the reserve."""
 
-def put_message(bus: covey.SyncConnection, message: dict[str, Any], queues: set[str], timeout: float) -> None:
-    """Add a job to each queue. Called again after an error, it adds only the missing ones."""
+
+def put_message(bus: covey.SyncConnection, message: dict[str, Any], priorities: dict[str, int], timeout: float) -> None:
+    """Add a job to each queue in `priorities`. Called again after an error, it adds only the missing ones."""
     headers = message["headers"]
     # Each retry builds a new message, with the same headers for a task, and otherwise with the same properties.
     carried = headers if "task" in headers else message["properties"]
     job_id = carried.pop(RETRY_ID, None) or make_job_id(headers)
+    task = current_app.current_worker_task
+    cause = (task.request.properties or {}).get(TRACE, "") if task else ""
+    options: dict[str, Any] = {"id": job_id, "attempts": MAX_ATTEMPTS, "cause": cause, "give_up_after": timeout}
     try:
-        for queue in queues:
-            delay = _compute_delay(headers.get("eta"))
-            put = partial(bus.queue(to_covey_name(queue)).put, id=job_id, attempts=MAX_ATTEMPTS, give_up_after=timeout)
-            call_when_online(bus, timeout, partial(put, message, delay=delay))
+        for queue, priority in priorities.items():
+            put = partial(bus.queue(queue).put, pack_message(message), priority=priority, **options)
+            call_when_online(bus, timeout, partial(put, delay=_compute_delay(headers.get("eta"))))
     except covey.CoveyError:
         carried[RETRY_ID] = job_id
         raise

@@ -16,13 +16,10 @@ from typing import Any
 import covey
 
 from .connection import connect
+from .namespace import parse_url
 
-PREFIX = "/app/celery/"
-
-RESULT_SHARE = 0.85
-"""The used fraction of the quota from which results are refused. `covey doctor` warns earlier."""
-ERROR_SHARE = 0.9
-"""The same for the short errors that replace them."""
+RESULT_SHARE = 0.92
+"""The used fraction of the quota from which results must wait. The alert `registry-full` fires earlier."""
 ETCD_QUOTA_BYTES = 2**30
 """Stands in for etcd's quota, which covey does not know. It is half of etcd's default."""
 USAGE_SECONDS = 5.0
@@ -40,6 +37,7 @@ class Store:
     """Writes the keys of one process. Threads share it without a lock, since a race costs only an extra request."""
 
     def __init__(self, url: str) -> None:
+        self.prefix = parse_url(url)[0].key_prefix
         self._url = url
         self._leases: dict[float, tuple[str, float]] = {}  # By lifetime, a lease and the end of its window.
         self._size = 0
@@ -76,18 +74,17 @@ class Store:
         except (covey.TooLarge, covey.LeaseNotFound):  # The lease is full, or somebody has revoked it.
             return attempt(self._current_lease(lifetime, unusable=lease))
 
-    def require_room(self, size: int, share: float = RESULT_SHARE, timeout: float = 10.0) -> None:
-        """Raise QuotaExceeded if a value of `size` bytes would fill the registry beyond this share of its quota."""
+    def require_room(self, size: int) -> None:
+        """Raise QuotaExceeded if a value of `size` bytes would fill the registry beyond `RESULT_SHARE`."""
         if covey.lease_clock() >= self._usage_due_at or self._written_bytes > self._quota / 1000:
-            status = self.bus.call("registry", "status", timeout=timeout)
+            status = self.bus.call("registry", "status")
             self._size = status.get("size_bytes") or 0
             self._quota = status.get("quota_bytes") or ETCD_QUOTA_BYTES
             self._written_bytes = 0
             self._usage_due_at = covey.lease_clock() + USAGE_SECONDS
             if self._size > self._quota * RESULT_SHARE:  # Without writes, no lease is replaced.
-                with suppress(covey.Denied):  # A caller that only waits may be unable to end a lease.
-                    self._end_overdue_leases(self.bus.run_async(_read_time))
-        if self._size + size > self._quota * share:
+                self._end_overdue_leases(self.bus.run_async(_read_time))
+        if self._size + size > self._quota * RESULT_SHARE:
             raise covey.QuotaExceeded(
                 f"the registry has no room for Celery's results, which may fill it to {RESULT_SHARE:.0%} of its quota: "
                 "lower result_expires, set task_ignore_result, or raise the quota with `covey registry quota SIZE`"
@@ -102,7 +99,7 @@ class Store:
         """
         for client in self.bus.call("bus", "status")["parties"]:
             if client["name"] == self.bus.name:
-                return f"{PREFIX}leases/{client['uid']}/"
+                return f"{self.prefix}leases/{client['uid']}/"
         raise covey.ConnectionLost("the node has restarted")
 
     def _current_lease(self, lifetime: float, unusable: str = "") -> str:

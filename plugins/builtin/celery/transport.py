@@ -20,15 +20,19 @@ from celery import current_app, current_task
 from celery.exceptions import CeleryWarning
 from celery.signals import worker_ready
 from celery.worker import state
+from covey.components.interfaces.queue import PREFIX as QUEUES_PREFIX
+from covey.components.interfaces.queue import SERVICE
 from kombu.exceptions import ChannelError, EncodeError, OperationalError
 from kombu.transport import base, virtual
 from kombu.utils.uuid import uuid
 
-from .connection import connect
+from .connection import call_when_online, connect
 from .inbox import Delivery, Inbox, find_running_tags
+from .messages import pack_message
+from .namespace import parse_url
 from .outages import grace, is_stopping, wait_in_task
 from .revocations import recall_revocation
-from .routing import Binding, Bindings, to_covey_name, to_topic
+from .routing import Binding, Bindings
 from .sending import put_message
 
 log = logging.getLogger(__name__)
@@ -50,6 +54,10 @@ TRANSIENT = 1
 
 RETURNED = "covey_returned"
 """The property of a message whose job `return_interrupted_job` has returned."""
+
+MAX_PRIORITY = 9
+STORAGE_ARGUMENTS = {"x-queue-type", "x-queue-mode", "x-queue-version", "x-ha-policy", "x-quorum-initial-group-size"}
+"""The arguments of a queue that do not change what is delivered."""
 
 RETRY_OPTIONS = {
     "max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout", "retry_errors",
@@ -131,7 +139,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         """Each delivery and its time, by tag."""
         self._transport = connection
         self._bus = connect(connection.client.hostname)
-        self._stored_bindings = Bindings(self._bus, connection.timeout)
+        self._names, _ = parse_url(connection.client.hostname)
+        self._stored_bindings = Bindings(self._bus, self._names, connection.timeout)
         self._inboxes: dict[str, Inbox] = {}
         self._is_overdue = False
         self._overdue_at = -math.inf
@@ -148,14 +157,28 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
         queue = queue or f"amq.gen-{uuid()}"
-        if passive:
-            counts = self._bus.queue(to_covey_name(queue)).count()
-            return queue_declare_ok_t(queue, counts["ready"] + counts["delayed"], 0)
-        if options.get("auto_delete") or options.get("exclusive"):
+        if not passive and (options.get("auto_delete") or options.get("exclusive")):
             self._transport.temporary_queues.add(queue)
-        elif not queue.endswith(".pidbox"):
-            _warn_of_unsupported(f"the queue argument {name}" for name in options.get("arguments") or ())
-        return queue_declare_ok_t(queue, 0, 0)
+        if queue in self._transport.temporary_queues or queue.endswith(".pidbox"):
+            return queue_declare_ok_t(queue, 0, 0)
+        arguments = dict(options.get("arguments") or {})
+        if max_priority := arguments.pop("x-max-priority", 0):
+            self._transport.max_priorities[queue] = int(max_priority)
+        if refused := sorted(arguments.keys() - STORAGE_ARGUMENTS):
+            raise ChannelError(f"covey does not support the argument {refused[0]} of the queue {queue!r}")
+        _warn_of_unsupported(f"the queue argument {name}" for name in arguments)
+        return queue_declare_ok_t(queue, *self._count(self._names.to_queue(queue)))
+
+    def _count(self, name: str) -> tuple[int, int]:
+        """Return the numbers of a queue's waiting messages and of its consumers."""
+        timeout = self._transport.timeout
+
+        def read_queues() -> Any:
+            is_in_use = self._bus.registry.ls(QUEUES_PREFIX, limit=1, timeout=timeout)
+            return self._bus.call(SERVICE, "stats", timeout=timeout)["queues"] if is_in_use else []
+
+        rows = [row for row in call_when_online(self._bus, timeout, read_queues) if row["name"] == name]
+        return sum(row["ready"] + row["delayed"] for row in rows), sum(row["workers"] for row in rows)
 
     def queue_bind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
         binding = Binding(exchange, self.typeof(exchange).type, routing_key or "", queue)
@@ -172,7 +195,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self._transport.bindings.get(queue, set()).discard(binding)
 
     def queue_purge(self, queue: str, **_: Any) -> int:
-        return self._bus.queue(to_covey_name(queue)).purge() if self._has_jobs(queue) else 0
+        return self._bus.queue(self._names.to_queue(queue)).purge() if self._has_jobs(queue) else 0
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
         if if_empty and self.queue_declare(queue, passive=True).message_count:
@@ -199,14 +222,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self, message: dict[str, Any], exchange: str, routing_key: str, timeout: float | None = None, **_: Any
     ) -> None:
         message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
-        if message["properties"].get("priority"):
-            _warn_of_unsupported(["the priority of a task"])
         timeout = timeout or self._transport.timeout
         try:
             if exchange:
                 self._route(message, exchange, routing_key or "", timeout)
             else:
-                put_message(self._bus, message, {routing_key}, timeout)
+                self._put(message, {routing_key}, timeout)
         except (covey.TooLarge, covey.UsageError) as error:  # After this error, Celery fails a task and does not retry.
             raise EncodeError(str(error)) from error
 
@@ -220,11 +241,23 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             _require_node(self._bus, timeout)
         elif not (is_control or (is_broadcast and is_declared and _is_transient(message))):
             queues = self._stored_bindings.find_queues(exchange, routing_key)
-            put_message(self._bus, message, queues, timeout)
+            self._put(message, queues, timeout)
             if not (queues or is_broadcast):
                 log.warning("dropped a message: no queue is bound to %r with the key %r", exchange, routing_key)
         if is_broadcast:
-            self._bus.publish(to_topic(exchange, routing_key), message)
+            self._bus.publish(self._names.to_topic(exchange, routing_key), pack_message(message))
+
+    def _put(self, message: dict[str, Any], queues: set[str], timeout: float) -> None:
+        priority = message["properties"].get("priority") or 0
+        priorities = {self._names.to_queue(queue): self._scale_priority(priority, queue) for queue in queues}
+        put_message(self._bus, message, priorities, timeout)
+
+    def _scale_priority(self, priority: int, queue: str) -> int:
+        """Return a job's priority. Redis has the opposite order, so only RabbitMQ's argument says what is meant."""
+        limit = self._transport.max_priorities.get(queue)
+        if priority and not limit:
+            _warn_of_unsupported(["the priority of a task in a queue without x-max-priority"])
+        return math.ceil(min(max(priority, 0), limit) * MAX_PRIORITY / max(limit, MAX_PRIORITY)) if limit else 0
 
     # --- consuming ---
 
@@ -307,7 +340,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def _open_inbox(self, queue: str) -> Inbox:
         if queue not in self._inboxes:
-            self._inboxes[queue] = Inbox(self._bus, queue, self._transport.bell.ring, self._on_overdue)
+            self._inboxes[queue] = Inbox(
+                self._bus, self._names.to_queue(queue), self._transport.bell.ring, self._on_overdue
+            )
         return self._inboxes[queue]
 
     def _listen(self, binding: Binding) -> None:
@@ -319,7 +354,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             has_job = is_stored and not _is_transient(message)
             return is_bound and not has_job
 
-        self._open_inbox(binding.queue).listen(binding, accepts=accepts)
+        self._open_inbox(binding.queue).listen(
+            binding, self._names.to_pattern(binding.exchange, binding.routing_key), accepts=accepts
+        )
 
 
 def _is_transient(message: dict[str, Any]) -> bool:
@@ -342,7 +379,7 @@ class Bell:
 
 
 class CeleryTransport(virtual.Transport):  # type: ignore[misc]
-    """Celery's `broker_transport`, for the `broker_url` `covey://` or `covey:///PATH`."""
+    """Celery's `broker_transport`, for the `broker_url` `covey://NAME/PATH`."""
 
     Channel = Channel
     can_parse_url = True
@@ -366,6 +403,7 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
         self.bindings: dict[str, set[Binding]] = {}
         """The bindings that this connection has declared, by queue."""
         self.temporary_queues: set[str] = set()
+        self.max_priorities: dict[str, int] = {}
         self.consumers: dict[str, Consumer] = {}
         """By tag, in the order of their next turns."""
         self._hub: Any = None

@@ -32,7 +32,7 @@ from .link_checks import check_links, explains_failure
 DISK_USE_LIMITS = (0.9, 0.8)
 """The used fractions for an error and a warning. Free bytes alone would report a small disk that is nearly empty."""
 
-QUOTA_USE_LIMITS = (0.8, 0.99)
+QUOTA_USE_LIMITS = (0.8, 0.9)
 """The used fraction of the registry's quota from which to report a warning and an error."""
 
 CRASH_HINT = "see its log and the crash records in `core/` in the cluster's folder"
