@@ -1,9 +1,9 @@
 # Every target works in a fresh clone: it creates .venv and installs what it needs.
-# The system's Python is preferred: the Debian package runs on it, and it is a third faster than a build without
-# optimisations, such as pyenv's. Set PYTHON for another interpreter.
-PYTHON_CANDIDATES := /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11 python3.15
-IS_SUITABLE := -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
-PYTHON ?= $(shell for python in $(PYTHON_CANDIDATES); do $$python $(IS_SUITABLE) && echo $$python && exit; done; echo python3)
+# Set PYTHON for another interpreter. Its real path is used, because other users may be unable to follow a link to it.
+PYTHON_CANDIDATES := python$(shell cat .python-version) python3
+IS_SUITABLE := -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null
+PRINT_REAL_PATH := -c 'import os, sys; print(os.path.realpath(sys.executable))'
+PYTHON ?= $(shell for python in $(PYTHON_CANDIDATES); do $$python $(IS_SUITABLE) && $$python $(PRINT_REAL_PATH) && exit; done; echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
 # Tests start hundreds of interpreters, which should share cached bytecode.
@@ -24,7 +24,7 @@ FAST_SUITE := --suite=fast -p no:hypothesispytest
 .PHONY: test test-system explore sim long-test fuzz release-check
 
 REVISION ?= 1
-PYTHONS ?= 3.11 3.12 3.13 3.14
+PYTHONS ?= 3.14 3.15
 TARGETS ?= $(sort $(basename $(notdir $(wildcard tests/fuzz/targets/*.py))))
 PARTS ?= extended demo minimum etcd queue libraries celery fuzz upgrade deb ha pythons scale network year explore
 
@@ -66,8 +66,8 @@ define create_environment
 	@test "$$(uname -s)" = Linux || { echo "covey runs only on Linux: use a Linux virtual machine or container." >&2; exit 1; }
 	@if test -x $(BIN)/pip && $(BIN)/python $(IS_SUITABLE); then exit; fi; \
 	if ! $(PYTHON) $(IS_SUITABLE); then \
-		echo "covey needs Python 3.11 or later with venv, which $(PYTHON) is not." >&2; \
-		echo "Install one (RHEL 9: dnf install python3.12; Debian, Ubuntu: apt install python3-venv), or name it with PYTHON=." >&2; \
+		echo "covey needs Python 3.14 or later with venv, which $(PYTHON) is not." >&2; \
+		echo "Install one, or name it with PYTHON=." >&2; \
 		exit 1; \
 	fi; \
 	$(PYTHON) -m venv $$(test -L $(BIN)/python && ! $(BIN)/python $(IS_SUITABLE) && echo --clear) $(VENV) || exit; \

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from annotationlib import Format
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -12,15 +13,9 @@ from typing import Any, get_type_hints
 
 from ..errors import UsageError
 
-# From Python 3.14 on, reading one annotation evaluates all of its owner's, and by default an undefined name raises.
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    _read_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
-    _read_annotations = partial(inspect.get_annotations, format=Format.FORWARDREF)
-else:
-    _read_signature = inspect.signature
-    _read_annotations = inspect.get_annotations
+# Reading one annotation evaluates all of its owner's, and by default an undefined name raises.
+_read_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+_read_annotations = partial(inspect.get_annotations, format=Format.FORWARDREF)
 
 
 def read_parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:

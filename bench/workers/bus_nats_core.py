@@ -1,4 +1,4 @@
-"""NATS workers for bus.py on nats-core, which needs Python 3.13.
+"""NATS workers for bus.py on nats-core.
 
 It writes at most every 5 ms, so its round trip is not measured, and its pipelined requests come in waves.
 """

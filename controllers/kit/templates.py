@@ -14,7 +14,7 @@ name = "covey-$name"
 version = "0.1.0"
 description = "$summary"
 readme = "README.md"
-requires-python = ">=3.11"
+requires-python = ">=3.14"
 dependencies = $dependencies
 
 $entry_points

@@ -121,9 +121,6 @@ def _format_annotation(annotation: Any) -> Any:
     """Return an annotation as source text, without module prefixes."""
     if annotation is inspect.Parameter.empty:
         return annotation
-    if get_origin(annotation) is Union:  # Only Python 3.14 prints this with `|`, and all versions must agree.
-        members = (None if member is type(None) else member for member in get_args(annotation))
-        return _SourceText(" | ".join(map(_format_annotation, members)))
     text = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
     text = re.sub(r"""ForwardRef\((['"])(.+?)\1(?:, module='.+?')?\)""", r"\2", text)
     return _SourceText(re.sub(r"\bcovey\.[a-z_.]+\.|\btyping\.", "", text))

@@ -1,6 +1,6 @@
 """Build the Debian package: `python examples/debian/build.py DIRECTORY [--revision N]`. See README.md.
 
-The interpreter that runs this needs pip and covey. The package uses the distribution's Python, whichever that is.
+The interpreter that runs this needs pip and covey. The package runs on that interpreter, at its real path.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
 import tomllib
@@ -27,7 +28,7 @@ from manual_page import render_manual_page
 
 HERE = Path(__file__).resolve().parent
 SOURCE = HERE.parents[1]
-PYTHON = "/usr/bin/python3"
+PYTHON = Path(sys.executable).resolve()
 ENVIRONMENT = "usr/lib/covey/environment"
 EXTRAS = "top,web,etcd,postgresql"
 MAINTAINER = "The covey developers <covey@example.org>"
@@ -68,9 +69,9 @@ def install_environment(tree: Path, python_version: str) -> list[Distribution]:
     """Install covey and its extras in the private environment, and return the installed distributions."""
     environment, source = tree / ENVIRONMENT, tree.parent / "source"
     site = environment / f"lib/python{python_version}/site-packages"
-    write(environment / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n")
+    write(environment / "pyvenv.cfg", f"home = {PYTHON.parent}\ninclude-system-site-packages = false\n")
     (environment / "bin").mkdir()
-    (environment / "bin/python").symlink_to(f"{PYTHON[:-1]}{python_version}")
+    (environment / "bin/python").symlink_to(PYTHON)
     # setuptools would package whatever an earlier build has left in the checkout.
     shutil.copytree(SOURCE, source, ignore=shutil.ignore_patterns(".*", "build", "dist", "*.egg-info", "covey-lab"))
     pip = (sys.executable, "-m", "pip", "--python", environment / "bin/python", "--disable-pip-version-check")
@@ -149,7 +150,9 @@ def write_control_files(tree: Path, values: dict[str, str]) -> None:
     files = sorted(path.relative_to(tree) for path in tree.rglob("*") if path.is_file() and not path.is_symlink())
     size_kib = sum(-(-(tree / file).stat().st_size // 1024) for file in files)
     (tree / "DEBIAN").mkdir()
-    values = values | {"SIZE": str(size_kib), "LIBRARIES": find_system_libraries(tree)}
+    owner = subprocess.run(["dpkg-query", "--search", PYTHON], capture_output=True, text=True, check=False).stdout
+    python_packages = [f"python{values['PYTHON']}"] if owner else []  # Otherwise only preinst can look for it.
+    values = values | {"SIZE": str(size_kib), "DEPENDS": ", ".join([*python_packages, find_system_libraries(tree)])}
     checksums = (
         f"{hashlib.md5((tree / file).read_bytes(), usedforsecurity=False).hexdigest()}  {file}\n"
         for file in files
@@ -165,14 +168,13 @@ def write_control_files(tree: Path, values: dict[str, str]) -> None:
 def build(directory: Path, revision: str) -> Path:
     """Build the package in a directory, and return its path."""
     version = tomllib.loads((SOURCE / "pyproject.toml").read_text())["project"]["version"]
-    minor = int(run(PYTHON, "-I", "-c", "import sys; print(sys.version_info.minor)"))
     values = {
         "VERSION": f"{version}-{revision}",
         "ARCHITECTURE": run("dpkg", "--print-architecture"),
         "MAINTAINER": os.environ.get("DEB_MAINTAINER", MAINTAINER),
         "DATE": formatdate(int(os.environ.get("SOURCE_DATE_EPOCH", time.time())), localtime=True),
-        "PYTHON": f"3.{minor}",
-        "NEXT_PYTHON": f"3.{minor + 1}",
+        "PYTHON": sysconfig.get_python_version(),
+        "INTERPRETER": str(PYTHON),
     }
     package = directory / "covey_{VERSION}_{ARCHITECTURE}.deb".format_map(values)
     directory.mkdir(parents=True, exist_ok=True)
@@ -193,8 +195,8 @@ def main() -> None:
     parser.add_argument("directory", type=Path)
     parser.add_argument("--revision", default="1", help="the Debian revision")
     arguments = parser.parse_args()
-    if missing := [name for name in (PYTHON, "dpkg-deb", "dpkg-shlibdeps") if not shutil.which(name)]:
-        raise SystemExit(f"{missing[0]} is missing: build on Debian, after `apt install dpkg-dev python3-venv`")
+    if missing := [name for name in ("dpkg-deb", "dpkg-shlibdeps") if not shutil.which(name)]:
+        raise SystemExit(f"{missing[0]} is missing: build on Debian, after `apt install dpkg-dev`")
     os.umask(0o022)
     try:
         print(build(arguments.directory, arguments.revision))

@@ -97,7 +97,7 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
     metadata = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     names = ("top", "web", "etcd", "postgresql")
     extras = [each for name in names for each in metadata["optional-dependencies"][name]]
-    command = [sys.executable, "-m", "pip", "--python", "/usr/bin/python3", "download", "-qq", "--dest", directory]
+    command = [sys.executable, "-m", "pip", "download", "-qq", "--dest", directory]
     subprocess.run([*command, "setuptools", *metadata["dependencies"], *extras], check=True)
     return directory
 

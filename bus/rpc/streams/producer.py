@@ -167,7 +167,7 @@ class Producer:
             self.closed.set_result(None)
 
     async def _produce_in_task(self, generator: AsyncGenerator[Any, None]) -> None:
-        async def produce() -> None:  # Since Python 3.12, a task needs a native coroutine.
+        async def produce() -> None:  # A task needs a native coroutine.
             await await_ending_children(self._produce(generator))
 
         context = copy_context()

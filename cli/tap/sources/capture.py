@@ -223,7 +223,7 @@ class Capture:
             async with asyncio.TaskGroup() as group:
                 for tap in self.taps:
                     group.create_task(self._read(tap))
-        except ExceptionGroup as errors:  # In Python 3.11.2, `except*` wraps what its block raises in a new group.
+        except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
     async def _read(self, tap: BrokerTap) -> None:

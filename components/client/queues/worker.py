@@ -182,8 +182,7 @@ class Worker:
         if unfinished:
             log.warning("giving back %d unfinished jobs of the queue '%s'", unfinished, self._queue)
         self._cancel_all()
-        # This task may have been cancelled. In Python 3.11.2, a timeout would then raise CancelledError in it.
-        await asyncio.create_task(self._changed.until(lambda: not self._claims.busy_slots, STOP_SECONDS))
+        await self._changed.until(lambda: not self._claims.busy_slots, STOP_SECONDS)
         await self._report_leaving(unfinished)
 
     def _is_drained(self) -> bool:

@@ -1,7 +1,7 @@
 """A fork server that lets the nodes and commands of a lab or test run share one import of covey.
 
-`multiprocessing`'s forkserver does not fit: its children cannot outlive the caller, and on Python 3.11 they skip atexit
-hooks. The server must not start a thread or create a ZeroMQ context.
+`multiprocessing`'s forkserver does not fit: its children cannot outlive the caller.
+The server must not start a thread or create a ZeroMQ context.
 """
 
 from __future__ import annotations

@@ -20,8 +20,7 @@ FIRST_PORT = 33434
 
 _EXTENDED_ERROR = struct.Struct("@IBBBBII")
 """Linux's `struct sock_extended_err`: errno, origin, type, code, padding, info and data."""
-_RECVERR = {4: (socket.IPPROTO_IP, 11), 6: (socket.IPPROTO_IPV6, 25)}
-"""IP_RECVERR and IPV6_RECVERR by IP version. Python 3.11's `socket` module has no names for them."""
+_RECVERR = {4: (socket.IPPROTO_IP, socket.IP_RECVERR), 6: (socket.IPPROTO_IPV6, socket.IPV6_RECVERR)}
 _HOP_LIMIT = {4: (socket.IPPROTO_IP, socket.IP_TTL), 6: (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS)}
 _DONT_FRAGMENT = {4: (socket.IPPROTO_IP, 10, 3), 6: (socket.IPPROTO_IPV6, 23, 3)}
 """IP(V6)_MTU_DISCOVER set to IP_PMTUDISC_PROBE: never fragment, and ignore the cached path MTU."""

@@ -335,14 +335,11 @@ async def test_malformed_input_is_counted_by_kind(folder: Path) -> None:
     inputs = {
         "version": message(b"\1x"),
         "header": message(b"\2\xff"),
-        "deep": message(deep),
         "frames": b"\0\1x",
         "huge": b"\2" + (1 << 40).to_bytes(8, "big"),
         "truncated": raw_zmtp.frame(bytes(5000), claimed=10_000),
         "greeting": b"GET / HTTP/1.1\r\n\r\n" * 10,
     }
-    if sys.version_info >= (3, 14):  # It skips any field that fits into an envelope, and no broker forwards it.
-        del inputs["deep"]
     async with node(folder, 1, free_port()) as (broker, _):
         counters = broker.router.counters
         for kind, data in inputs.items():

@@ -21,7 +21,7 @@ def test_another_operating_system_is_refused(use: str) -> None:
 
 
 def make_demo(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    for name in ("Makefile", "pyproject.toml"):
+    for name in ("Makefile", "pyproject.toml", ".python-version"):
         shutil.copy(ROOT / name, directory)
     command = ["env", "--unset=MAKEFLAGS", "--unset=PYTHON", "make", "demo", *arguments]
     return subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
@@ -30,10 +30,10 @@ def make_demo(directory: Path, *arguments: str) -> subprocess.CompletedProcess[s
 def test_make_creates_nothing_with_an_unsuitable_python(tmp_path: Path) -> None:
     result = make_demo(tmp_path, "PYTHON=false")
     assert result.returncode != 0
-    assert "covey needs Python 3.11 or later" in result.stderr
+    assert "covey needs Python 3.14 or later" in result.stderr
     assert not (tmp_path / ".venv").exists()
 
 
 def test_make_chooses_the_first_suitable_python(tmp_path: Path) -> None:
-    result = make_demo(tmp_path, "--dry-run", "PYTHON_CANDIDATES=false no-such-python true echo")
-    assert "true -m venv" in result.stdout
+    result = make_demo(tmp_path, "--dry-run", f"PYTHON_CANDIDATES=false no-such-python {sys.executable} true")
+    assert f"{Path(sys.executable).resolve()} -m venv" in result.stdout

@@ -1,4 +1,4 @@
-"""From Python 3.14 on, annotations may name what only a type checker imports, without the `__future__` import."""
+"""Annotations may name what only a type checker imports, without the `__future__` import."""
 
 import functools
 import sys
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from decimal import Decimal
 
     from covey import Reporter, Request, Resource
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at once")
 
 DESCRIPTION = """
 covey: 1

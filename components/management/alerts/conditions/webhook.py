@@ -91,8 +91,6 @@ def post(webhook: Webhook, body: bytes, timeout: float) -> str:
                 with connection.getresponse() as response:
                     status, retry_after = response.status, response.getheader("Retry-After", "")
     except (OSError, ValueError, http.client.HTTPException) as error:
-        # Python 3.11.2 leaves the response of a refused tunnel open, and with it the socket, until its frame is freed.
-        traceback.clear_frames(error.__traceback__)
         is_late = isinstance(error, TimeoutError) or time.monotonic() >= deadline
         problem = f"no response within {timeout:g} s" if is_late else _describe_error(error)
         raise Failed(f"through the proxy: {problem}" if target.proxy else problem) from None
