@@ -69,7 +69,7 @@ def make_schedule(
 def _make_cron_schedule(cron: str, timezone: str | tzinfo) -> Schedule:
     try:
         zone = timezone if isinstance(timezone, tzinfo) else ZoneInfo(timezone)
-    except (KeyError, ValueError, TypeError, OSError):
+    except KeyError, ValueError, TypeError, OSError:
         raise covey.UsageError(f"unknown time zone {timezone!r}", "write it like Europe/Berlin") from None
     hint = "the fields are minute, hour, day of the month, month and weekday; for seconds, use `every`"
     # The library would read a sixth field as seconds and put it first, whereas some others read it as the year.

@@ -209,7 +209,7 @@ def measure(options: argparse.Namespace, log: Log) -> dict[str, Any]:
                 keys += (cluster.folder / f"keys-{number}").read_text().split()
             wait_for_replicas(cluster, 0)
             lost_keys = find_lost_keys(cluster, keys)
-        except (WorkerError, AssertionError):
+        except WorkerError, AssertionError:
             cluster.show()
             raise
     summary = {

@@ -142,7 +142,7 @@ async def time_changes(cluster: Cluster, nodes: int, rounds: int, count: int) ->
                         await bus.call("resources", "set", cls="Sample", values={"Limit": number}, timeout=20, **target)
                         now, change_time = await asyncio.wait_for(pending_changes[number], 5)
                         break
-                    except (TimeoutError, CoveyError):
+                    except TimeoutError, CoveyError:
                         if number > 1:  # The first change is retried until the watch is active on all nodes.
                             raise
                 milliseconds["made"].append((now - change_time) * 1000)

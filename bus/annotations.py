@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from annotationlib import Format
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial

@@ -63,7 +63,7 @@ def encode_envelope(envelope: Envelope) -> bytes:
     """Return the protocol version and the encoded envelope; raises UsageError for invalid Unicode, or TooLarge."""
     try:
         fields = encode(envelope)
-    except (UnicodeEncodeError, OverflowError):
+    except UnicodeEncodeError, OverflowError:
         fields = _encode_or_explain(envelope)  # This raises the error as a CoveyError.
     # Clients and brokers recognise the message `sync` by its exact bytes, which lack the last field, `headers`.
     # So omit that field if it is empty: drop its one byte, and replace the array's 3-byte length marker.
@@ -145,7 +145,7 @@ def encode_item(value: Any, encode: Callable[[Any], bytes] = encode) -> bytes:
     """Return the bytes of one item; raises TooLarge, UsageError, TypeError."""
     try:
         data = encode(value)
-    except (UnicodeEncodeError, OverflowError, RecursionError):
+    except UnicodeEncodeError, OverflowError, RecursionError:
         data = _encode_or_explain(value, encode)  # This raises the error as a CoveyError.
     if len(data) > MAX_BODY_BYTES:
         raise TooLarge(f"a body of {len(data)} bytes, at most {MAX_BODY_BYTES} are allowed", "send it in parts")

@@ -244,7 +244,7 @@ def _describe_stand_in(stand_in: StandIn) -> dict[str, Any]:
     describe = stand_in.json_schema or partial(msgspec.json.schema, stand_in.original, schema_hook=schema)
     try:
         described = describe()
-    except (PydanticUserError, TypeError):
+    except PydanticUserError, TypeError:
         described = {}
     if "$defs" in described:  # Stand-ins can have the same name, so the id that scopes the references has a checksum.
         described["$id"] = f"urn:covey:{stand_in.__name__}:{zlib.crc32(repr(described).encode()):x}"

@@ -236,7 +236,7 @@ def read_fields(annotation: Any) -> list[_Field]:
     cls = get_origin(annotation) or annotation
     try:
         declared = list(_declared_fields(cls)) if isinstance(cls, type) else []
-    except (NameError, TypeError):  # msgspec reports this when it reads the same annotations.
+    except NameError, TypeError:  # msgspec reports this when it reads the same annotations.
         return []
     fields = []
     for name, encode_name, hint, default in declared:

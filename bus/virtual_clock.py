@@ -14,7 +14,7 @@ import os
 import selectors
 import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from typing import Any, TypeVar, TypeVarTuple
@@ -126,7 +126,7 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self.now
 
-    def run_until_complete(self, future: Awaitable[T] | Generator[Any, None, T]) -> T:
+    def run_until_complete(self, future: Awaitable[T]) -> T:
         """Run an awaitable, with this loop's thread policy injected into every task that it starts."""
         token = thread_policy.set(self._thread_policy)
         try:

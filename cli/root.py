@@ -173,9 +173,9 @@ class Root(click.Group):
             result = super().main(arguments, prog_name or "covey", standalone_mode=False, **extra)
             sys.stdout.flush()
             code = result if isinstance(result, int) else 0
-        except (_PipeClosed, BrokenPipeError):
+        except _PipeClosed, BrokenPipeError:
             code = 141
-        except (KeyboardInterrupt, click.Abort):
+        except KeyboardInterrupt, click.Abort:
             code = 130
         except Exception as error:
             try:

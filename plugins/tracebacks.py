@@ -47,7 +47,7 @@ def find_plugin_root(module: str) -> PluginRoot:
     top, *rest = module.split(".")
     try:
         spec = find_spec(top)
-    except (ImportError, ValueError, AttributeError):
+    except ImportError, ValueError, AttributeError:
         spec = None
     if spec is None:
         return PluginRoot(top)

@@ -94,7 +94,7 @@ class JetStreamClient:
         while True:
             try:
                 messages = await subscription.fetch(self._fetch_size, timeout=FETCH_RETRY_SECONDS)
-            except (nats.errors.Error, TimeoutError):
+            except nats.errors.Error, TimeoutError:
                 await asyncio.sleep(0.005)  # While the consumer has no leader, a fetch can fail at once.
                 continue
             for message in messages:

@@ -117,7 +117,7 @@ class Redaction:
             if isinstance(value, dict):
                 value |= dict.fromkeys(value.keys() & arguments, REDACTED)
             return codec.encode_item(value)
-        except (Malformed, RecursionError):
+        except Malformed, RecursionError:
             return msgspec.msgpack.encode(REDACTED)
 
     def _redact_value(self, value: Any, may_have_result: bool) -> Any:

@@ -146,7 +146,7 @@ class _Deferred:
     def __init__(self, function: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._function = function
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         return self._function().__await__()
 
 
@@ -508,7 +508,7 @@ class Client:
             # all of it.
             try:
                 item = encode(body)
-            except (TypeError, ValueError, OverflowError, RecursionError):
+            except TypeError, ValueError, OverflowError, RecursionError:
                 pass  # The general path below reports the error.
             else:
                 size, items = batch.size + len(item), batch.items

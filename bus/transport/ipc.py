@@ -198,7 +198,7 @@ class IpcConnection:
             )
             self._dealer.socket.wakes_tasks = True
             self._resources.callback(self._dealer.close)
-        except (OSError, zmq.ZMQError):
+        except OSError, zmq.ZMQError:
             self._on_failure(Failure.CONNECT)
 
     def _on_ready(self) -> None:

@@ -89,7 +89,7 @@ async def _read_new_labels(session: Session) -> dict[str, str] | None:
         labels = (await session.dcm().reload(plan=True)).labels
     except Denied:  # A second request would be audited as a second denial.
         raise
-    except (InvalidFile, Refused):  # The reload fails in the same way, and also logs the reason.
+    except InvalidFile, Refused:  # The reload fails in the same way, and also logs the reason.
         return None
     return labels if isinstance(labels, dict) else None
 

@@ -57,6 +57,6 @@ def _output_pipe() -> int | None:
     try:
         descriptor = sys.stdout.fileno()
         mode = os.fstat(descriptor).st_mode
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return descriptor if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) else None

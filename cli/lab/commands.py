@@ -204,7 +204,7 @@ def _start_lab(lab: Any) -> set[int]:
     try:
         with progress_bar() as show:
             asyncio.run(_cancel_on_signal(bring_up(lab, Progress(settings().timeout, show), _report, started)))
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         _report("interrupted" + ("; stopping the started nodes" if started else ""))
         asyncio.run(bring_down(lab, _report, {daemon.node.number for daemon in started}))
         raise KeyboardInterrupt from None

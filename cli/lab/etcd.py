@@ -70,7 +70,7 @@ def is_healthy(member: Member) -> bool:
     try:
         connection.request("GET", "/health")
         return str(json.load(connection.getresponse())["health"]) == "true"
-    except (OSError, ValueError, KeyError, http.client.HTTPException):
+    except OSError, ValueError, KeyError, http.client.HTTPException:
         return False
     finally:
         connection.close()

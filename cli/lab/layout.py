@@ -211,7 +211,7 @@ def load(directory: Path) -> Lab:
         nodes, port, etcd = int(values["nodes"]), int(values["port"]), int(values.get("etcd_members", 0))
         interval = int(values.get("liveness_interval", 1))
         return Lab(directory.absolute(), nodes, port, str(values["cluster"]), mode, servers, etcd, interval)
-    except (TypeError, KeyError, ValueError, AttributeError):
+    except TypeError, KeyError, ValueError, AttributeError:
         raise InvalidFile(
             f"{path} is invalid: nodes, port and cluster are required",
             "stop the lab's processes, remove the directory and run `covey lab up`",

@@ -117,7 +117,7 @@ def find_daemon(node: Node) -> Daemon | None:
     try:
         record = json.loads(node.pid_file.read_text())
         pid, started, boot = int(record["pid"]), int(record["started"]), record["boot"]
-    except (OSError, ValueError, TypeError, KeyError):
+    except OSError, ValueError, TypeError, KeyError:
         return None
     if boot == read_host_boot_id() and started == read_start_ticks(pid):
         with suppress(psutil.NoSuchProcess):

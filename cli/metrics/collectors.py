@@ -65,7 +65,7 @@ async def scrape(settings: Settings, selection: Selection) -> Samples:
             status = await session.dcm(timeout=None).cluster_status()
             timer.reschedule(None)
             results = await _Scrape(session, status, selection).run()
-    except (CoveyError, TimeoutError):
+    except CoveyError, TimeoutError:
         samples.add("covey_up", 0)
         return samples
     samples.add("covey_up", 1)

@@ -71,7 +71,7 @@ def _to_number(exported: Exported, value: Any) -> float | None:
     if exported.field.type == "timestamp":
         try:
             return datetime.fromisoformat(value).timestamp()
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return None
     if not isinstance(value, (int, float)):
         return None

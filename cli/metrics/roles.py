@@ -23,7 +23,7 @@ async def read_role(settings: Settings, name: str) -> Role:
         ):
             services = await query_failover(session, timeout=None).ls()
             node = session.bus.node.name
-    except (CoveyError, TimeoutError):
+    except CoveyError, TimeoutError:
         return UNKNOWN_ROLE
     instances = [instance for service in services if service.name == name for instance in service.instances or ()]
     for instance in instances:

@@ -199,5 +199,5 @@ def _has_machine_id() -> bool:
     """Container images often have an empty /etc/machine-id."""
     try:
         return id_problem(Path("/etc/machine-id").read_text(encoding="ascii").strip()) is None
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return False

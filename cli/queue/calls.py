@@ -286,7 +286,7 @@ async def _change_in_batches(
             session.restart_timeout(session.timeout)
         try:
             batch = await change(cutoff=selection.cutoff)
-        except (CoveyError, asyncio.CancelledError):
+        except CoveyError, asyncio.CancelledError:
             if count:
                 print_note(f"{verb} at least {format_job_count(count)}; run the command again for the rest")
             raise

@@ -208,7 +208,7 @@ class Group(GroupEvents):
         is_sent = remaining_seconds() > 0
         try:
             response = await call_groups(self._bus).join(group=self.name, state=self._initial_state, voted=self._voted)
-        except (Timeout, asyncio.CancelledError):
+        except Timeout, asyncio.CancelledError:
             if is_sent:  # The join may still take effect, and a leave is decided after it.
                 await run_cleanup(self._request_leave())
             raise

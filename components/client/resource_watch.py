@@ -192,7 +192,7 @@ class ResourceWatch(PollingIterator[ResourceChange]):
                 with suppress(ResourceNotFound):  # Stored resources can be watched while no node has their class.
                     await self._follow_cluster_class()
                 self._is_validated = True
-            except (UsageError, Denied, ResourceNotFound, UnknownNode):
+            except UsageError, Denied, ResourceNotFound, UnknownNode:
                 raise
             except CoveyError as error:
                 self._bus.binding.check_not_left()

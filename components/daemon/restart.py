@@ -103,7 +103,7 @@ def _load_with_installed_release(file: Path) -> Any:
         raise Refused(f"cannot check the node file: {error}", hint) from None
     try:
         output = json.loads(result.stdout.splitlines()[-1])  # A plugin may print lines while it is imported.
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise Refused(f"the installed covey gave no result, and exited with code {result.returncode}", hint) from None
     if result.returncode:
         first_problem = output["error"]["message"].partition("\n")[0]

@@ -61,7 +61,7 @@ def parse_token(text: str) -> Token:
         )
     try:
         data = base64.b32decode(encoded.upper())
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise TokenInvalid("a join token has only the letters a to z and the digits 2 to 7", hint) from None
     body, checksum = data[:-CHECKSUM_BYTES], data[-CHECKSUM_BYTES:]
     if checksum != _checksum(body):

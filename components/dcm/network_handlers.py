@@ -175,7 +175,7 @@ class NetworkHandlers:
         """Return the counters of a service, which has the same method `traffic` as the broker."""
         try:
             return await call_broker(self._local_node.bus, service=service, timeout=STATUS_TIMEOUT_SECONDS).traffic()
-        except (Timeout, Overloaded):
+        except Timeout, Overloaded:
             # Without this service's share, the counters would seem to drop.
             raise
         except CoveyError:

@@ -26,7 +26,7 @@ class PluginRow(Result, frozen=True):
     reason: str
     idle: bool = False
 
-    def without_reason(self) -> "PluginRow":
+    def without_reason(self) -> PluginRow:
         """Return the row for a caller below operator. A plugin's error may quote its options."""
         return self if self.idle else replace(self, reason=withhold(self.reason))
 
@@ -36,7 +36,7 @@ class ExplainedPlugin(PluginRow, frozen=True, kw_only=True):
 
     story: list[str]
     actor: Maybe[ActorStatus] = UNSET
-    recent_errors: Maybe[list["LogLine"]] = UNSET
+    recent_errors: Maybe[list[LogLine]] = UNSET
 
 
 class RestartedPlugin(PluginRow, frozen=True, kw_only=True):

@@ -307,7 +307,7 @@ CHANGE_MARGIN_SECONDS = 20.0
 """The time for a change to reach its controller, and for the result to be stored."""
 
 
-async def change_timeout(resources: "ResourcesMethods", cls: str) -> float:
+async def change_timeout(resources: ResourcesMethods, cls: str) -> float:
     """Return how long a client waits for `set`, `define` or `undefine` by default."""
     deadline = 10.0
     with suppress(CoveyError):  # The change itself will report the error.

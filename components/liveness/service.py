@@ -443,7 +443,7 @@ class LivenessService:
             try:
                 # Each check gets only a part of `health_timeout`, so that one hung check does not use it all up.
                 await ping(self._bus, "dcm", timeout=self._settings.health_timeout / 4)
-            except (Timeout, ConnectionLost):
+            except Timeout, ConnectionLost:
                 failed.append("broker or dcm")
             except CoveyError:
                 failed.append("dcm")

@@ -79,7 +79,7 @@ def apply_binary(function: Callable[[Any, Any], Any], left: Evaluate, right: Eva
             return None
         try:
             return function(left_value, right_value)
-        except (ArithmeticError, TypeError, ValueError):  # division by zero, overflow, or an undeclared type
+        except ArithmeticError, TypeError, ValueError:  # division by zero, overflow, or an undeclared type
             return None
 
     return evaluate

@@ -75,7 +75,7 @@ def resolve_host(name: str) -> list[str]:
     """Return a host name's IP addresses; none if the lookup fails. Blocks."""
     try:
         results = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     return list(dict.fromkeys(str(result[4][0]) for result in results))
 

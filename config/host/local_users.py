@@ -13,11 +13,11 @@ def uids_of(name: str) -> frozenset[int] | None:
     """Return the uids of a user or group, or None if the name is unknown."""
     try:
         return frozenset({pwd.getpwnam(name).pw_uid})
-    except (KeyError, ValueError):  # ValueError is for an impossible name, such as one with U+0000.
+    except KeyError, ValueError:  # ValueError is for an impossible name, such as one with U+0000.
         pass
     try:
         group = grp.getgrnam(name)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
     primary_members = {user.pw_uid for user in pwd.getpwall() if user.pw_gid == group.gr_gid}
     return frozenset(primary_members.union(*(_uids_of_user(member) for member in group.gr_mem)))

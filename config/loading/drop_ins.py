@@ -24,7 +24,7 @@ def list_drop_ins(path: str | os.PathLike[str]) -> list[Path]:
     directory = Path(path).parent / DROP_IN_DIRECTORY
     try:
         return sorted(path for path in directory.iterdir() if re.fullmatch(r"[^.].*\.ya?ml", path.name))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

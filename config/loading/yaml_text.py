@@ -56,7 +56,7 @@ def replace_insignificant_tabs(text: str) -> str:
 def _is_json(text: str) -> bool:
     try:
         json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 
@@ -73,6 +73,6 @@ def _block_scalars(text: str) -> list[tuple[int, int, int]]:
                 start, end = token.start_mark.index, token.end_mark.index
                 if first := _BLOCK_INDENT.search(text, start, end):
                     blocks.append((start, end, len(first[1])))
-    except (yaml.YAMLError, ValueError, OverflowError):
+    except yaml.YAMLError, ValueError, OverflowError:
         pass  # The parser reports it later.
     return blocks

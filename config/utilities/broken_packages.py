@@ -53,7 +53,7 @@ def _inspect(directory: Path) -> BrokenPackage | None:
     try:
         mentions_covey |= b"covey" in file.read_bytes()
         list(distribution.entry_points)
-    except (FileNotFoundError, NotADirectoryError):  # Most packages have no entry points.
+    except FileNotFoundError, NotADirectoryError:  # Most packages have no entry points.
         return None
     except OSError as error:
         return broken(file, error.strerror or "unknown error")

@@ -15,6 +15,6 @@ def is_process_killed(pid: int) -> bool:
     """Return whether a process has got SIGKILL, or is gone."""
     try:
         pending = Path(f"/proc/{pid}/status").read_bytes().partition(b"\nShdPnd:")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
     return bool(int(pending, 16) & 1 << (signal.SIGKILL - 1))

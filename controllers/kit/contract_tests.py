@@ -574,7 +574,7 @@ async def _allow_refusal(request: Awaitable[Any]) -> None:
     """Await a request that the controller may refuse. A bug or a timeout still fails the test."""
     try:
         await request
-    except (PluginError, Timeout):
+    except PluginError, Timeout:
         raise
     except CoveyError:
         pass

@@ -52,6 +52,6 @@ def install_for_test(directory: Path) -> Callable[[], None]:
 def _read_project_table(directory: Path) -> Mapping[str, Any]:
     try:
         project = tomllib.loads((directory / "pyproject.toml").read_text(encoding="utf-8")).get("project", {})
-    except (OSError, ValueError):  # `covey plugin check` reports the details.
+    except OSError, ValueError:  # `covey plugin check` reports the details.
         return {}
     return project if isinstance(project, dict) else {}

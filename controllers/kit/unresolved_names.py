@@ -67,7 +67,7 @@ def _unconditional_nodes(tree: ast.AST) -> Iterator[ast.AST]:
 def _is_installed(top: str) -> bool:
     try:
         return find_spec(top) is not None
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return False
 
 

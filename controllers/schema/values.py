@@ -245,7 +245,7 @@ def _normalize_binary(value: Any, type_name: str) -> str:
     if isinstance(value, str):
         try:
             return base64.b64encode(base64.b64decode(value, validate=True)).decode()
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             raise _type_error(value, type_name, "a string must be base64") from None
     raise _type_error(value, type_name)
 
@@ -312,7 +312,7 @@ def _list_from_text(text: str, field: Field) -> Any:
     if text.startswith("["):
         try:
             return json.loads(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise ValueError(f"{format_value(text)} is not a valid list: write a,b or JSON") from None
     return [_scalar_from_text(part.strip(), field) for part in text.split(",")] if text.strip() else []
 
@@ -323,7 +323,7 @@ def _structure_from_text(text: str, field: Field) -> Any:
     if text.lstrip().startswith(("{", "[")):
         try:
             parsed = json.loads(text, object_pairs_hook=_dict_without_duplicates)
-        except (json.JSONDecodeError, RecursionError):
+        except json.JSONDecodeError, RecursionError:
             raise ValueError(f"{format_value(text)} is not valid JSON") from None
     else:
         parsed = _dict_without_duplicates([_pair_from_text(pair, field) for pair in text.split(",")])

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from importlib import import_module
 from importlib.util import find_spec
 from operator import attrgetter
-from typing import Any, Protocol, Union, get_args, get_origin, is_typeddict
+from typing import Any, Protocol, get_origin, is_typeddict
 
 import covey
 from covey.bus.messages import Role

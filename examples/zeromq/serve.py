@@ -52,7 +52,7 @@ def respond(socket, envelope, body):
         headers = headers * count
     try:
         value = msgpack.decode(lz4.block.decompress(body) if envelope["compressed"] else body)
-    except (ValueError, RecursionError, lz4.block.LZ4BlockError):  # The broker does not check bodies.
+    except ValueError, RecursionError, lz4.block.LZ4BlockError:  # The broker does not check bodies.
         value = None
     items = [value] if count == 1 else value if isinstance(value, list) and len(value) == count else [None] * count
     for index, arguments in enumerate(items):

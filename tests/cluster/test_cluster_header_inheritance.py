@@ -152,7 +152,7 @@ async def test_each_forwarded_write_of_a_batch_has_its_own_headers(lab: Cluster)
         for node in lab:
             async with node.connect() as bus:
                 calls = [bus.call("registry", "put", key="/app/a", value=1, cause=json.dumps(each)) for each in sent]
-                await asyncio.gather(*map(with_headers, sent, calls))
+                await asyncio.gather(*map(with_headers, sent, calls, strict=True))
     writes = [each for each in records if each.kind == "request" and each.topic == "registry.txn"]
     forwarded = [each for each in writes if each.cause.startswith("{")]
     assert {each.cause for each in forwarded} == set(map(json.dumps, sent))

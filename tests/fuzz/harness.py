@@ -50,7 +50,7 @@ def unpack(data: bytes, shape: Any = Any) -> Any:
     """Return the parts of an input, or None if it does not have this shape."""
     try:
         return msgspec.msgpack.decode(data, type=shape)
-    except (msgspec.DecodeError, ValueError, TypeError, RecursionError, MemoryError):
+    except msgspec.DecodeError, ValueError, TypeError, RecursionError, MemoryError:
         return None
 
 

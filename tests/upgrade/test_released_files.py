@@ -88,7 +88,7 @@ def contains(current: Any, released: Any) -> bool:
     if isinstance(current, dict) and isinstance(released, dict):
         return all(key in current and contains(current[key], value) for key, value in released.items())
     if isinstance(current, list) and isinstance(released, list):
-        return len(current) == len(released) and all(map(contains, current, released))
+        return len(current) == len(released) and all(map(contains, current, released, strict=True))
     return bool(current == released)
 
 

@@ -91,7 +91,7 @@ async def check_queries(bus: covey.Client, interface: covey.Interface[Any]) -> A
             result = await getattr(interface(recorder, timeout=5), name)(**arguments)
         except covey.Malformed as error:
             yield verb, error.message
-        except (covey.NotFound, covey.UsageError, covey.Timeout):
+        except covey.NotFound, covey.UsageError, covey.Timeout:
             continue  # The fixture lacks the object, or the query waits for a change.
         else:
             plain = msgspec.msgpack.decode(msgspec.msgpack.encode(result))

@@ -243,7 +243,7 @@ class Outbox:
                     _checked_text_size(topic, cause, request_id)
             try:
                 frame = encode_single(kind, destination, topic, number, cause, request_id, cluster, timeout, headers)
-            except (TooLarge, UsageError):
+            except TooLarge, UsageError:
                 pass  # `_send` deals with a response whose envelope cannot be encoded.
             else:
                 self.connection.put(frame, item)
@@ -449,7 +449,7 @@ class Outbox:
         self._consume_sequence(batch)
         try:
             message = batch.encode()
-        except (TooLarge, UsageError):  # A response inherits the request's unvalidated trace ids. Send it without them.
+        except TooLarge, UsageError:  # A response inherits the request's unvalidated trace ids. Send it without them.
             batch.causes = []
             try:
                 message = batch.encode()

@@ -166,7 +166,7 @@ class Producer:
         if not self.closed.done():
             self.closed.set_result(None)
 
-    async def _produce_in_task(self, generator: AsyncGenerator[Any, None]) -> None:
+    async def _produce_in_task(self, generator: AsyncGenerator[Any]) -> None:
         async def produce() -> None:  # A task needs a native coroutine.
             await await_ending_children(self._produce(generator))
 
@@ -177,7 +177,7 @@ class Producer:
         adopt_context(context)  # The log of a failure must show the variables that the generator has set.
         self._task.result()
 
-    async def _produce(self, generator: AsyncGenerator[Any, None]) -> None:
+    async def _produce(self, generator: AsyncGenerator[Any]) -> None:
         task = asyncio.current_task()
         assert task is not None
         async with aclosing(generator):
@@ -194,7 +194,7 @@ class Producer:
         if task.cancelling():  # A generator that returns when it is cancelled has not produced all of its items.
             raise asyncio.CancelledError
 
-    async def _put_all(self, generator: AsyncGenerator[Any, None], task: asyncio.Task[Any]) -> None:
+    async def _put_all(self, generator: AsyncGenerator[Any], task: asyncio.Task[Any]) -> None:
         turn_ends_at = 0.0
         async for item in generator:
             if self.is_stopped or task.cancelling():  # The generator has suppressed its cancellation.
@@ -209,7 +209,7 @@ class Producer:
                 await asyncio.sleep(1e-9)
                 turn_ends_at = time.monotonic() + TURN_SECONDS
 
-    def _produce_blocking(self, generator: Generator[Any, None, None], confirm_start: Callable[[], None]) -> None:
+    def _produce_blocking(self, generator: Generator[Any], confirm_start: Callable[[], None]) -> None:
         # The start's timeout must be lifted before the generator makes a call, which would inherit it.
         asyncio.run_coroutine_threadsafe(self._start(confirm_start), self._loop).result()
         count = size = 0  # What was handed to the loop since it last had capacity.
@@ -267,7 +267,7 @@ class Producer:
             await self._changed.wait()
 
 
-async def _as_async(generator: Generator[Any, None, None]) -> AsyncGenerator[Any, None]:
+async def _as_async(generator: Generator[Any]) -> AsyncGenerator[Any]:
     with closing(generator):
         for item in generator:
             yield item

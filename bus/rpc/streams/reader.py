@@ -207,7 +207,7 @@ class Stream(BaseStream[T]):
                 await call(RENEW, timeout=SILENCE_SECONDS)
             except Timeout:
                 raise Timeout(f"the provider of '{self._source.topic}' was silent for {SILENCE_SECONDS:g} s") from None
-            except (ConnectionLost, Unreachable):
+            except ConnectionLost, Unreachable:
                 raise
             except CoveyError:
                 pass  # The stream may have ended well, with its last batch still on the line. The pull will tell.

@@ -87,7 +87,7 @@ class RetainedFiles:
         try:
             if not self._append_changes():
                 self._write_snapshot()
-        except (OSError, CoveyError):
+        except OSError, CoveyError:
             self._journal_bytes = None
             self._has_failed = True
         else:

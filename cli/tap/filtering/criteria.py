@@ -162,7 +162,7 @@ class Criteria:
         if BODY in self._predicate.names:
             try:
                 values[BODY] = to_plain(decode_payload(record))
-            except (Malformed, RecursionError):
+            except Malformed, RecursionError:
                 values[BODY] = None
                 is_readable = not record.size
         result = self._predicate(values)

@@ -120,7 +120,7 @@ class Jobs:
                 return [JobStep(job.queue, job.id, "added" if is_new else "already added", job.body)]
             jobs = zip(_decode(request, _NewJobs).jobs, _decode(response, list[bool]), strict=False)
             return [JobStep(job.queue, job.id, "added", job.body) for job, exists in jobs if exists]
-        except (Malformed, msgspec.ValidationError, RecursionError):
+        except Malformed, msgspec.ValidationError, RecursionError:
             return []
 
     def _read_exchange(self, request: Record, response: Record) -> list[JobStep]:

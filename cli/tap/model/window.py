@@ -37,7 +37,7 @@ class MomentType(Converter):
             if (age := parse_seconds(text)) is not None:
                 return time.time() - age
             return datetime.fromisoformat(text).timestamp()
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             self.fail(f"{value!r} is not a time; use e.g. 15:27, 2027-01-31T15:27:55Z or the age 10m", param, ctx)
 
 
@@ -96,5 +96,5 @@ def _occurrences(moment: TimeOfDay, near: float) -> list[float]:
     try:
         day = datetime.fromtimestamp(near).astimezone().date()
         return [datetime.combine(day + timedelta(days), moment).timestamp() for days in (-1, 0, 1)]
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise click.UsageError("the period is outside the calendar") from None

@@ -57,7 +57,9 @@ class BrokerTap:
 
     def take(self, response: TapBatch) -> list[Record]:
         """Update the totals from a response, and return its matching records."""
-        self.counters = TapCounters(*map(operator.add, astuple(response.counters), astuple(self.earlier_counters)))
+        self.counters = TapCounters(
+            *map(operator.add, astuple(response.counters), astuple(self.earlier_counters), strict=True)
+        )
         self.last_response_at = response.at - self.clock_offset
         # A broker that has just started does not know its node number yet.
         records = [replace(record, node=self.node) for record in response.records]

@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from ....components.client.operations.node_numbers import node_number
 from ....config.utilities.node_names import NodeFormatter
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-Histograms: TypeAlias = Mapping[str, "LatencyHistogram"]
+type Histograms = Mapping[str, LatencyHistogram]
 """One broker's response to `bus.latencies`."""
 
 TIMEOUT_SHARE = 0.3

@@ -14,8 +14,8 @@ import asyncio
 import os
 import selectors
 import time
-from collections.abc import Awaitable, Callable, Generator
-from typing import Any, NoReturn, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import NoReturn, TypeVar
 
 T = TypeVar("T")
 
@@ -60,7 +60,7 @@ class GeventLoop(asyncio.SelectorEventLoop):
         self._is_stop_requested = True
         super().stop()
 
-    def run_until_complete(self, future: Generator[Any, None, T] | Awaitable[T]) -> T:
+    def run_until_complete(self, future: Awaitable[T]) -> T:
         _wait_for_other_loop()
         return super().run_until_complete(future)
 

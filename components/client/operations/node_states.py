@@ -86,7 +86,7 @@ async def _read_uses(operation: Operation, number: int) -> tuple[list[str], list
     """Return the hazards and the warnings of an undefine."""
     try:
         uses = await operation.dcm(timeout=USES_TIMEOUT_SECONDS).node_uses(number=number)
-    except (NotFound, NotOnline):  # The undefine reports these.
+    except NotFound, NotOnline:  # The undefine reports these.
         return [], []
     except CoveyError as error:
         return [f"it is unknown whether a service stays active on the node: {error.message}"], []

@@ -202,7 +202,7 @@ async def _failed_plugins(
     async def query(name: str, number: int | None) -> list[FailedPlugin] | None:
         try:
             plugins = await asyncio.wait_for(operation.dcm(node=number).plugins(), timeout)
-        except (TimeoutError, CoveyError):
+        except TimeoutError, CoveyError:
             return None
         return [FailedPlugin(name, plugin.name, plugin.reason) for plugin in plugins if plugin.state == "failed"]
 

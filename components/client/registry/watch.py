@@ -163,7 +163,7 @@ class RegistryWatch(PollingIterator[RegistryChange]):
                     due_at += wait
                     batch = await self._poll(self._revision, wait)
                     self._retry.reset()
-            except (UsageError, Denied):
+            except UsageError, Denied:
                 raise
             except CoveyError as error:
                 self._bus.binding.check_not_left()

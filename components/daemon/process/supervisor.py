@@ -263,7 +263,7 @@ class Supervisor:
         channel = self._channels.pop(pid)
         try:
             reason = os.read(channel, child.MAX_REASON_BYTES).decode(errors="replace")
-        except (BlockingIOError, ConnectionResetError):
+        except BlockingIOError, ConnectionResetError:
             # It sent nothing, and has left a log level unread or a child that holds the channel open.
             reason = ""
         finally:

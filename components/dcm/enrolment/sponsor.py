@@ -157,7 +157,7 @@ class SponsorHandlers:
         nodes = [entry.definition for entry in config.entries]
         local_host, own_number = self._state.local_host(), self._local_node.require_replica().node.number
         # This host's own name may resolve to a loopback address, which its definition does not have.
-        if any(map(local_host.is_server, servers, hosts)):
+        if any(map(local_host.is_server, servers, hosts, strict=True)):
             listed |= set(self._local_node.host.endpoints())
         unlisted = {node.number for node in nodes if listed.isdisjoint(node.endpoints())}
         # Only these can be the applicant's predecessor, so an unreachable server does not delay other enrolments.

@@ -72,7 +72,7 @@ class ComponentRuns:
             self.forget(name)
             try:
                 await self._spawner.stop(name, deadline)
-            except (CoveyError, OSError):
+            except CoveyError, OSError:
                 # The process will end with the daemon.
                 continue
 

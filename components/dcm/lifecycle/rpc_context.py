@@ -125,7 +125,7 @@ class RpcContext:
             return await attempt()
         try:
             return await attempt()
-        except (Unreachable, WrongCluster):
+        except Unreachable, WrongCluster:
             if not (cluster := await self.other_cluster(number)):
                 raise
         replica = self.local_node.require_replica()

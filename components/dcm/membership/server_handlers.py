@@ -125,7 +125,7 @@ class ServerHandlers:
                 registry = call_registry(self._local_node.bus, request_id=request.request_id, timeout=timeout)
                 try:
                     return await change(registry)
-                except (NoQuorum, ReadOnly, Timeout):
+                except NoQuorum, ReadOnly, Timeout:
                     if not starts_server or remaining < 0:
                         raise
                 await asyncio.sleep(RETRY_DELAY_SECONDS)

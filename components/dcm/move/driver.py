@@ -243,7 +243,7 @@ class Mover:
         ]
         status: DefinitionStatus | None = None
         try:
-            for query in asyncio.as_completed(queries):
+            async for query in asyncio.as_completed(queries):
                 status = await query or status
                 # Only these answers are final; after any other, a slower member may still give one.
                 if status is not None and status.state in ("defined", "gone"):

@@ -147,7 +147,7 @@ def _file_digest(path: Path) -> str:
     """Return the digest of a file, or "" if it cannot be read."""
     try:
         return hashlib.blake2b(path.read_bytes()).hexdigest() if path.is_file() else ""
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

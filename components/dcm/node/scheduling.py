@@ -29,7 +29,7 @@ def read_usage(pid: int, proc: Path = Path("/proc")) -> Usage:
         try:
             running, waiting, *_ = (thread / "schedstat").read_bytes().split()
             state = (thread / "stat").read_bytes().rpartition(b")")[2].split()[0]
-        except (OSError, ValueError, IndexError):
+        except OSError, ValueError, IndexError:
             # The thread has ended.
             continue
         ran, waited, runnable = ran + int(running), waited + int(waiting), runnable or state == b"R"

@@ -110,7 +110,7 @@ class OtherClusters:
             for target in join_endpoints(node)
         ]
         try:
-            for query in asyncio.as_completed(queries):
+            async for query in asyncio.as_completed(queries):
                 with suppress(CoveyError):
                     return await query
             return None

@@ -44,7 +44,7 @@ def _parse_entry(line: bytes) -> dict[str, Any] | None:
     try:
         entry = msgspec.json.decode(line)
         msgspec.msgpack.encode(entry)  # A value that no response can carry would hide all other entries.
-    except (msgspec.DecodeError, UnicodeError, RecursionError, OverflowError):
+    except msgspec.DecodeError, UnicodeError, RecursionError, OverflowError:
         return None
     complete = isinstance(entry, dict) and all(isinstance(entry.get(name), str) for name in _STRING_FIELDS)
     valid = complete and isinstance(entry.get("uid"), int | None) and isinstance(entry.get("with", {}), dict)

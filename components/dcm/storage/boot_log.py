@@ -169,6 +169,6 @@ def _read_records(path: Path) -> list[Record]:
     for line in path.read_bytes().splitlines():
         try:
             records.append(msgspec.json.decode(line, type=Record))
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             continue
     return records

@@ -213,7 +213,7 @@ def _parse_line(line: bytes) -> dict[str, Any] | None:
     """Parse a line, or return None if it is invalid. On a full disk, a partial line may precede it."""
     try:
         entry = msgspec.json.decode(line[max(line.rfind(_LINE_START), 0) :], type=dict[str, str])
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeError, RecursionError:
         return None
     return entry if {"at", "component", "level", "message", "logger"} <= entry.keys() else None
 

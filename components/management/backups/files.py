@@ -71,7 +71,7 @@ class Series(NamedTuple):
         administration.write_new(path, line, record)
         try:
             _read_back(path, line, record)
-        except (CoveyError, OSError):
+        except CoveyError, OSError:
             path.unlink(missing_ok=True)
             raise
         return _as_file(path, header, len(line) + len(record))
@@ -110,7 +110,7 @@ def check_directory(directory: Path, state_dir: Path) -> None:
     for path in dict.fromkeys((directory, *directory.parents, resolved, *resolved.parents)):
         try:
             status = path.lstat()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         if status.st_uid not in (0, os.geteuid(), NOBODY_UID):
             message = f"{path} belongs to uid {status.st_uid}, who could replace the backups"

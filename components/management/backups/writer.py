@@ -125,7 +125,7 @@ class Writer:
         if await self._is_due():
             try:
                 await self._take_backup(series)
-            except (CoveyError, OSError):
+            except CoveyError, OSError:
                 # The expired files may be what fills the disk, so they are deleted even now. After a restore they stay,
                 # because `keep` comes from the restored backup, which may have been the wrong one.
                 if not await self._predates_restore():
@@ -154,7 +154,7 @@ class Writer:
                     # Under its old name, the file would count towards `keep` and displace an intact one.
                     path = Path(files.pop(0).file)
                     await self._call_file_system(path.rename, path.with_suffix(".corrupt"))
-        except (CoveyError, OSError):
+        except CoveyError, OSError:
             self._files = []
             raise
         self._files = files

@@ -219,7 +219,7 @@ class Connection:
             > 0
         )
 
-    async def watch(self, start: int) -> AsyncGenerator[list[Row], None]:
+    async def watch(self, start: int) -> AsyncGenerator[list[Row]]:
         """Yield the changes under the root from an etcd revision on, in whole revisions.
 
         It ends when the endpoint fails or is abandoned, and raises RevisionCompacted if `start` is compacted. It asks
@@ -249,7 +249,7 @@ class Connection:
                     return
                 if events := [event for event in response.events if event.kv.mod_revision >= start]:
                     yield [self.to_row(event.kv, event.type == rpc.Event.DELETE) for event in events]
-        except (rpc.AioRpcError, asyncio.InvalidStateError):
+        except rpc.AioRpcError, asyncio.InvalidStateError:
             self._abandon(member)
         except TimeoutError:
             pass

@@ -51,7 +51,7 @@ def _decode(record: mmap, settings: Settings) -> Steps[tuple[Store, Position] | 
     """Return a snapshot's store and log position, or None if it is corrupt."""
     try:
         store, digest = yield from snapshot_codec.decode(record, settings)
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         return None
     return store, Position(store.index, store.epoch, digest)
 

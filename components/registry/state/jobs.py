@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Generator
-from typing import Generic, TypeAlias, TypeVar
+from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
-Steps: TypeAlias = Generator[int, None, T]
+type Steps[T] = Generator[int, None, T]
 """A computation that yields the cost of each small step, and returns its result."""
 
 ROW_COST_BYTES = 256

@@ -37,7 +37,7 @@ async def wait_for_disconnect(bus: Client, caller: str) -> None:
 async def _is_connected(bus: Client, name: str, node: int) -> bool:
     try:
         status = await call_broker(bus, node=node).status()
-    except (Unreachable, UnknownNode):
+    except Unreachable, UnknownNode:
         return False
     except CoveyError:
         return True  # It is unknown, and the request's timeout still applies.

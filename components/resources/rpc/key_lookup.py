@@ -73,7 +73,7 @@ def _parse_key_value(description: ClassDescription, name: str, text: str) -> lis
         return [text]
     try:
         value = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return []
     return [value] if isinstance(value, int | float) else []
 

@@ -36,7 +36,7 @@ def convert_value(value: Any, field: Field) -> Any:
         if quantity and not field.many and field.type in (*NUMERIC, "duration", "bool", "timestamp"):
             return _from_quantity(quantity, field)
         return from_text(value, field)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return value
 
 

@@ -49,7 +49,7 @@ def read_signature(path: str, follow: bool = False) -> Signature:
     """Return a value that changes with the content and the metadata, and ends with the time of that change."""
     try:
         status = os.stat(path, follow_symlinks=follow)  # noqa: PTH116  (a sweep makes thousands of these calls)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return (0,)
     return status.st_dev, status.st_ino, status.st_size, status.st_ctime_ns
 

@@ -113,7 +113,7 @@ class Store:
         """Read a record. A damaged one counts as missing, so that it does not stop all changes."""
         try:
             return msgspec.json.decode((self.directory / name).read_bytes(), type=record_type)
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             return default
 
     def dump(self, name: str | Path, record: Any) -> None:

@@ -80,6 +80,6 @@ def _os_name_and_version() -> tuple[str, str]:
     """Return the distribution's name and version, such as `Debian GNU/Linux` and `12`."""
     try:
         release = platform.freedesktop_os_release()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return platform.system(), platform.version()
     return release.get("NAME", platform.system()), release.get("VERSION_ID", "")

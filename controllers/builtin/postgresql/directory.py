@@ -206,7 +206,7 @@ class DataDirectory:
     def _read_control(self) -> _Control:
         try:
             return _Control(*struct.unpack_from("@Q8xi0q8xQ8xI", self._control.read_bytes()))
-        except (FileNotFoundError, NotADirectoryError, struct.error):
+        except FileNotFoundError, NotADirectoryError, struct.error:
             return _Control()
 
     def is_rejoining(self) -> bool:

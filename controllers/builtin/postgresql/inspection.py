@@ -241,7 +241,7 @@ def _resolve(entries: list[str]) -> list[str]:
     for entry in entries:
         try:
             found = [] if entry in ("*", "localhost") else socket.getaddrinfo(entry, None, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             found = []
         addresses += [str(target[0]) for *_, target in found] or [entry]
     return addresses

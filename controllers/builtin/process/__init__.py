@@ -186,7 +186,7 @@ def _scan_processes(watches: dict[str, Watch]) -> dict[str, list[tuple[psutil.Pr
 def _parse_signal(name: str) -> signal.Signals:
     try:
         return signal.Signals(int(name)) if name.isdecimal() else signal.Signals["SIG" + name.removeprefix("SIG")]
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise BadAttribute(f"there is no signal {name!r}; nothing was sent", "for example TERM, HUP, 9") from None
 
 
@@ -199,5 +199,5 @@ def _belongs_to_daemon(process: psutil.Process) -> bool:
             or process.name().startswith(DAEMON_NAME_PREFIX)
             or not FAILOVER_MODULES.isdisjoint(process.cmdline())
         )
-    except (ProcessLookupError, psutil.Error):  # It has ended, or is hidden because it belongs to another user.
+    except ProcessLookupError, psutil.Error:  # It has ended, or is hidden because it belongs to another user.
         return False

@@ -47,7 +47,7 @@ def _wait_for_service(bus: covey.SyncConnection, timeout: float, operation: Call
         except covey.NoService as error:
             if time.monotonic() >= deadline:
                 raise covey.NotOnline(f"the node in {bus.state_directory} is not online, or still starting") from error
-        except (covey.NoQuorum, covey.ReadOnly):  # These come at once, and Celery's own retries hardly pause.
+        except covey.NoQuorum, covey.ReadOnly:  # These come at once, and Celery's own retries hardly pause.
             if time.monotonic() >= deadline:
                 raise
         time.sleep(0.1)

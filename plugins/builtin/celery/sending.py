@@ -49,7 +49,7 @@ def put_message(bus: covey.SyncConnection, message: dict[str, Any], priorities: 
 def _compute_delay(eta: Any) -> float:
     try:
         due = datetime.fromisoformat(eta)
-    except (TypeError, ValueError):  # The worker reports an invalid one.
+    except TypeError, ValueError:  # The worker reports an invalid one.
         return 0.0
     due = due.replace(tzinfo=due.tzinfo or EARLIEST_TIME_ZONE)
     return min((due - datetime.now(UTC)).total_seconds(), MAX_DELAY_SECONDS)

@@ -71,7 +71,7 @@ class Store:
         lease = self._current_lease(lifetime)
         try:
             return attempt(lease)
-        except (covey.TooLarge, covey.LeaseNotFound):  # The lease is full, or somebody has revoked it.
+        except covey.TooLarge, covey.LeaseNotFound:  # The lease is full, or somebody has revoked it.
             return attempt(self._current_lease(lifetime, unusable=lease))
 
     def require_room(self, size: int) -> None:

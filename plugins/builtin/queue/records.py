@@ -279,7 +279,7 @@ def decode_record(value: object) -> Record:
     try:
         record = msgspec.convert(value, Record)
         unpack_data(record.data or NO_DATA)  # Only to check that the data can be decoded.
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return _stand_in()
     return record
 

@@ -326,8 +326,6 @@ async def test_a_provider_that_loses_its_role_is_disconnected(folder: Path) -> N
 
 async def test_malformed_input_is_counted_by_kind(folder: Path) -> None:
     valid = codec.encode_envelope(Envelope(Kind.CONTROL, topic="read"))
-    # This adds the empty `headers`, which the encoder leaves out, and then an unknown, deeply nested field.
-    deep = valid[:3] + bytes([valid[3] + 2]) + valid[4:] + b"\x90" + b"\x91" * 16_000 + b"\xc0"
 
     def message(envelope: bytes) -> bytes:
         return raw_zmtp.frame(envelope, more=True) + raw_zmtp.frame(b"b")

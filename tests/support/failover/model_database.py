@@ -46,7 +46,7 @@ class Data:
 
 
 @coroutine
-def sleep(seconds: float) -> Generator[float, None, None]:
+def sleep(seconds: float) -> Generator[float]:
     """Suspend a coroutine that the simulation runs."""
     yield seconds
 

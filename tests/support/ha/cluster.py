@@ -177,7 +177,7 @@ class DatabaseCluster:
 
         try:
             return asyncio.run(call())
-        except (covey.CoveyError, TimeoutError):
+        except covey.CoveyError, TimeoutError:
             return None
 
     def read_state(self, name: str) -> str:

@@ -57,7 +57,7 @@ async def retry_until(call: Callable[[], Awaitable[Any]], is_expected: Callable[
     async def attempt() -> tuple[Any] | None:
         try:
             result = await call()
-        except (errors.CoveyError, OSError):
+        except errors.CoveyError, OSError:
             return None
         return (result,) if is_expected(result) else None  # The tuple keeps an empty result true.
 

@@ -24,7 +24,7 @@ def quote(bus: covey.SyncConnection, item: str, count: int) -> Quote:
     """Return the price of `count` items."""
     try:
         price = bus.registry.get(PRICES + item).value_as(int)
-    except (covey.KeyNotFound, covey.BadKey):
+    except covey.KeyNotFound, covey.BadKey:
         raise covey.Refused(f"{item!r} is not for sale") from None
     return Quote(item, price * count, bus.node.name)
 

@@ -18,14 +18,13 @@ import pytest
 from covey.bus import codec, models
 from covey.bus.rpc.services.service import Verb
 from pydantic import AfterValidator, AwareDatetime, BaseModel, Field, HttpUrl, PositiveInt, SecretStr, StrictInt
-from typing_extensions import TypeAliasType
 
 T = TypeVar("T")
 NOON = datetime(2026, 1, 31, 12, tzinfo=UTC)
 URL = "https://shop.example/"
 
 UserId = NewType("UserId", PositiveInt)
-Counts = TypeAliasType("Counts", list[PositiveInt])
+type Counts = list[PositiveInt]
 
 
 @pydantic.dataclasses.dataclass(config={"strict": True})

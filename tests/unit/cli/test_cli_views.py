@@ -159,7 +159,7 @@ def covers(actual: Any, expected: Any) -> bool:
     if isinstance(expected, dict):
         return all(name in actual and covers(actual[name], value) for name, value in expected.items())
     if isinstance(expected, list):
-        return len(actual) == len(expected) and all(map(covers, actual, expected))
+        return len(actual) == len(expected) and all(map(covers, actual, expected, strict=True))
     return bool(actual == expected)
 
 

@@ -1,7 +1,6 @@
 """Annotations may name what only a type checker imports, without the `__future__` import."""
 
 import functools
-import sys
 from typing import TYPE_CHECKING, Protocol
 
 import covey

@@ -46,7 +46,7 @@ def run_attempt(
     try:
         with channel.makefile("rb") as reader:
             job, encoded_body, context = pickle.load(reader)
-    except (EOFError, pickle.UnpicklingError):  # The attempt was cancelled while its request was being sent.
+    except EOFError, pickle.UnpicklingError:  # The attempt was cancelled while its request was being sent.
         return
     outcome: bytes | PackedError | None
     try:

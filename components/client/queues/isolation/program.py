@@ -48,7 +48,7 @@ class Script(msgspec.Struct, frozen=True):
         problem = f"cannot isolate {handler_name}"
         try:
             source = inspect.getsource(main)
-        except (OSError, TypeError):
+        except OSError, TypeError:
             raise UsageError(f"{problem}: it has no source file", "move it into a module") from None
         if "__main__" not in source:
             raise UsageError(f"{problem}: importing its script would run the program", _GUARD_HINT)

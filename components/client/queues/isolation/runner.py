@@ -247,7 +247,7 @@ def _read_outcome(response: bytes, exit_code: int | None) -> bytes | BaseExcepti
     stack, _, pickled = response.partition(STACK_END)
     try:
         outcome: bytes | PackedError | None = pickle.loads(pickled)
-    except (EOFError, pickle.UnpicklingError):
+    except EOFError, pickle.UnpicklingError:
         if stack:
             return InternalError(f"the interrupted handler has not returned. {stack.decode(errors='replace').rstrip()}")
         return _describe_crash(exit_code)

@@ -172,7 +172,7 @@ def _kill_descendants(spared: Iterable[int] = ()) -> None:
         for pid in children:
             try:
                 os.kill(pid, signal.SIGKILL)
-            except (PermissionError, ProcessLookupError):  # It runs as another user, or another thread has reaped it.
+            except PermissionError, ProcessLookupError:  # It runs as another user, or another thread has reaped it.
                 skipped.add(pid)
         for pid in children - skipped:
             with suppress(ChildProcessError):

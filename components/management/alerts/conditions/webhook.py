@@ -16,7 +16,6 @@ import socket
 import ssl
 import threading
 import time
-import traceback
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC
@@ -154,7 +153,7 @@ def _parse_retry_after(value: str) -> float:
     try:
         date = parsedate_to_datetime(value)
         return max(date.replace(tzinfo=date.tzinfo or UTC).timestamp() - time.time(), 0.0)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
 
 

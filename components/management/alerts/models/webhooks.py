@@ -148,7 +148,7 @@ def _body_problem(body: Any, content_type: str) -> tuple[str, str] | None:
         text = template_text(body, content_type)
         if content_type == JSON:
             json.loads(PLACEHOLDER.sub("x", text))  # This fails for a placeholder that is outside a string.
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return "the body is not valid JSON", "put each placeholder inside a string, or write content_type: text/plain"
     if len(text) > MAX_TEMPLATE_CHARACTERS:
         return f"the body is longer than {MAX_TEMPLATE_CHARACTERS} characters", ""

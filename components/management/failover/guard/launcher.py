@@ -74,7 +74,7 @@ class Launcher:
             return False
         try:
             return psutil.Process(self._server.pid).status() == psutil.STATUS_RUNNING
-        except (psutil.Error, OSError):
+        except psutil.Error, OSError:
             return False
 
     def kill_server(self) -> None:

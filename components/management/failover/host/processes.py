@@ -257,7 +257,7 @@ def _with_descendants(pids: set[int], spared: Collection[int] = ()) -> set[int]:
 def _is_alive_and_not_keeper(pid: int) -> bool:
     try:
         return _is_alive(psutil.Process(pid)) and _name(pid) != KEEPER_NAME.encode()
-    except (psutil.NoSuchProcess, OSError):
+    except psutil.NoSuchProcess, OSError:
         return False
 
 

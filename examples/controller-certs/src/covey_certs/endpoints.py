@@ -23,6 +23,6 @@ def served_fingerprint(server: tuple[str, int]) -> str | None:
     """Return the SHA-256 digest of a server's certificate, or None if the handshake fails. Nothing is verified."""
     try:
         certificate = ssl.get_server_certificate(server, timeout=TIMEOUT)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate)).hexdigest()

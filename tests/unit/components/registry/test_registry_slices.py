@@ -136,7 +136,7 @@ def test_a_malformed_payload_raises_only_the_documented_errors(position: int, re
     changed = payload[:position] + inserted + payload[position + removed :]
     try:
         loaded, _ = Job(snapshot_codec.decode_payload(memoryview(changed), Settings())).finish()
-    except (ValueError, msgspec.MsgspecError):
+    except ValueError, msgspec.MsgspecError:
         return
     assert list(loaded.ls("/")) == list(store.ls("/"))
 
