@@ -14,8 +14,7 @@ from pathlib import Path
 import pytest
 import zmq
 from covey import errors
-from covey.bus import codec
-from covey.bus.messages import Envelope, Kind, NodeInfo, Peer, Role
+from covey.bus.messages import Kind, NodeInfo, Peer, Role
 from covey.bus.rpc.client import Client, connect
 from covey.bus.rpc.events.subscription import Subscription
 from covey.bus.rpc.services.service import Request, verb
@@ -325,7 +324,6 @@ async def test_a_provider_that_loses_its_role_is_disconnected(folder: Path) -> N
 
 
 async def test_malformed_input_is_counted_by_kind(folder: Path) -> None:
-    valid = codec.encode_envelope(Envelope(Kind.CONTROL, topic="read"))
 
     def message(envelope: bytes) -> bytes:
         return raw_zmtp.frame(envelope, more=True) + raw_zmtp.frame(b"b")
