@@ -126,6 +126,14 @@ async def list_jobs(
     return listing
 
 
+async def list_named_jobs(session: Session, queue: str, state: State | None, limit: int, **options: bool) -> JobList:
+    """Like `list_jobs`, for a name that the user has typed."""
+    listing = await list_jobs(session, queue, state, limit, **options)
+    if not listing.total:
+        await _warn_if_unknown(session, queue)
+    return listing
+
+
 async def _warn_if_unknown(session: Session, queue: str) -> None:
     """Warn if no queue has this name. That is no error, since a queue without jobs or workers is not listed either."""
     if queue not in [each.name for each in await list_queues(session)]:

@@ -90,14 +90,14 @@ def ls(queue: str | None, failing: bool, limit: int, newest: bool, **flags: bool
     """List the queues, or the jobs of QUEUE.
 
     OLDEST is how long a queue's next job has been ready, FAILING counts the jobs that keep failing, and TOPICS are its
-    subscriptions. Jobs are listed by state, oldest first, with their last errors.
+    subscriptions. Jobs are listed by state and then in their turn, with their last errors.
     """
-    from .calls import list_jobs, list_queues
+    from .calls import list_named_jobs, list_queues
 
     state = _chosen_state(flags)
     if queue is not None:
         return run_query(
-            lambda session: list_jobs(session, queue, state, limit, newest_first=newest, failing=failing),
+            lambda session: list_named_jobs(session, queue, state, limit, newest_first=newest, failing=failing),
             views.render_jobs,
         )
     if state or newest or failing:

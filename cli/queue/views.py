@@ -55,10 +55,13 @@ def render_jobs(listing: JobList) -> list[Block]:
         message = one_line(job.error.message) if job.error else None
         worker = job.worker if job.state == "running" else None
         times = (_format_time(job.since), _format_time(job.due))
-        return job.id, job.state, _format_attempts(job), *times, *([worker] if has_workers else []), message
+        priority = [job.priority] if has_priorities else []
+        return job.id, job.state, *priority, _format_attempts(job), *times, *([worker] if has_workers else []), message
 
     has_workers = any(job.state == "running" for job in listing.jobs)  # The column is wide, and otherwise empty.
-    columns = ("id", "state", "attempts", "since", "due", *(["worker"] if has_workers else []), "error")
+    has_priorities = any(job.priority for job in listing.jobs)
+    first_columns = ("id", "state", "priority") if has_priorities else ("id", "state")
+    columns = (*first_columns, "attempts", "since", "due", *(["worker"] if has_workers else []), "error")
     return [Table(columns, [row(job) for job in listing.jobs], "no jobs", has_details=True)]
 
 

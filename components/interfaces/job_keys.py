@@ -23,7 +23,7 @@ BODIES_PREFIX = QUEUES_PREFIX + "bodies/"
 _DONE_SUFFIX = "/result"  # No done job's key is then a prefix of another, so one listing can look up several.
 
 PLAIN_EVENT_SUFFIX = "@plain-event"
-"""Ends the id of a plain event's job."""
+"""Ends the id of a plain event's job. A put whose id is derived from such a job counts towards the same share."""
 
 MAX_QUEUES = 1000
 

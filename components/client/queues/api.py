@@ -41,6 +41,7 @@ from ...interfaces.queue import (
     MAX_WAIT_SECONDS,
     STATES,
     Changed,
+    Identifier,
     JobDefaults,
     JobDetails,
     JobList,
@@ -201,13 +202,11 @@ class Queue:
         Raises QueueFull, TooLarge or Denied, or the error of an outage that lasts for `give_up_after`, by default 20 s.
         The job may then exist: to try again safely, pass the error's `details["id"]` as `id`.
         """
-        delay = _seconds_until(delay) if isinstance(delay, datetime) else to_seconds(delay)
+        delay = _read_delay(delay)
         options = _given_options(None if attempts is OMITTED_ATTEMPTS else attempts, timeout)
         if priority:
             options["priority"] = priority
-        if isinstance(delay, (int, float)) and delay < 0:  # The time that it was computed from has passed.
-            delay = 0.0
-        job = self.job(os.urandom(12).hex() if id is None else id)
+        job = self.job(os.urandom(12).hex() if id is None else _check_id(id))
 
         async def add(headers: dict[str, str], encoded_body: msgspec.Raw, seconds: float) -> None:
             new_job = with_body(NewJob(self.name, job.id, delay=delay, **options), headers, encoded_body)
@@ -233,7 +232,7 @@ class Queue:
         return {state: getattr(row, state) if row else 0 for state in STATES}
 
     async def jobs(self, state: State | None = None, *, limit: int = 100) -> list[JobSummary]:
-        """Return the first jobs in a state or in any, oldest first. `limit` is at most 1,000.
+        """Return the first jobs in a state or in any: by state, and then in their turn. `limit` is at most 1,000.
 
         Like the following methods, it raises Denied, or the error of an outage of 20 s.
         """
@@ -251,7 +250,7 @@ class Queue:
     async def remove(self, id: str | None = None, *, state: State | None = None) -> int:
         """Remove the job `id`, or all jobs in `state`, and return how many. With both, the job must be in that state.
 
-        Jobs that are added meanwhile stay. After an outage, the number may be too low.
+        A missing job is no error, and jobs that are added meanwhile stay. After an outage, the number may be too low.
         """
         if id is None and state is None:
             raise UsageError("pass the id of a job, or a state")
@@ -379,14 +378,24 @@ def _warn_of_crowding() -> None:
     log.warning("the node has too many waiting callers, so some learn of their jobs' results up to 10 s late")
 
 
-def _seconds_until(moment: datetime) -> float:
-    if moment.utcoffset() is None:
+def _check_id(id: str) -> str:
+    try:
+        return str(msgspec.convert(id, Identifier))
+    except msgspec.ValidationError:
+        raise not_run(BadArguments(f"{id!r} is not a valid id", "use 1 to 128 printable ASCII characters")) from None
+
+
+def _read_delay(delay: DurationLike | datetime) -> float:
+    """Return the seconds of a delay. The time that a negative one was computed from has passed."""
+    if isinstance(delay, datetime) and delay.utcoffset() is None:
         hint = "pass an aware datetime, as from datetime.now(UTC)"
-        raise not_run(UsageError(f"the `delay` {moment} has no time zone", hint))
-    seconds = (moment - datetime.now(UTC)).total_seconds()
+        raise not_run(UsageError(f"the `delay` {delay} has no time zone", hint))
+    seconds = (delay - datetime.now(UTC)).total_seconds() if isinstance(delay, datetime) else to_seconds(delay)
+    if not isinstance(seconds, int | float):  # The node refuses it.
+        return seconds
     if seconds > MAX_SECONDS:
-        raise not_run(UsageError(f"the `delay` {moment} is more than {MAX_SECONDS / 86400:g} days ahead"))
-    return seconds
+        raise not_run(BadArguments(f"the `delay` {delay} is more than {MAX_SECONDS / 86400:g} days ahead"))
+    return 0.0 if seconds < 0 else seconds
 
 
 def _given_options(attempts: int | None, timeout: DurationLike | None) -> dict[str, Any]:

@@ -41,9 +41,10 @@ class JobAdmission:
             raise QueueFull("done jobs take twice their share of the registry's quota", _HINT)
         share = usage.share_of(key)
         own = share.by_queue.get(queue, 0) + self._pending.by_queue.get(queue, 0)
-        expected = Share(share.limit, share.total + self._pending.total, {queue: own})
+        total = usage.jobs.total + (0 if share is usage.jobs else share.total) + self._pending.total
+        expected = Share(usage.jobs.limit, total, {queue: own})
         if not expected.admits(queue, size, FOLLOW_UP_ALLOWANCE if is_follow_up else 1.0):
-            message = f"the queues have filled their {share.limit / MIB:,.1f} MiB of the registry's quota"
+            message = f"the queues have filled their {expected.limit / MIB:,.1f} MiB of the registry's quota"
             raise QueueFull(f"{message}, and '{queue}' has used its part of the reserve", _HINT)
         self._pending.add(queue, size)
         self._by_index.append((index, queue, size))

@@ -22,7 +22,7 @@ FINDINGS = {
     "doctor.jobs_waiting": "A queue has no worker, and a job that has been ready for over a minute. Start a worker, or "
     "remove the jobs. End an abandoned subscription with `covey queue unsubscribe QUEUE`. See `covey queue ls`.",
     "doctor.queues_full": "Jobs or their results have reached 80% of their share of the registry's quota, or there are "
-    "nearly too many queues. As an error, it means that puts are refused. See `covey queue ls`.",
+    "nearly too many queues. As an error, it means that puts are refused or results dropped. See `covey queue ls`.",
 }
 
 

@@ -361,6 +361,7 @@ class Dispatcher:
         for committed in self._committing + self._uncommitted:
             if not committed.done():
                 committed.set_exception(_dispatcher_changed_error())
+        self._loader.end_waits()
         self._polls.end_all()
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import covey
-from covey.components.interfaces.job_keys import DONE_ALLOWANCE, MAX_QUEUES
+from covey.components.interfaces.job_keys import MAX_QUEUES
 from covey.components.interfaces.queue import QueueStats, Stats
 from msgspec.structs import replace
 
@@ -25,6 +25,8 @@ MAX_UNATTENDED_FRACTION = 0.1
 
 FULL_FRACTION = 0.99
 """Workers keep making a little room, so queues that refuse puts are not always quite full."""
+
+QUOTA_HINT = "or raise `covey registry quota`"
 
 MAX_STALLED_SECONDS = 120.0
 """How long the workers of a queue may start none of its ready jobs before that is reported."""
@@ -46,7 +48,7 @@ def check_queues(stats: Stats) -> list[covey.Finding]:
     if stats.held:  # The cluster is on hold after a restore, so no job can start. Another check reports that.
         return findings
     active = [queue for queue in stats.queues if not queue.paused]
-    waiting = {queue.name: queue.ready for queue in active if _is_unattended(queue, stats.limit_bytes)}
+    waiting = {queue.name: queue.ready for queue in active if _is_unattended(queue, stats)}
     hint = "start a worker, or remove the jobs; see `covey queue ls {queue}`"
     topics = {queue.name: queue.topics for queue in stats.queues if queue.topics}
     for finding in _report_jobs("doctor.jobs_waiting", "jobs wait without a worker", waiting, hint):
@@ -79,29 +81,27 @@ def _check_limits(stats: Stats) -> list[covey.Finding]:
     workers = sum(queue.workers for queue in stats.queues)
     subscriptions = sum(len(queue.topics or ()) for queue in stats.queues)
     return [
-        *_check_room("jobs", stats.bytes, stats.limit_bytes, stats.limit_bytes * FULL_FRACTION),
-        *_check_room("results", stats.result_bytes, result_limit, result_limit * DONE_ALLOWANCE * FULL_FRACTION),
-        *_check_room("queues", len(stats.queues), MAX_QUEUES, MAX_QUEUES),
+        *_check_room("jobs", stats.bytes, stats.limit_bytes, f"start workers or remove jobs, {QUOTA_HINT}"),
+        *_check_room("results", stats.result_bytes, result_limit, f"run `covey queue rm QUEUE --done`, {QUOTA_HINT}"),
+        *_check_room("queues", len(stats.queues), MAX_QUEUES, "remove the jobs of those that nobody uses"),
         *covey.check_limit("the workers of queues", workers, MAX_WORKERS, workers_hint),
         *covey.check_limit("the subscriptions of queues", subscriptions, MAX_SUBSCRIPTIONS, "use patterns"),
     ]
 
 
-def _check_room(subject: str, used: int, limit: int, refuses_from: float) -> list[covey.Finding]:
-    """Return a warning if a limit is near, or an error if puts are refused."""
-    is_size = subject != "queues"
-    hint = "see `covey queue ls`, then start workers or remove jobs" + (", or raise `covey registry quota`" * is_size)
-    return [
-        replace(
-            each, code="doctor.queues_full", severity="error" if used >= refuses_from else "warning", subject=subject
-        )
-        for each in covey.check_limit(subject, used, limit, hint, in_bytes=is_size)
-    ]
+def _check_room(subject: str, used: int, limit: int, remedy: str) -> list[covey.Finding]:
+    """Return a warning if a limit is near, or an error if puts are refused or results are dropped."""
+    findings = covey.check_limit(
+        subject, used, limit, f"see `covey queue ls`, then {remedy}", in_bytes=subject != "queues"
+    )
+    severity = "error" if used >= limit * FULL_FRACTION else "warning"
+    return [replace(each, code="doctor.queues_full", severity=severity, subject=subject) for each in findings]
 
 
-def _is_unattended(queue: QueueStats, limit_bytes: int) -> bool:
+def _is_unattended(queue: QueueStats, stats: Stats) -> bool:
     """Return whether a queue has no workers, and its oldest ready job has waited too long or events are filling it."""
-    is_filling = bool(queue.topics and queue.ready) and queue.bytes > limit_bytes * MAX_UNATTENDED_FRACTION
+    job_bytes = min(queue.bytes, stats.bytes)  # A queue's size includes its results.
+    is_filling = bool(queue.topics and queue.ready) and job_bytes > stats.limit_bytes * MAX_UNATTENDED_FRACTION
     return queue.workers == 0 and (queue.oldest_seconds > MAX_UNATTENDED_SECONDS or is_filling)
 
 

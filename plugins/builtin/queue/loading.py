@@ -84,6 +84,11 @@ class Loader:
                 for listed in list(self._listed.values()):
                     await listed.wait()
 
+    def end_waits(self) -> None:
+        """Let the requests that wait for a listing find out that the dispatcher has ended."""
+        while self._listed:
+            self._listed.popitem()[1].set()
+
     def add_new(self, entries: list[Entry]) -> None:
         """Add the jobs that puts have created. The dispatcher's own writes are in the table already."""
         for entry in entries:

@@ -369,7 +369,9 @@ class QueueMachine:
     def _complete(self, key: JobKey, outcome: Outcome) -> None:
         """Make a job done, even if its result cannot be kept: it has run, and must not run again."""
         self.table.queues[key[0]].completed_total += 1
-        if key[1].endswith(PLAIN_EVENT_SUFFIX):  # Nobody waits for its result, or repeats its id.
+        if self.table.jobs[key].topic and key[1].endswith(
+            PLAIN_EVENT_SUFFIX
+        ):  # Nobody waits for it, or repeats its id.
             self.table.delete(key)
             return
         record = replace(self.table.jobs[key], data=NO_DATA, size=0, shared="", error=None, omitted=(), lost_claims=())
@@ -405,10 +407,12 @@ class QueueMachine:
 
     def _revoke(self, key: JobKey, error: JobError, delay: float | None) -> None:
         """Take a job from a worker that does not respond. That uses an attempt only if no other job can be to blame."""
-        if self.is_held:  # The claim comes from a backup, so the job is not to blame.
+        record = self.table.jobs[key]
+        if self.is_held:  # The claim comes from a backup, so the job is no suspect, but it may have run.
+            restored = LostClaim(record.worker, record.claim, record.attempt, record.is_offer, is_prefetched=True)
+            self.table.move(key, replace(record, lost_claims=record.lost_claims or (restored,)), "running")
             self._release(key)
             return
-        record = self.table.jobs[key]
         lease = self.table.queues[key[0]].workers[record.worker]
         lost = LostClaim(record.worker, record.claim, record.attempt, record.is_offer, key[1] in lease.prefetched)
         is_only_suspect = not (lease.is_shared or lost.is_offer or lost.is_prefetched)

@@ -127,7 +127,7 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "class": "Finding",
         "event": 'Code == "doctor.queues_full" && Severity == "error"',
         "severity": "critical",
-        "summary": "The queues are full, and refuse new jobs.",
+        "summary": "The queues are full, and refuse new jobs or drop results.",
     },
     "events-not-durable": {
         "class": "Finding",

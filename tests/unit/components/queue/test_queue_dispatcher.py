@@ -8,7 +8,14 @@ import covey
 import msgspec
 import pytest
 from covey.components.interfaces.job_bodies import MAX_BODY_BYTES, StoredJob, compress
-from covey.components.interfaces.job_keys import BODIES_PREFIX, DONE_PREFIX, JOBS_PREFIX, STATES_PREFIX, format_key
+from covey.components.interfaces.job_keys import (
+    BODIES_PREFIX,
+    DONE_PREFIX,
+    JOBS_PREFIX,
+    PLAIN_EVENT_SUFFIX,
+    STATES_PREFIX,
+    format_key,
+)
 from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, Outcome
 from covey.components.interfaces.registry_keys import QUOTA_KEY
 from covey.plugins.builtin.queue import bodies, offers, storage
@@ -300,6 +307,17 @@ async def test_a_done_job_keeps_its_id_and_result_only_in_the_registry_until_it_
     await asyncio.sleep(5)
     assert not site.list_keys(DONE_PREFIX)
     assert site.add_job("q", "job")
+
+
+@on_site
+async def test_a_put_with_the_id_of_a_plain_events_job_is_an_ordinary_job(site):
+    site.write(QUOTA_KEY, 2**20)
+    ids = [f"{number}{PLAIN_EVENT_SUFFIX}" for number in range(200)]
+    for job_id in ids:  # They exceed the share of plain events.
+        await site.put(job_id, site.random.randbytes(1000))
+    await site.finish(count=1, result=7)
+    assert not site.add_job("q", ids[0])
+    assert (await site.dispatcher.describe(("q", ids[0]), 0)).result == 7
 
 
 @on_site

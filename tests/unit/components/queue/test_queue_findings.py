@@ -59,8 +59,13 @@ def test_a_share_is_an_error_once_it_refuses_puts() -> None:
             (each.subject, each.severity) for each in check_queues(Stats([], job_bytes, 100, False, result_bytes, 50))
         ]
 
-    assert list_severities(90, 50) == [("jobs", "warning"), ("results", "warning")]
-    assert list_severities(100, 100) == [("jobs", "error"), ("results", "error")]
+    assert list_severities(90, 45) == [("jobs", "warning"), ("results", "warning")]
+    assert list_severities(100, 50) == [("jobs", "error"), ("results", "error")]
+
+
+def test_a_queues_results_do_not_make_its_subscription_seem_abandoned() -> None:
+    subscribed = queue(ready=1, done=50, bytes=50, topics=["t"])
+    assert not check_queues(Stats([subscribed], 1, 100, False, 49, 100))
 
 
 def test_a_paused_queue_is_reported_only_as_that() -> None:

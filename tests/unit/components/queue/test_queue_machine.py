@@ -340,6 +340,9 @@ def test_a_held_cluster_hands_out_nothing_and_uses_no_attempt():
     machine.tick(LEASE_SECONDS)
     assert status(machine) == ("ready", 0)
     assert not take(machine, "other")
+    machine.is_held = False
+    (job,) = machine.exchange("q", "other", 2, take=1).jobs
+    assert (job.attempt, job.has_lost_worker) == (1, True)
 
 
 def test_full_queues_refuse_jobs_but_let_workers_finish():
