@@ -380,7 +380,7 @@ def test_top_level_stays_small() -> None:
         "py.typed",
     }
     allowed |= {"pyproject.toml", "README.md", "CHANGELOG.md", "LICENSE", "Makefile", ".gitignore"}
-    allowed |= {"CONTRIBUTING.md", "SECURITY.md"}
+    allowed |= {"CONTRIBUTING.md", "SECURITY.md", ".python-version"}
     assert top <= allowed, sorted(top - allowed)
 
 

@@ -25,6 +25,7 @@ from ....bus.rpc.timing.deadlines import clamp_wait
 from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
 from ....config.fields.quantity_text import DurationLike, to_seconds
 from ....errors import (
+    BadArguments,
     JobFailed,
     JobNotFound,
     NoService,
