@@ -72,6 +72,7 @@ if TYPE_CHECKING:
     from .components.client.queues.api import Job as Job
     from .components.client.queues.api import Queue as Queue
     from .components.client.queues.job_function import RunningJob as RunningJob
+    from .components.client.queues.stages import report_stage as report_stage
     from .components.client.registry.api import Registry as Registry
     from .components.client.registry.api import RegistryListing as RegistryListing
     from .components.client.registry.api import TransactionResult as TransactionResult
@@ -199,6 +200,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Queue", "Job"), "components.client.queues.api"),
     **dict.fromkeys(("SyncQueue", "SyncJob"), "components.client.blocking.queues"),
     "JobSummary": "components.interfaces.queue",
+    "report_stage": "components.client.queues.stages",
     "RunningJob": "components.client.queues.job_function",
     **dict.fromkeys(("Group", "GroupEvent", "GroupEvents", "GroupProposal"), "components.client.groups"),
     "GroupMember": "components.interfaces.groups",

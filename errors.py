@@ -790,7 +790,8 @@ class Cancelled(CoveyError):
 
 
 class Failed(CoveyError):
-    """A controller or a job's handler reported a permanent failure, so retrying will not help. See the message."""
+    """A controller or a job's handler reported a permanent failure, so retrying will not help. See the message. With
+    `expires=True`, that job is kept only as long as a done one, and raises no alert."""
 
     code = "resource.failed"
 

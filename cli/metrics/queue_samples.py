@@ -17,7 +17,8 @@ def add_queues(samples: Samples, stats: Stats) -> None:
     samples.add("covey_queues_omitted", len(queues[MAX_QUEUES:]))
     for queue in queues[:MAX_QUEUES]:
         for state in STATES:
-            samples.add("covey_queue_jobs", getattr(queue, state), queue.name, state)
+            count = getattr(queue, state) - (queue.expiring if state == "failed" else 0)  # These must page nobody.
+            samples.add("covey_queue_jobs", count, queue.name, state)
         samples.add("covey_queue_oldest_age_seconds", queue.oldest_seconds, queue.name)
         samples.add("covey_queue_workers", queue.workers, queue.name)
         samples.add("covey_queue_jobs_completed", queue.completed_total, queue.name)

@@ -140,8 +140,20 @@ async def _warn_if_unknown(session: Session, queue: str) -> None:
         session.warnings.append(f"no queue named {queue} has jobs or workers; see `covey queue ls`")
 
 
+async def _call_for_job(session: Session, method: Callable[..., Awaitable[T]], queue: str, job_id: str) -> T:
+    """Call a method for the job with this id, or else for the newest failed one whose id has it between colons."""
+    try:
+        return await _await_job_call(session, method(queue=queue, id=job_id))
+    except JobNotFound:
+        call = call_queue(session).jobs(queue=queue, state="failed", limit=MAX_JOBS_PER_CALL, newest_first=True)
+        failed = (await _await_job_call(session, call)).jobs
+        if not (ids := [job.id for job in failed if f":{job_id}:" in job.id]):
+            raise
+    return await method(queue=queue, id=ids[0])
+
+
 async def fetch_job(session: Session, queue: str, job_id: str) -> JobDetails:
-    return await _await_job_call(session, call_queue(session).job(queue=queue, id=job_id))
+    return await _call_for_job(session, call_queue(session).job, queue, job_id)
 
 
 async def list_completions(settings: Settings, queue: str | None, for_retry: bool) -> list[str]:
@@ -247,7 +259,7 @@ async def publish_durably(session: Session, topic: str, body: Any, given_id: str
 async def retry_jobs(session: Session, queue: str, job_id: str | None, failing: bool) -> Changed:
     """Retry one job, or all that have failed, or with `failing` the delayed ones that keep failing."""
     if job_id is not None:
-        return await _await_job_call(session, call_queue(session).retry(queue=queue, id=job_id))
+        return await _call_for_job(session, call_queue(session).retry, queue, job_id)
     selection = await select_jobs(session, queue, "delayed" if failing else "failed", failing)
     retry = partial(call_queue(session).retry, queue=queue)
     return await _change_in_batches(session, "retried", selection, partial(retry, failing=True) if failing else retry)

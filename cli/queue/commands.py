@@ -111,7 +111,7 @@ def ls(queue: str | None, failing: bool, limit: int, newest: bool, **flags: bool
 def show(queue: str, job_id: str) -> int:
     """Show a job with its body and last error and traceback, or its result.
 
-    `covey queue ls QUEUE` lists the ids.
+    `covey queue ls QUEUE` lists the ids. Here and in `retry`, the id of a Celery task that has failed works too.
     """
     from .calls import fetch_job
 

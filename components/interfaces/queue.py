@@ -137,9 +137,13 @@ class Claim(Result, frozen=True):
 
 
 class HeldClaim(Claim, frozen=True, omit_defaults=True):
-    """A job that a worker has not finished. If it `is_prefetched`, it has not begun, and so cannot stop the worker."""
+    """A job that a worker has not finished. If it `is_prefetched`, it has not begun, and so cannot stop the worker.
+
+    `is_unrepeatable` is stored, and passed on to the job's later attempts.
+    """
 
     is_prefetched: bool = False
+    is_unrepeatable: bool = False
 
 
 class Assignment(Claim, frozen=True):
@@ -157,6 +161,7 @@ class Assignment(Claim, frozen=True):
     topic: Maybe[str] = msgspec.UNSET
     has_lost_worker: Maybe[bool] = msgspec.UNSET
     encoded_body: Maybe[bytes] = msgspec.UNSET
+    is_unrepeatable: Maybe[bool] = msgspec.UNSET
 
 
 class JobError(Result, frozen=True):
@@ -175,6 +180,7 @@ class Outcome(Claim, frozen=True, omit_defaults=True):
     """The end of an attempt: a `result`, or an `error`.
 
     After an error, `retry_after` replaces the growing delay, and `final` fails the job even if it has attempts left.
+    With `expires`, a job that fails is kept only as long as a done one, and raises no alert.
     Without `uses_attempt`, the job is only postponed. `headers` are stored with the result, except by 0.9.0.
     """
 
@@ -182,6 +188,7 @@ class Outcome(Claim, frozen=True, omit_defaults=True):
     error: JobError | None = None
     retry_after: Seconds | None = None
     final: bool = False
+    expires: bool = False
     uses_attempt: bool = True
     headers: dict[str, str] = {}
 
@@ -253,6 +260,7 @@ class QueueStats(Result, frozen=True):
 
     `topics` has the queue's subscriptions, if there are any. `failing` counts the ready, delayed and running jobs that
     have used three or more attempts, and whose last error was not `Retry`. A `paused` queue hands out no jobs.
+    `expiring` counts those of the failed jobs that expire by themselves.
     """
 
     name: str
@@ -270,6 +278,7 @@ class QueueStats(Result, frozen=True):
     failing: int
     topics: Maybe[list[str]] = msgspec.UNSET
     paused: Maybe[bool] = msgspec.UNSET
+    expiring: int = 0
 
 
 class Stats(Result, frozen=True):

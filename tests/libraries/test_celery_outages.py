@@ -12,6 +12,7 @@ from contextlib import contextmanager
 import covey
 import pytest
 from celery import chord
+from celery.exceptions import ChordError, WorkerLostError
 from covey.plugins.builtin.celery.connection import connect
 from covey.testing import running_cluster
 from kombu import pools
@@ -116,6 +117,58 @@ def test_a_hard_time_limit_that_a_reconnection_has_put_off_fails_no_task(cluster
         (tmp_path / "later").touch()
         assert [finished.get(TIMEOUT_SECONDS), unfinished.get(TIMEOUT_SECONDS)] == ["second", "slow"]
     assert [run for run in read_runs(tmp_path) if run != "prefetched"] == ["first", "second", "slow", "slow"]
+
+
+@pytest.mark.parametrize("pool", ["threads", "gevent"])
+def test_a_prefetched_task_does_not_start_once_its_lease_may_be_gone(cluster, step, tmp_path, pool):
+    results = [step.apply_async(["first"], {"waits": True}, ignore_result=True), step.delay("prefetched")]
+    queue = connect(step.app.conf.broker_url).queue(tmp_path.name)
+    with running_worker(cluster[3], tmp_path, "-c", "1", "-P", pool):
+        block_until(lambda: read_runs(tmp_path) and queue.count()["running"] == 2)
+        with stopped(cluster, 3):
+            wait_for_log(tmp_path / "log", "cannot renew the lease")
+            (tmp_path / "go").touch()
+            wait_for_log(tmp_path / "log", f"not starting the task {results[1].id}")
+        assert results[1].get(TIMEOUT_SECONDS) == "prefetched"
+    assert read_runs(tmp_path).count("prefetched") == 1
+
+
+def test_with_default_settings_a_killed_workers_task_fails_and_its_prefetched_one_runs(cluster, step, tmp_path):
+    (tmp_path / "acks_early").touch()
+    body = chord([step.si("part", waits=True)], step.si("body")).delay()
+    prefetched = step.delay("prefetched")
+    bus = connect(step.app.conf.broker_url)
+
+    def is_marked():
+        return any(entry.value.get("is_unrepeatable") for entry in bus.registry.ls(f"/queues/states/{tmp_path.name}/"))
+
+    with running_worker(cluster[1], tmp_path, "-c", "1"):
+        block_until(is_marked)
+    with running_worker(cluster[2], tmp_path, "-c", "1"):
+        with pytest.raises(WorkerLostError):
+            body.parent.results[0].get(TIMEOUT_SECONDS)
+        with pytest.raises(ChordError, match="WorkerLostError"):
+            step.app.AsyncResult(body.id).get(TIMEOUT_SECONDS)
+        assert prefetched.get(TIMEOUT_SECONDS) == "prefetched"
+    assert read_runs(tmp_path) == ["part", "prefetched"]
+
+
+@pytest.mark.parametrize(("pool", "acks_early"), [("prefork", True), ("threads", False)])
+def test_a_task_that_has_raised_is_found_by_its_id_and_can_be_retried(cluster, step, tmp_path, pool, acks_early):
+    if acks_early:
+        (tmp_path / "acks_early").touch()
+    queue = connect(step.app.conf.broker_url).queue(tmp_path.name)
+    result = step.delay("broken", fails=True)
+    assert step.delay("retried", retries=1)
+    with running_worker(cluster[1], tmp_path, "-c", "1", "-P", pool):
+        block_until(lambda: queue.count() == {"ready": 0, "delayed": 0, "running": 0, "failed": 1, "done": 2})
+        shown = cluster[1].covey("queue", "show", queue.name, result.id).out
+        assert all(text in shown for text in ("KeyError: 'broken'", "raise KeyError(name)", r'[[\"broken\"]')), shown
+        assert not [each for each in cluster[1].call("covey-queue", "findings") if each["subject"] == queue.name]
+        (tmp_path / "fixed").touch()
+        assert cluster[1].covey("queue", "retry", queue.name, result.id).code == 0
+        block_until(lambda: queue.count()["done"] == 3)
+    assert step.app.AsyncResult(result.id).get(TIMEOUT_SECONDS) == "broken"
 
 
 def test_accepted_workflows_finish_although_callers_have_filled_the_queues(cluster, step, tmp_path, request):

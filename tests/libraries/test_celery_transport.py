@@ -271,6 +271,47 @@ def test_the_highest_priority_comes_first_in_a_queue_that_has_a_limit(open_conne
     assert [receiver.get().payload for _ in priorities] == priorities
 
 
+def test_a_simple_queue_gives_one_message_at_a_time(open_connection, bus, name):
+    simple = open_connection().SimpleQueue(name)
+    for body in range(3):
+        simple.put(body)
+    first = simple.get_nowait()
+    assert (first.payload, simple.qsize()) == (0, 2)
+    first.ack()
+    assert [simple.get_nowait().payload, simple.get(timeout=TIMEOUT_SECONDS).payload] == [1, 2]
+    with pytest.raises(simple.Empty):
+        simple.get_nowait()
+    wait_for_counts(bus, name, done=1, running=2)
+
+
+def test_a_full_consumer_keeps_what_it_has_fetched_while_the_queues_have_a_backlog(
+    open_connection, bus, name, monkeypatch
+):
+    monkeypatch.setattr(inbox, "STALL_SECONDS", 0.3)
+    queues = [f"{name}{letter}" for letter in "abc"]
+    for queue in queues:
+        send(open_connection(), queue, *range(5))
+    receiver = Receiver(open_connection(), *queues, prefetch_count=1)
+    receiver.get()
+    for queue in queues:
+        wait_for_counts(bus, queue, running=1)
+    before = [bus.queue(queue).jobs("running") for queue in queues]
+    with pytest.raises(TimeoutError):
+        receiver.get(timeout=1.5)
+    assert [bus.queue(queue).jobs("running") for queue in queues] == before
+
+
+def test_the_rpc_backend_works_and_leaves_no_queue(node, app, bus):
+    app.conf.result_backend = "rpc://"
+    with running_worker(node, "solo", "rpc", CELERY_RESULT_BACKEND="rpc://"):
+        polled, awaited = (app.tasks["report"].delay(value) for value in range(2))
+        block_until(polled.ready)
+        assert (polled.state, awaited.get(TIMEOUT_SECONDS)) == ("SUCCESS", None)
+        assert app.tasks["report"].delay(2).get(TIMEOUT_SECONDS) is None
+        block_until(lambda: not bus.queue("celery").count()["running"])
+    assert app.backend.oid not in [queue["name"] for queue in node.call("covey-queue", "stats")["queues"]]
+
+
 def test_declaring_a_queue_counts_its_messages_and_consumers(open_connection, name):
     assert Queue(name)(open_connection()).queue_declare()[1:] == (0, 0)
     send(open_connection(), name, *range(6))

@@ -14,16 +14,18 @@ from covey.plugins.builtin.celery import backend, outages, transport
 
 def make_app(url):
     app = Celery(broker=url, backend=url, set_as_current=False)
-    app.conf.update(broker_transport="covey:CeleryTransport", task_acks_late=True)
+    app.conf.update(broker_transport="covey:CeleryTransport", task_acks_late=not Path("acks_early").exists())
 
     @app.task(name="step", bind=True, shared=False)
-    def step(task, name, *, waits=False, until="go", retries=0):
+    def step(task, name, *, waits=False, until="go", retries=0, fails=False):
         with Path("runs").open("a") as runs:
             runs.write(f"{name}\n")
         while waits and not Path(until).exists():
             time.sleep(0.02)
         if task.request.retries < retries:
             raise task.retry(countdown=0)
+        if fails and not Path("fixed").exists():
+            raise KeyError(name)
         return name
 
     return app
@@ -35,6 +37,7 @@ def shorten_timers(**_):
     worker.RENEW_SECONDS = transport.FRESH_SECONDS = 1.0
     worker.LEASE_SECONDS = 4.5
     worker.LEASE_CHECK_SECONDS = 0.25
+    transport.OVERDUE_SECONDS = 0.5
 
 
 app = make_app("covey://")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from typing import Any
@@ -105,7 +105,6 @@ class SyncQueue(SyncPart):
         owner: str | None = None,
         on_stuck: Callable[[], object] | None = None,
         on_overdue: Callable[[], object] | None = None,
-        prefetched: Callable[[], Container[str]] = frozenset,
     ) -> AbstractContextManager[None]:
         """Run jobs in the background for the duration of the context."""
         loop, queue = self._resolve()
@@ -121,6 +120,5 @@ class SyncQueue(SyncPart):
                 owner=owner,
                 on_stuck=on_stuck,
                 on_overdue=on_overdue,
-                prefetched=prefetched,
             ),
         )

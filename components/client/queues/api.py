@@ -7,7 +7,7 @@ import logging
 import math
 import os
 import warnings
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from datetime import UTC, datetime
 from functools import cache, partial
@@ -328,7 +328,6 @@ class Queue:
         owner: str | None = None,
         on_stuck: Callable[[], object] | None = None,
         on_overdue: Callable[[], object] | None = None,
-        prefetched: Callable[[], Container[str]] = frozenset,
     ) -> AbstractAsyncContextManager[None]:
         """Run up to `concurrency` jobs at once for the duration of the context; raises Denied, Refused.
 
@@ -340,8 +339,6 @@ class Queue:
         once cancelled handlers that do not end have held all slots for 10 s. `on_overdue` is called there each second
         while the worker's lease is about to end or may have ended, so that other workers may get its jobs.
 
-        If the handler only passes jobs on, `prefetched` returns the ids of those that have not begun. They are not
-        suspected if the worker dies.
 
         `owner` names the program, as an app does. While it works on the queue, workers of other owners are refused.
 
@@ -357,7 +354,7 @@ class Queue:
 
         def work() -> AbstractAsyncContextManager[None]:
             job_handler = JobHandler(self._bus, self.name, handler, concurrency or 1, isolate)
-            return Worker(self._bus, job_handler, defaults, on_stuck, on_overdue, prefetched).working(drain_seconds)
+            return Worker(self._bus, job_handler, defaults, on_stuck, on_overdue).working(drain_seconds)
 
         return Subscriptions(self._bus, self.name).repeating_during(work)
 

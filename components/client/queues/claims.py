@@ -17,15 +17,19 @@ from ....bus.rpc.services.exit_signal import find_task_exit
 from ....bus.rpc.timing.deadlines import STALL_SECONDS
 from ....bus.rpc.timing.wakeups import Signal
 from ....errors import Timeout
-from ...interfaces.queue import Assignment, Claim, Outcome
+from ...interfaces.queue import Assignment, Claim, HeldClaim, Outcome
 from .handler import Attempt, JobHandler
 from .job_function import RunningJob
 from .outcomes import failure_outcome, log_late_failure, read_outcome
+from .stages import Stage, stage_listener
 
 log = logging.getLogger(f"{__package__}.worker")  # Programs configure their logging by this name.
 
 AFTER_STALL_SECONDS = 1.0
 """How long a timeout that fires late waits for an outcome. An isolated attempt's processes must end within it."""
+
+STAGE_SECONDS = 0.01
+"""How long a new stage waits for an exchange before it prompts one. A quick job has its outcome by then."""
 
 STOP_SECONDS = 1.5
 """How long a cancelled handler may clean up before its job is reported or given back.
@@ -62,6 +66,7 @@ class Claims:
         """The id of each job whose handler has not ended, with the claims that were parked behind it."""
         self.may_get_more = True
         """False from an exchange that left slots free until the queue has a job again."""
+        self.has_new_stage = False
 
     def list_running(self) -> list[Claim]:
         """Return the claims whose handlers run and are not cancelled."""
@@ -71,6 +76,25 @@ class Claims:
         """Return the unreported outcomes, oldest first."""
         return {claim: state for claim, state in self.states.items() if isinstance(state, Outcome)}
 
+    def describe(self, claim: Claim) -> HeldClaim:
+        """Return an unfinished claim for an exchange."""
+        attempt = self.states[claim]
+        if not isinstance(attempt, Attempt):
+            return HeldClaim(claim.id, claim.claim)
+        attempt.reported_stage = attempt.stage
+        return HeldClaim(claim.id, claim.claim, attempt.stage == "prefetched", attempt.stage == "unrepeatable")
+
+    def _set_stage(self, attempt: Attempt, stage: Stage) -> None:
+        """Any thread may call this."""
+        if attempt.stage != "unrepeatable":
+            attempt.stage = stage
+            self._loop.call_soon_threadsafe(self._loop.call_later, STAGE_SECONDS, self._announce_stage, attempt)
+
+    def _announce_stage(self, attempt: Attempt) -> None:
+        if attempt.stage != attempt.reported_stage and not attempt.task.done():
+            self.has_new_stage = True
+            self._changed.notify()
+
     def start(self, assignment: Assignment) -> None:
         """Run a job, or park it."""
         claim = Claim(assignment.id, assignment.claim)
@@ -78,7 +102,14 @@ class Claims:
         topic = assignment.topic or None
         redelivered = assignment.attempt > 1 or bool(assignment.has_lost_worker)
         job = RunningJob(
-            self._handler.queue, assignment.id, assignment.attempt, assignment.attempts, headers, topic, redelivered
+            self._handler.queue,
+            assignment.id,
+            assignment.attempt,
+            assignment.attempts,
+            headers,
+            topic,
+            redelivered,
+            bool(assignment.is_unrepeatable),
         )
         if job.id in self.busy_slots:
             log.warning("the job %s of '%s' waits for its cancelled handler, which still runs", job.id, job.queue)
@@ -88,6 +119,9 @@ class Claims:
                 self._loop.call_later(assignment.timeout, self._time_out_parked, claim, job, assignment.timeout)
             return
         attempt = self.states[claim] = Attempt(self._handler, job, assignment)
+        attempt.context.run(
+            stage_listener.set, None if self._handler.is_isolated else partial(self._set_stage, attempt)
+        )
         self.busy_slots[job.id] = []
         attempt.task.add_done_callback(partial(self._on_handler_ended, claim, attempt))
         if assignment.timeout is not None:

@@ -23,6 +23,7 @@ from ....errors import Timeout
 from ...interfaces.queue import Assignment, job_trace_id
 from .job_function import JobFunction, RunningJob
 from .results import encode_result
+from .stages import Stage
 
 if TYPE_CHECKING:
     from .isolation.runner import Isolation
@@ -84,6 +85,8 @@ class Attempt:
 
     def __init__(self, handler: JobHandler, job: RunningJob, assignment: Assignment) -> None:
         self.job = job
+        self.stage: Stage = "running"
+        self.reported_stage: Stage = "running"
         self.is_overdue = False
         """Whether its timeout has passed during a stall of this process, which gives it a little more time."""
         self.timeout_error: Timeout | None = None

@@ -18,7 +18,7 @@ class RunningJob(msgspec.Struct, frozen=True):
     """What a handler's parameter `job` receives. `attempt` counts from 1 up to `attempts`.
 
     `topic` is that of a durable event, or None for a job from `put`. `redelivered` says that the job has failed an
-    attempt or lost a worker, so that some of its work may be done.
+    attempt or lost a worker, so that some of its work may be done. `report_stage` explains `is_unrepeatable`.
     """
 
     queue: str
@@ -28,6 +28,7 @@ class RunningJob(msgspec.Struct, frozen=True):
     headers: Mapping[str, str] = NO_HEADERS
     topic: str | None = None
     redelivered: bool = False
+    is_unrepeatable: bool = False
 
 
 class JobFunction:

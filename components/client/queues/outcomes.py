@@ -51,6 +51,9 @@ def failure_outcome(claim: Claim, job: RunningJob, error: BaseException) -> Outc
     if isinstance(error, Retry) and not is_last:
         log.info("the job %s of '%s' returns to the queue: %s", job.id, job.queue, description.message)
         return Outcome(claim.id, claim.claim, error=description, retry_after=delay)
+    if isinstance(error, Failed) and is_final and error.details.get("expires") is True:
+        log.info("the job %s of '%s' has failed: %s", job.id, job.queue, description.message)
+        return Outcome(claim.id, claim.claim, error=description, final=True, expires=True)
     level = logging.ERROR if is_last else logging.WARNING
     subject = f"attempt {job.attempt} of {job.attempts} at the job {job.id} of '{job.queue}'"
     shows_where_it_hung = error.__traceback__ is None and error.__cause__ is not None  # As an isolated job's timeout.

@@ -18,7 +18,7 @@ import asyncio
 import logging
 import math
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Container
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 
@@ -42,7 +42,6 @@ from ...interfaces.queue import (
     TIMEOUT_GRACE_SECONDS,
     Assignment,
     Claim,
-    HeldClaim,
     JobDefaults,
     Outcome,
     call_queue,
@@ -99,7 +98,6 @@ class Worker:
         defaults: JobDefaults,
         on_stuck: Callable[[], object] | None,
         on_overdue: Callable[[], object] | None,
-        prefetched: Callable[[], Container[str]],
     ) -> None:
         self._bus = bus
         self._queue = handler.queue
@@ -107,7 +105,6 @@ class Worker:
         self._defaults = replace(defaults, starts_early=True)
         self._on_stuck = on_stuck
         self._on_overdue = on_overdue
-        self._prefetched = prefetched
         self._loop = asyncio.get_running_loop()
         self._id = f"{bus.node.name[:64]}:{os.getpid()}:{os.urandom(6).hex()}"
         self._sequence = 0
@@ -302,7 +299,7 @@ class Worker:
     def _is_exchange_due(self) -> bool:
         """Return whether an exchange is worthwhile now, to take a job or to report an outcome."""
         can_take = self._claims.may_get_more and self._free_slots() > 0
-        return can_take or self._must_confirm or bool(self._claims.list_outcomes())
+        return can_take or self._must_confirm or self._claims.has_new_stage or bool(self._claims.list_outcomes())
 
     async def _wait_for_jobs(self) -> None:
         """Once the queue seems empty, make one long poll for a ready job. If there is one, prompt an exchange."""
@@ -333,9 +330,8 @@ class Worker:
         postponed = len(unreported) - len(outcomes)
         take = 0 if only_renew else max(self._free_slots() - postponed, 0)
         self._sequence += 1
-        self._must_confirm = False
+        self._must_confirm = self._claims.has_new_stage = False
         sent_at = lease_clock()
-        prefetched = self._prefetched()
         # A finished job whose outcome must wait for a later exchange is listed too, so that it stays claimed.
         held = dict.fromkeys(claim for claim in self._claims.states if claim not in outcomes)
         call = partial(
@@ -343,7 +339,7 @@ class Worker:
             queue=self._queue,
             worker=self._id,
             sequence=self._sequence,
-            running=tuple(HeldClaim(claim.id, claim.claim, claim.id in prefetched) for claim in held),
+            running=tuple(map(self._claims.describe, held)),
             outcomes=tuple(outcomes.values()),
             take=take,
             leaving=leaving,

@@ -1,6 +1,6 @@
 """Receives one queue's jobs and events on the connection's event loop, and hands them to Celery's thread.
 
-A job's handler only waits for Celery's acknowledgement, so the job stays under the worker's lease until then.
+A job's handler only waits for the end of its delivery, so the job stays under the worker's lease until then.
 
 A worker has a fixed number of slots. To change that number, the inbox *retires* the worker and starts another.
 A retired worker takes no more jobs, but keeps those that it has.
@@ -15,13 +15,13 @@ import os
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from dataclasses import dataclass
+from contextvars import copy_context
 from typing import Any
 
 import covey
-from celery.worker import state
-from covey.components.interfaces.queue import job_trace_id
+from covey.components.interfaces.queue import call_queue, job_trace_id
 
+from .deliveries import Delivery
 from .messages import unpack_message
 from .routing import Binding
 from .sending import TRACE
@@ -32,42 +32,12 @@ MAX_WAITING_MESSAGES = 10_000
 """Beyond this, the oldest event is dropped. Jobs are limited by the slots."""
 
 STALL_SECONDS = 1.0
-"""If Celery takes no message for this long, the waiting jobs return to the queue, so that other workers get them."""
+"""If Celery takes no message for this long, the waiting jobs return to the queue if other workers may lack jobs."""
+
+FETCH_POLL_SECONDS = 0.005
 
 DENIED_SECONDS = 10.0
 """The time between the tries of a queue that the application may not use."""
-
-
-@dataclass(eq=False)
-class Delivery:
-    """A message as kombu represents it. A job's handler waits for `outcome`: None, or the error that it must raise."""
-
-    message: dict[str, Any]
-    outcome: asyncio.Future[covey.CoveyError | None] | None = None
-
-    def settle(self, *, requeue: bool, is_to_blame: bool = False) -> None:
-        """End the job, or return it to the queue. Any thread may call this.
-
-        If the task is to blame for its return, the attempt fails: the queue delays the job, and reports it if it keeps
-        failing. `Retry` does neither.
-        """
-        error: covey.CoveyError | None = None
-        if requeue and is_to_blame:
-            error = covey.Refused("Celery has rejected the task: its process died, it timed out, or it raised Reject")
-        elif requeue:
-            error = covey.Retry("Celery has returned the task", after=0)
-        if self.outcome:
-            self.outcome.get_loop().call_soon_threadsafe(self.resolve, error)
-
-    def resolve(self, error: covey.CoveyError | None) -> None:
-        """End the handler's wait, unless the worker has lost the job. Only the event loop may call this."""
-        if self.outcome and not self.outcome.done():
-            self.outcome.set_result(error)
-
-
-def find_running_tags() -> set[str]:
-    """Return the delivery tags of the tasks that this process's worker has begun."""
-    return {request.message.delivery_tag for request in tuple(state.active_requests)}
 
 
 async def _identify(bus: covey.Connection) -> tuple[covey.Connection, asyncio.AbstractEventLoop]:
@@ -88,11 +58,10 @@ class Inbox:
         self._connection = connection
         self._bus, self._loop = connection.run_async(_identify)
         self._queue = queue
-        self._wake = wake
+        self.wake = wake
         self._on_overdue = on_overdue
         self._pid = os.getpid()
         self._waiting: deque[Delivery] = deque(maxlen=MAX_WAITING_MESSAGES)
-        self._held: dict[str, dict[str, Any]] = {}  # The properties of each job's message.
         self._error: BaseException | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._listeners: dict[Binding, asyncio.Task[None]] = {}
@@ -118,6 +87,22 @@ class Inbox:
         """Hold up to this many jobs, unless the worker has that many slots already."""
         if slots > self.slots:
             self._loop.call_soon_threadsafe(self._grow, slots)
+
+    def fetch(self, timeout: float) -> Delivery | None:
+        """Return the oldest message. If there is none, wait for one job, without taking further ones."""
+
+        async def wait_for_job(_: covey.Connection) -> None:
+            is_temporary = not self.slots
+            self._grow(1)
+            deadline = self._loop.time() + timeout
+            while not self.is_ready and self._loop.time() < deadline:  # noqa: ASYNC110
+                await asyncio.sleep(FETCH_POLL_SECONDS)
+            if is_temporary:
+                self._retire_worker()
+
+        if not self.is_ready:
+            self._connection.run_async(wait_for_job)
+        return self.take()
 
     def listen(self, binding: Binding, pattern: str, *, accepts: Callable[[dict[str, Any]], bool]) -> None:
         """Receive the binding's events from now on, from all nodes."""
@@ -158,7 +143,7 @@ class Inbox:
         self._tasks.remove(task)
         if not task.cancelled() and task.exception():
             self._error = task.exception()
-            self._wake()
+            self.wake()
 
     def _stop(self) -> None:
         self._return_waiting_jobs()
@@ -183,7 +168,7 @@ class Inbox:
         for delivery in self._waiting.copy():
             if delivery.outcome and self._withdraw(delivery):
                 delivery.resolve(_make_busy_error())
-        self._wake()  # Celery may have room again by now, and must then ask for another worker.
+        self.wake()  # Celery may have room again by now, and must then ask for another worker.
 
     def _withdraw(self, delivery: Delivery) -> bool:
         """Remove a message and return True, unless Celery has taken it."""
@@ -208,18 +193,19 @@ class Inbox:
 
     async def _take_jobs(self, slots: int) -> None:
         queue = self._bus.queue(self._queue)
-        async with queue.work(
-            self._hold, concurrency=slots, drain=math.inf, on_overdue=self._on_overdue, prefetched=self._list_prefetched
-        ):
+        async with queue.work(self._hold, concurrency=slots, drain=math.inf, on_overdue=self._on_overdue):
             while True:
                 oldest = self._find_oldest()
                 await asyncio.sleep(STALL_SECONDS)
-                if oldest and oldest is self._find_oldest():
+                if oldest and oldest is self._find_oldest() and not await self._has_backlog():
                     self._return_waiting_jobs()
 
-    def _list_prefetched(self) -> set[str]:
-        running = find_running_tags()
-        return {job_id for job_id, properties in self._held.items() if properties.get("delivery_tag") not in running}
+    async def _has_backlog(self) -> bool:
+        """Whether other workers would find ready jobs, so that returning the waiting ones would only cost writes."""
+        with suppress(covey.CoveyError):
+            listing = await call_queue(self._bus, timeout=STALL_SECONDS).jobs(queue=self._queue, state="ready", limit=0)
+            return listing.total > 0
+        return False
 
     async def _hold(self, message: Any, job: covey.RunningJob) -> None:
         try:
@@ -231,17 +217,15 @@ class Inbox:
         message["properties"]["delivery_info"]["redelivered"] = job.redelivered
         message["properties"][TRACE] = job_trace_id(job.queue, job.id)
         outcome: asyncio.Future[covey.CoveyError | None] = self._loop.create_future()
-        delivery = Delivery(message, outcome)
-        self._held[job.id] = message["properties"]
+        delivery = Delivery(message, outcome, copy_context(), was_begun=job.is_unrepeatable)
+        covey.report_stage("prefetched")
         self._waiting.append(delivery)
-        self._wake()
+        self.wake()
         try:
             error = await outcome
         except asyncio.CancelledError:  # The job was removed, or has gone to another worker.
             self._withdraw(delivery)
             raise
-        finally:
-            self._held.pop(job.id, None)
         if error:
             raise error
 
@@ -255,7 +239,7 @@ class Inbox:
                 # A retained event is old. It could be the command that has shut down the last worker.
                 if not event.welcome and accepts(message):
                     self._waiting.append(Delivery(message))
-                    self._wake()
+                    self.wake()
 
 
 def _make_busy_error() -> covey.Retry:

@@ -11,14 +11,14 @@ import warnings
 import weakref
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, ClassVar
 
 import covey
 from amqp.protocol import queue_declare_ok_t
 from celery import current_app, current_task
 from celery.exceptions import CeleryWarning
-from celery.signals import worker_ready
+from celery.signals import task_received, worker_ready
 from celery.worker import state
 from covey.components.interfaces.queue import PREFIX as QUEUES_PREFIX
 from covey.components.interfaces.queue import SERVICE
@@ -27,10 +27,13 @@ from kombu.transport import base, virtual
 from kombu.utils.uuid import uuid
 
 from .connection import call_when_online, connect
-from .inbox import Delivery, Inbox, find_running_tags
+from .deliveries import Delivery
+from .inbox import Inbox
 from .messages import pack_message
 from .namespace import parse_url
 from .outages import grace, is_stopping, wait_in_task
+from .replies import is_reply, is_reply_queue, is_transient, to_reply_exchange
+from .requests import follow, record_loss
 from .revocations import recall_revocation
 from .routing import Binding, Bindings
 from .sending import put_message
@@ -49,8 +52,8 @@ CLOSE_SECONDS = 10.0
 FRESH_SECONDS = 5.0
 """A task that is this new came with a renewal of its lease. A report of an overdue lease cannot concern it."""
 
-TRANSIENT = 1
-"""The `delivery_mode` of a message that need not be stored."""
+OVERDUE_SECONDS = 2.0
+"""How long a report of an overdue lease holds. It is repeated each second."""
 
 RETURNED = "covey_returned"
 """The property of a message whose job `return_interrupted_job` has returned."""
@@ -67,6 +70,10 @@ RETRY_OPTIONS = {
 
 _channels_by_tag: weakref.WeakValueDictionary[str, Channel] = weakref.WeakValueDictionary()
 """The channel of each unacknowledged delivery."""
+
+
+_reply_inboxes: dict[tuple[int, str], Inbox] = {}
+"""By process and queue. A caller declares its queue of replies on one connection, and reads it on others."""
 
 
 def return_interrupted_job(properties: dict[str, Any], *, is_outage: bool) -> bool:
@@ -114,17 +121,14 @@ class Consumer:
         return self.inbox.is_ready
 
     def deliver(self, delivery: Delivery) -> None:
-        """Run the callback. Each delivery has its own tag, so a late acknowledgement cannot end a later one."""
-        tag = delivery.message["properties"]["delivery_tag"] = uuid()
-        message = virtual.Message(delivery.message, channel=self.channel)
-        recall_revocation(message.headers)
-        if self.no_ack:
-            delivery.settle(requeue=False)
+        """Run the callback, unless the task must not run again."""
+        message = self.channel.accept(delivery, self.no_ack)
+        if delivery.was_begun:
+            record_loss(message, delivery)
+            self.channel.basic_ack(message.delivery_tag)
         else:
-            _channels_by_tag[tag] = self.channel
-            self.channel.unacknowledged[tag] = delivery, covey.lease_clock()
-            self.channel.qos.append(message, tag)
-        self.callback(message)
+            recall_revocation(message.headers)
+            self.callback(message)
 
 
 class Channel(virtual.Channel):  # type: ignore[misc]
@@ -137,6 +141,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         super().__init__(connection, **options)
         self.unacknowledged: dict[str, tuple[Delivery, float]] = {}
         """Each delivery and its time, by tag."""
+        self._acknowledged: weakref.WeakSet[Delivery] = weakref.WeakSet()
         self._transport = connection
         self._bus = connect(connection.client.hostname)
         self._names, _ = parse_url(connection.client.hostname)
@@ -159,6 +164,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         queue = queue or f"amq.gen-{uuid()}"
         if not passive and (options.get("auto_delete") or options.get("exclusive")):
             self._transport.temporary_queues.add(queue)
+            if is_reply_queue(queue):
+                self._listen_for_replies(queue)
         if queue in self._transport.temporary_queues or queue.endswith(".pidbox"):
             return queue_declare_ok_t(queue, 0, 0)
         arguments = dict(options.get("arguments") or {})
@@ -167,18 +174,26 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         if refused := sorted(arguments.keys() - STORAGE_ARGUMENTS):
             raise ChannelError(f"covey does not support the argument {refused[0]} of the queue {queue!r}")
         _warn_of_unsupported(f"the queue argument {name}" for name in arguments)
-        return queue_declare_ok_t(queue, *self._count(self._names.to_queue(queue)))
+        stats = self._read_stats(queue)
+        return queue_declare_ok_t(queue, stats.get("ready", 0) + stats.get("delayed", 0), stats.get("workers", 0))
 
-    def _count(self, name: str) -> tuple[int, int]:
-        """Return the numbers of a queue's waiting messages and of its consumers."""
+    def _listen_for_replies(self, queue: str) -> None:
+        if (os.getpid(), queue) not in _reply_inboxes:
+            inbox = Inbox(self._bus, queue, wake=lambda: None, on_overdue=lambda: None)
+            binding = Binding(to_reply_exchange(queue), "direct", queue, queue)
+            inbox.listen(binding, self._names.to_pattern(binding.exchange, queue), accepts=partial(_is_for, queue))
+            _reply_inboxes[os.getpid(), queue] = inbox
+
+    def _read_stats(self, queue: str) -> dict[str, Any]:
+        """Return a queue's row of the statistics, which is empty if the queue is."""
         timeout = self._transport.timeout
 
         def read_queues() -> Any:
             is_in_use = self._bus.registry.ls(QUEUES_PREFIX, limit=1, timeout=timeout)
             return self._bus.call(SERVICE, "stats", timeout=timeout)["queues"] if is_in_use else []
 
-        rows = [row for row in call_when_online(self._bus, timeout, read_queues) if row["name"] == name]
-        return sum(row["ready"] + row["delayed"] for row in rows), sum(row["workers"] for row in rows)
+        name = self._names.to_queue(queue)
+        return next((row for row in call_when_online(self._bus, timeout, read_queues) if row["name"] == name), {})
 
     def queue_bind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
         binding = Binding(exchange, self.typeof(exchange).type, routing_key or "", queue)
@@ -214,6 +229,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def _has_jobs(self, queue: str) -> bool:
         bindings = self._transport.bindings.get(queue)
+        if (os.getpid(), queue) in _reply_inboxes:
+            return False
         return not bindings or any(map(self._is_stored, bindings))
 
     # --- publishing ---
@@ -226,6 +243,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         try:
             if exchange:
                 self._route(message, exchange, routing_key or "", timeout)
+            elif is_reply(message, routing_key):
+                self._bus.publish(self._names.to_topic(to_reply_exchange(routing_key), ""), pack_message(message))
             else:
                 self._put(message, {routing_key}, timeout)
         except (covey.TooLarge, covey.UsageError) as error:  # After this error, Celery fails a task and does not retry.
@@ -239,7 +258,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         is_declared = exchange in self.state.exchanges
         if is_control and exchange_type == "fanout":  # A command must fail in an outage, which an event does not.
             _require_node(self._bus, timeout)
-        elif not (is_control or (is_broadcast and is_declared and _is_transient(message))):
+        elif not (is_control or (is_broadcast and is_declared and is_transient(message))):
             queues = self._stored_bindings.find_queues(exchange, routing_key)
             self._put(message, queues, timeout)
             if not (queues or is_broadcast):
@@ -268,10 +287,30 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             if binding.is_broadcast:
                 self._listen(binding)
         consumer = Consumer(self, self._open_inbox(queue), callback, no_ack, self._has_jobs(queue))
+        consumer.inbox.wake = self._transport.bell.ring
         self._transport.consumers[consumer_tag] = consumer
 
+    def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> virtual.Message | None:
+        inbox = self._open_inbox(queue)
+        has_job = not inbox.is_ready and self._has_jobs(queue) and self._read_stats(queue).get("ready")
+        delivery = inbox.fetch(self._transport.timeout) if has_job else inbox.take()
+        return self.accept(delivery, no_ack) if delivery else None
+
+    def accept(self, delivery: Delivery, no_ack: bool) -> virtual.Message:
+        """Return a delivery's message. Each has its own tag, so a late acknowledgement cannot end a later delivery."""
+        tag = delivery.message["properties"]["delivery_tag"] = uuid()
+        message = virtual.Message(delivery.message, channel=self)
+        if no_ack:
+            delivery.acknowledge()
+        else:
+            _channels_by_tag[tag] = self
+            self.unacknowledged[tag] = delivery, covey.lease_clock()
+            self.qos.append(message, tag)
+        return message
+
     def basic_cancel(self, consumer_tag: str) -> None:
-        if consumer := self._transport.consumers.pop(consumer_tag, None):
+        consumer = self._transport.consumers.pop(consumer_tag, None)
+        if consumer and consumer.inbox not in _reply_inboxes.values():
             consumer.inbox.stop()
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
@@ -281,7 +320,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         delivery, _ = self.unacknowledged.pop(delivery_tag, (None, None))
         if delivery:
             del _channels_by_tag[delivery_tag]
-            delivery.settle(requeue=requeue, is_to_blame=is_to_blame)
+            if requeue:
+                delivery.give_back(is_to_blame=is_to_blame)
+            else:
+                delivery.acknowledge()
+                self._acknowledged.add(delivery)
             self.qos.ack(delivery_tag)
             self._transport.bell.ring()  # There is room for another message.
 
@@ -298,7 +341,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             # If Celery fails to store a task's failure, it reconnects without acknowledging. So check earlier channels.
             for channel in {self, *self._closed_with_jobs}:
                 channel.return_idle_jobs()
-        deadline = time.monotonic() + (0 if self.unacknowledged else CLOSE_SECONDS)
+        running = [delivery for delivery in self._acknowledged if delivery.is_running]
+        while running and is_stopping():  # Their tasks end with this process, which the next worker records.
+            running.pop().give_back()
+        deadline = time.monotonic() + (0 if self.unacknowledged or running else CLOSE_SECONDS)
         while self._inboxes:
             self._inboxes.popitem()[1].close(max(deadline - time.monotonic(), 0))
         super().close()
@@ -323,6 +369,17 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             if any(covey.lease_clock() - since >= FRESH_SECONDS for since in self._find_idle().values()):
                 raise covey.ConnectionLost("the lease was not renewed in time, so the prefetched tasks are dropped")
 
+    def give_back_if_overdue(self, tag: str) -> bool:
+        """Return a prefetched task's job if another worker may have it, and return whether that is so."""
+        delivery, since = self.unacknowledged.get(tag, (None, math.inf))
+        is_overdue = (
+            covey.lease_clock() - self._overdue_at < OVERDUE_SECONDS and self._overdue_at - since >= FRESH_SECONDS
+        )
+        if delivery is None or delivery.is_lost or is_overdue:
+            self.basic_reject(tag, requeue=True, is_to_blame=False)
+            return True
+        return False
+
     def was_interrupted(self, tag: str) -> bool:
         """Return whether Celery has reconnected since a delivery, or the lease of its job has been overdue."""
         _, since = self.unacknowledged.get(tag, (None, math.inf))
@@ -330,7 +387,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def _find_idle(self) -> dict[str, float]:
         """Return the times of the deliveries whose tasks are not running, by tag."""
-        running = find_running_tags()
+        running = {request.message.delivery_tag for request in tuple(state.active_requests)}
         return {tag: since for tag, (_, since) in self.unacknowledged.copy().items() if tag not in running}
 
     def _on_overdue(self) -> None:
@@ -339,6 +396,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self._transport.bell.ring()
 
     def _open_inbox(self, queue: str) -> Inbox:
+        if inbox := _reply_inboxes.get((os.getpid(), queue)):
+            return inbox
         if queue not in self._inboxes:
             self._inboxes[queue] = Inbox(
                 self._bus, self._names.to_queue(queue), self._transport.bell.ring, self._on_overdue
@@ -351,7 +410,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         def accepts(message: dict[str, Any]) -> bool:
             address = message["properties"]["delivery_info"]
             is_bound = address.get("exchange") == binding.exchange and binding.matches(address.get("routing_key"))
-            has_job = is_stored and not _is_transient(message)
+            has_job = is_stored and not is_transient(message)
             return is_bound and not has_job
 
         self._open_inbox(binding.queue).listen(
@@ -359,8 +418,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         )
 
 
-def _is_transient(message: dict[str, Any]) -> bool:
-    return bool(message["properties"].get("delivery_mode") == TRANSIENT)
+def _is_for(queue: str, message: dict[str, Any]) -> bool:
+    return bool(message["properties"]["delivery_info"].get("routing_key") == queue)
 
 
 class Bell:
@@ -466,7 +525,16 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
         return False
 
 
+@task_received.connect  # type: ignore[untyped-decorator]
+def _follow_task(sender: Any, request: Any, **_: Any) -> None:
+    tag = request.message.delivery_tag
+    if channel := _channels_by_tag.get(tag):
+        delivery, _since = channel.unacknowledged[tag]
+        if delivery.outcome:
+            follow(request, delivery, type(sender.pool).__module__, partial(channel.give_back_if_overdue, tag))
+
+
 @worker_ready.connect  # type: ignore[untyped-decorator]
 def _note_pool(sender: Any, **_: Any) -> None:
-    """The other pools start every task that they were given, so returning it to the queue could only repeat it."""
+    """The other pools keep their tasks after a connection error. `follow` stops each of them at its start instead."""
     CeleryTransport.can_drop_prefetched = "prefork" in sender.pool.info["implementation"]

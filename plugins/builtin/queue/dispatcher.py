@@ -129,7 +129,8 @@ class Dispatcher:
             """Whether the worker only says that it has the offered job, which another dispatcher would believe too."""
             response, _, _ = result
             is_confirmed = bool(awaited) and awaited == listed == [job.id for job in response.jobs]
-            return is_confirmed and not (outcomes or response.lost)
+            is_marked = any(getattr(claim, "is_unrepeatable", False) for claim in report.get("running", ()))
+            return is_confirmed and not (outcomes or response.lost or is_marked)
 
         response, records, has_ready_jobs = await self._apply(apply, ("exchange", name), only_confirms)
         if take and has_ready_jobs and not response.jobs:  # The jobs are withheld because one runs alone.

@@ -35,7 +35,7 @@ MAX_STALLED_SECONDS = 120.0
 def check_queues(stats: Stats) -> list[covey.Finding]:
     """Report limits that are nearly reached, failed and failing jobs, and jobs that wait in vain."""
     findings = _check_limits(stats)
-    failed = {queue.name: queue.failed for queue in stats.queues if queue.failed}
+    failed = {queue.name: queue.failed - queue.expiring for queue in stats.queues if queue.failed > queue.expiring}
     hint = "see `covey queue ls {queue} --failed`, then retry or remove them"
     findings += _report_jobs("doctor.jobs_failed", "jobs have failed", failed, hint)
     failing = {queue.name: queue.failing for queue in stats.queues if queue.failing}

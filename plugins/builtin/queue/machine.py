@@ -260,7 +260,11 @@ class QueueMachine:
         omitted_ids = assigned_ids - {claim.id for claim in running if is_valid(claim)}
         for job_id in sorted(omitted_ids):
             self._release((queue, job_id))
-        lease.prefetched = frozenset(each.id for each in running if isinstance(each, HeldClaim) and each.is_prefetched)
+        held = [claim for claim in running if isinstance(claim, HeldClaim) and claim.id in assigned_ids]
+        lease.prefetched = frozenset(claim.id for claim in held if claim.is_prefetched)
+        for claim in held:
+            if claim.is_unrepeatable:
+                self.table.mark_unrepeatable((queue, claim.id))
         lease.is_shared = len(assigned_ids) > 1
         can_take = self.can_hand_out(queue) and not leaving
         jobs = self._hand_out(queue, worker, sequence, take, defaults) if can_take else []
@@ -361,7 +365,7 @@ class QueueMachine:
         if outcome.error is None:
             self._complete(key, outcome)
             return
-        record = self.table.jobs[key]
+        record = replace(self.table.jobs[key], expires=outcome.expires)
         if not outcome.uses_attempt:
             record = replace(record, attempt=record.attempt - 1)
         self._fail(key, record, outcome.error, outcome.retry_after, is_final=outcome.final)
@@ -453,10 +457,13 @@ class QueueMachine:
                     self.table.delete(key)
 
     def _find_due_jobs(self, name: str, count: int) -> list[JobKey]:
-        """Return up to `count` jobs whose delay has passed, and as many done jobs in memory that have expired."""
+        """Return up to `count` jobs whose delay has passed, and as many done and failed jobs that have expired."""
         by_state = self.table.queues[name].by_state
         delayed = by_state["delayed"].first(count, self.table.now)
         expired = by_state["done"].first(count, self._compute_expiry(name)) if by_state["done"] else []
+        jobs = self.table.usage.jobs
+        keep_seconds = CROWDED_KEEP_SECONDS if jobs.total > jobs.limit * CROWDED_FRACTION else KEEP_SECONDS
+        expired += self.table.queues[name].expiring.first(count, self.table.now - keep_seconds)
         return [(name, job_id) for job_id in delayed + expired]
 
     def _compute_expiry(self, name: str) -> float:
@@ -543,7 +550,7 @@ class QueueMachine:
         for key in decoded:
             record = self.table.jobs[key]
             if state == "failed":
-                record = replace(record, attempt=0, error=None, lost_claims=())
+                record = replace(record, attempt=0, error=None, lost_claims=(), is_unrepeatable=False)
             self.table.move(key, record, "ready")
         only_undecodable_remain = len(decoded) < len(keys)  # They rank last.
         return Changed(len(decoded), 0 if only_undecodable_remain else total - len(keys))
@@ -644,6 +651,7 @@ class QueueMachine:
                     failed_total=queue.failed_total,
                     topics=self.table.subscriptions.of_queue(name) or UNSET,
                     paused=name in self.table.paused.texts or UNSET,
+                    expiring=len(queue.expiring),
                     failing=sum(map(len, queue.failing.values())),
                 )
                 rows.append(row)

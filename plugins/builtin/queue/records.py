@@ -147,7 +147,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
     `data` has the result of a done job. In an unfinished one it has the body, or is empty if that is stored apart:
     under the job's key, or under the name `shared`. `size` is then its length. A job `is_new` from its put until it has
-    a stored state. With `is_offer`, its worker may not know of it.
+    a stored state. With `is_offer`, its worker may not know of it. Only a failed job `expires`.
 
     `worker` and `claim` identify the running attempt. They stay once the worker has reported its outcome, so that a
     repeated report is recognised. `omitted` names the options that the producer has left to the workers.
@@ -174,6 +174,8 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     shared: str = ""
     is_new: bool = False
     is_offer: bool = False
+    is_unrepeatable: bool = False
+    expires: bool = False
 
     @property
     def is_undecodable(self) -> bool:
@@ -210,6 +212,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     def assign(self, job_id: str) -> Assignment:
         """Return the running attempt for its worker, without the body."""
         job = Assignment(job_id, self.claim, None, {}, self.attempt, self.attempts, self.timeout)
+        job = replace(job, is_unrepeatable=self.is_unrepeatable or UNSET)
         return replace(job, topic=self.topic or UNSET, has_lost_worker=bool(self.lost_claims) or UNSET)
 
     @property

@@ -50,6 +50,8 @@ class Queue:
     by_state: dict[State, Ranking] = field(default_factory=lambda: {state: Ranking() for state in STATES})
     failing: defaultdict[State, Ranking] = field(default_factory=lambda: defaultdict(Ranking))
     """The part of `by_state` whose jobs keep failing."""
+    expiring: Ranking = field(default_factory=Ranking)
+    """The failed jobs that expire, by the time of their failure."""
     workers: dict[str, Worker] = field(default_factory=dict)
     is_listed: bool = True
     unlisted: int = 0
@@ -191,6 +193,8 @@ class JobTable:
         queue.by_state[record.state].add(job_id, record.rank)
         if record.is_failing:
             queue.failing[record.state].add(job_id, record.rank)
+        if record.expires:
+            queue.expiring.add(job_id, (record.since,))
         if not record.is_undecodable:
             self.last_number = max(self.last_number, record.number)
         if record.shared:
@@ -211,6 +215,8 @@ class JobTable:
         queue.by_state[record.state].remove(job_id)
         if record.is_failing:
             queue.failing[record.state].remove(job_id)
+        if record.expires:
+            queue.expiring.remove(job_id)
         if record.shared:
             queue.shared_bytes -= record.size
             self._body_users[record.shared] -= 1
@@ -254,11 +260,18 @@ class JobTable:
 
     def move(self, key: JobKey, record: Record, state: State) -> None:
         """Add or replace a job, which enters `state` now."""
+        expires = record.expires and state == "failed"
         if key in self.jobs:
             self._unload(key)
-        self._load(key, replace(record, state=state, since=self.now, is_new=False))
+        self._load(key, replace(record, state=state, since=self.now, is_new=False, expires=expires))
         self.queues[key[0]].done_count += state == "done"
         self.mark_changed(key)
+
+    def mark_unrepeatable(self, key: JobKey) -> None:
+        """Change a running job, and leave its times as they are."""
+        if not self.jobs[key].is_unrepeatable:
+            self.jobs[key] = replace(self.jobs[key], is_unrepeatable=True)
+            self.mark_changed(key)
 
     def delete(self, key: JobKey) -> None:
         """Remove a job."""

@@ -228,6 +228,33 @@ def test_a_workers_defaults_apply_only_to_omitted_options(options, expected):
     assert (job.attempts, job.timeout) == expected
 
 
+def test_a_job_stays_unrepeatable_under_other_workers_and_dispatchers_until_it_is_retried():
+    machine = with_running_job()
+    machine.exchange("q", "w", 2, [HeldClaim("a", 1, is_unrepeatable=True)])
+    machine = restart(machine)
+    machine.tick(LEASE_SECONDS)
+    (job,) = machine.exchange("q", "other", 1, take=1).jobs
+    assert job.is_unrepeatable
+    machine.exchange("q", "other", 2, outcomes=[Outcome("a", 1, error=ERROR, final=True)])
+    machine.retry("q", "a")
+    assert not machine.exchange("q", "other", 3, take=1).jobs[0].is_unrepeatable
+
+
+def test_a_failure_that_expires_is_counted_and_kept_like_a_done_job():
+    machine = QueueMachine()
+    for name in "abc":
+        put(machine, name)
+    outcomes = [Outcome(name, 1, error=ERROR, final=True, expires=name != "c") for name in take(machine)]
+    machine.exchange("q", "w", 2, outcomes=outcomes)
+    (queue,) = machine.stats().queues
+    assert (queue.failed, queue.expiring, queue.failed_total) == (3, 2, 3)
+    machine = restart(machine)
+    machine.retry("q", "b")
+    machine.table.now = rules.KEEP_SECONDS
+    machine.tick(0)
+    assert {job.id: job.state for job in machine.list_jobs("q", None, 9).jobs} == {"b": "ready", "c": "failed"}
+
+
 def test_a_postponed_job_keeps_its_attempt():
     machine = with_running_job(attempts=1)
     machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1, error=ERROR, uses_attempt=False)])

@@ -1,0 +1,89 @@
+"""Follows a task through the worker's pool. Celery has no signal for its end there, so this wraps its callbacks."""
+
+from __future__ import annotations
+
+import logging
+from asyncio import CancelledError
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from billiard.einfo import ExceptionInfo
+from celery import current_app, states
+from celery.backends.base import DisabledBackend
+from celery.exceptions import Ignore, Reject, Retry, Terminated, WorkerLostError
+from celery.worker import state
+from celery.worker.request import Request
+
+from .deliveries import Delivery
+
+log = logging.getLogger(__name__)
+
+
+def follow(request: Request, delivery: Delivery, pool: str, give_back_if_overdue: Callable[[], bool]) -> None:
+    """Report the start and the end of a request's task. `pool` is the module of the pool's class."""
+    delivery.request = request
+    on_accepted, on_success = request.on_accepted, request.on_success
+    on_failure, on_timeout = request.on_failure, request.on_timeout
+
+    def accept(*arguments: Any) -> None:
+        # These two pools start every task that they were given, unless this callback raises.
+        if ("thread" in pool or "gevent" in pool) and give_back_if_overdue():
+            log.warning("not starting the task %s, because another worker may have it", request.id)
+            state.task_ready(request)
+            raise _make_silent_exit(pool)
+        delivery.report("running")
+        on_accepted(*arguments)
+
+    def fail(info: ExceptionInfo, *arguments: Any, **options: Any) -> Any:
+        error = getattr(info.exception, "exc", info.exception)
+        if isinstance(error, Reject) and error.requeue:
+            if delivery.is_acknowledged:  # Celery cannot return it any more, so the next worker records the loss.
+                delivery.give_back()
+        elif not isinstance(info.exception, Retry) and not isinstance(error, Retry | Ignore | Terminated):
+            delivery.fail(f"{type(error).__name__}: {error}", info.traceback)
+        return end_after(on_failure, info, *arguments, **options)
+
+    def time_out(soft: bool, timeout: float) -> Any:
+        if not soft:
+            delivery.fail(f"the task exceeded its time limit of {timeout} s")
+        return end_after(on_timeout, soft, timeout)
+
+    def end_after(callback: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        try:
+            return callback(*arguments, **options)
+        finally:
+            if delivery.is_acknowledged and not delivery.is_running:
+                delivery.acknowledge()
+
+    request.on_accepted = accept
+    request.on_failure = fail
+    request.on_timeout = time_out
+    request.on_success = partial(end_after, on_success)
+
+
+def _make_silent_exit(pool: str) -> BaseException:
+    if "gevent" not in pool:
+        return CancelledError()
+    from gevent import GreenletExit
+
+    error: BaseException = GreenletExit()
+    return error
+
+
+def record_loss(message: Any, delivery: Delivery) -> None:
+    """Fail a task that was running in a lost worker, as Celery does when it loses a process of its pool."""
+    try:
+        request = Request(message, app=current_app, decoded=False)
+    except (KeyError, TypeError, ValueError) as error:  # This worker lacks the task, or the message has protocol 1.
+        delivery.fail(f"the task's worker was lost, which this worker cannot record: {error!r}")
+        return
+    backend = request.task.backend
+    keeps_states = getattr(backend, "persistent", True) and not isinstance(backend, DisabledBackend)
+    if keeps_states and backend.get_state(request.id) == states.SUCCESS:
+        return
+    try:
+        raise WorkerLostError("The worker was lost while it ran the task.")
+    except WorkerLostError as error:
+        delivery.fail(f"WorkerLostError: {error}")
+        request.on_failure(ExceptionInfo())
