@@ -344,7 +344,16 @@ def test_a_program_delivers_its_burst_once(
     daemon: testing.Node, peer: covey.SyncConnection, topic: str, ending: str
 ) -> None:
     with peer.subscribe(topic) as events:
-        command = [sys.executable, "-P", "-c", PROGRAM + ENDINGS[ending], str(daemon.state), topic]
+        command = [
+            sys.executable,
+            "-P",
+            "-W",
+            "ignore:This process",
+            "-c",
+            PROGRAM + ENDINGS[ending],
+            str(daemon.state),
+            topic,
+        ]
         result = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=True)
         peer.publish(topic, "end")
         assert bodies(events, 1235) == [*range(1234), "end"]

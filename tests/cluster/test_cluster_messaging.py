@@ -144,7 +144,7 @@ def test_ctrl_c_ends_a_program_with_a_stuck_handler(shared: Cluster, wait: str) 
 
 def run_program(node: Node, source: str) -> str:
     """Run a program to its end and return its output. It must not write to standard error."""
-    command = [sys.executable, "-W", "error::ResourceWarning", "-c", source]
+    command = [sys.executable, "-W", "error::ResourceWarning", "-W", "ignore:This process", "-c", source]
     result = subprocess.run(command, env=node.environment, capture_output=True, text=True, timeout=100, check=False)
     assert (result.returncode, result.stderr) == (0, "")
     return result.stdout

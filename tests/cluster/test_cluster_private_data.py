@@ -84,8 +84,8 @@ OTHER_COMMANDS = [
 NEEDS_A_TOKEN = "resources.part"
 """It fails for the admin too, because it takes a random token that only the caller of a huge listing gets."""
 
-WITHOUT_MARKER = {"bus.links", "dcm.components", NEEDS_A_TOKEN}
-"""Anybody may call them, but no marker is in what they guard: links' topics, crashes' errors and huge listings."""
+WITHOUT_MARKER = {"covey-queue.wait_ready", "bus.links", "dcm.components", NEEDS_A_TOKEN}
+"""Anybody may call them, but no marker is in what they guard: offered jobs, links' topics, crashes' errors, huge listings."""
 
 
 class Row(NamedTuple):

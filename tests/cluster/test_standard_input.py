@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import click
 import pytest
 from covey.cli.core.file_arguments import NamedPath
+from covey.controllers.commands.pidfd import pidfd_open
 from covey.testing import PATIENCE
 from support.command_tree import LEAVES
 from support.failover.devices import Devices
@@ -358,7 +359,7 @@ def answer_on_terminal(lab: Shell, line: str, reply: str) -> tuple[int, str]:
         process = subprocess.Popen(["bash", "-c", line], cwd=lab.directory, env=lab.environment, **streams)
         stack.callback(process.wait)
         stack.callback(process.kill)
-        exited = os.pidfd_open(process.pid)
+        exited = pidfd_open(process.pid)
         stack.callback(os.close, exited)
         screen = b""
         while b"N]" not in screen and keyboard in select.select([keyboard, exited], [], [], PATIENCE)[0]:

@@ -163,7 +163,7 @@ def test_a_task_that_has_raised_is_found_by_its_id_and_can_be_retried(cluster, s
     with running_worker(cluster[1], tmp_path, "-c", "1", "-P", pool):
         block_until(lambda: queue.count() == {"ready": 0, "delayed": 0, "running": 0, "failed": 1, "done": 2})
         shown = cluster[1].covey("queue", "show", queue.name, result.id).out
-        assert all(text in shown for text in ("KeyError: 'broken'", "raise KeyError(name)", r'[[\"broken\"]')), shown
+        assert all(text in shown for text in ("KeyError: 'broken'", "raise KeyError(name)", r"[[\"broken\"]")), shown
         assert not [each for each in cluster[1].call("covey-queue", "findings") if each["subject"] == queue.name]
         (tmp_path / "fixed").touch()
         assert cluster[1].covey("queue", "retry", queue.name, result.id).code == 0

@@ -82,7 +82,7 @@ suite_celery() {
             pytest pytest-xdist anyio hypothesis gevent
         "$directory/bin/pytest" -q --tb=short -n "${WORKERS:-4}" --suite=system tests/libraries/test_celery_*.py
     done
-    COVEY_QUEUE_SEED=$SEED pytest -v --tb=short tests/cluster/test_celery_faults.py
+    COVEY_QUEUE_SEED=$SEED pytest -v --tb=short tests/cluster/test_celery_faults.py tests/cluster/test_celery_overfill.py
 }
 
 ## Stopped upgrades from each release; upgrades under load from the previous one, and its manual's examples (the git history; WORKERS=, OPTIONS=)

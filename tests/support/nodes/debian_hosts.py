@@ -21,7 +21,7 @@ from pathlib import Path
 import psutil
 
 from support.nodes.netns_cluster import ip
-from support.nodes.systemd_hosts import BOOT_TIMEOUT_SECONDS, bridged_namespaces, control_groups
+from support.nodes.systemd_hosts import BOOT_TIMEOUT_SECONDS, INTERPRETER, bridged_namespaces, control_groups
 from support.waiting import block_until
 
 PACKAGES = (
@@ -43,6 +43,10 @@ def create_root(root: Path) -> None:
         command = ["debootstrap", "--variant=minbase", f"--include={','.join(PACKAGES)}", release, partial]
         subprocess.run(["unshare", "--mount", "--pid", "--fork", *command], check=True, stdout=subprocess.DEVNULL)
         partial.rename(root)
+    if not (root / INTERPRETER.relative_to("/")).exists():  # The distribution's Python is too old.
+        prefix = INTERPRETER.parents[1]
+        shutil.copytree(prefix, root / prefix.relative_to("/"), symlinks=True)
+        (root / "usr/local/bin/python3").symlink_to(INTERPRETER)
 
 
 class DebianHost:

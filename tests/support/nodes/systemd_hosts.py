@@ -6,6 +6,7 @@ import os
 import secrets
 import shutil
 import subprocess
+import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -20,10 +21,20 @@ BOX = Path(__file__).with_name("systemd_box.sh")
 PACKAGED_UNITS = Path("/lib/systemd/system")
 BOOT_TIMEOUT_SECONDS = 120
 
-ISOLATE = """\
+INTERPRETER = Path(sys.executable).resolve()
+
+ISOLATE = f"""\
+mount --bind -o ro {INTERPRETER.parents[1]} /mnt
 for empty in /opt /usr/local/bin /etc/systemd/system /lib/systemd/system /lib/systemd/system-generators; do
     mount -t tmpfs -o mode=755 tmpfs "$empty"
 done
+if [ -e {INTERPRETER} ]; then
+    umount /mnt
+else
+    mkdir -p {INTERPRETER.parents[1]}
+    mount --move /mnt {INTERPRETER.parents[1]}
+fi
+ln -s {INTERPRETER} /usr/local/bin/python3
 mount -t tmpfs -o mode=755 tmpfs /mnt
 cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty /mnt
 mount --move /mnt /dev
@@ -36,7 +47,7 @@ mount -t cgroup2 cgroup2 /sys/fs/cgroup
 exec sh "$@"
 """
 """Hides this machine's units, devices and kernel settings, so that a host starts only what the test installs and cannot
-change the machine. Each boot gets an id of its own."""
+change the machine. Each boot gets an id of its own, and this Python as its `python3`."""
 
 TARGETS = ("sysinit", "basic", "shutdown", "multi-user", "network-online")
 

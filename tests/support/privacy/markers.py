@@ -11,6 +11,8 @@ from functools import lru_cache
 from typing import Any
 
 import msgspec
+from covey import CoveyError
+from covey.components.interfaces.job_bodies import decompress
 
 _MARKER = re.compile(rb"zq7([a-z]+)7")
 _BASE64 = re.compile(rb"[A-Za-z0-9+/]{12,}")
@@ -48,6 +50,8 @@ def _search_base64(run: bytes, layers: int) -> frozenset[str]:
 
 
 def _decodings(data: bytes) -> Iterator[bytes]:
+    with suppress(CoveyError):
+        yield decompress(data)  # A job's body.
     for run in _HEX.findall(data):
         yield bytes.fromhex(run.decode())
     for header in _ZLIB_HEADER.finditer(data):
