@@ -85,7 +85,7 @@ NEEDS_A_TOKEN = "resources.part"
 """It fails for the admin too, because it takes a random token that only the caller of a huge listing gets."""
 
 WITHOUT_MARKER = {"covey-queue.wait_ready", "bus.links", "dcm.components", NEEDS_A_TOKEN}
-"""Anybody may call them, but no marker is in what they guard: offered jobs, links' topics, crashes' errors, huge listings."""
+"""No marker is in what these guard: offered jobs, links' topics, crashes' errors and huge listings."""
 
 
 class Row(NamedTuple):
