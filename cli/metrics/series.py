@@ -93,7 +93,11 @@ CLUSTER_METRICS = (
     _metric("backup_overdue", "schedule", "Whether no node that responds has a current, verified backup."),
     _metric("backup_copies", "schedule", "Nodes that have a current, verified backup."),
     _metric("backup_failing", "schedule name", "Whether a node's last attempt at a backup failed."),
-    _metric("queue_jobs", "queue state", "A queue's jobs, by state. Absent if it has neither jobs nor workers."),
+    _metric(
+        "queue_jobs",
+        "queue state",
+        "A queue's jobs by state, without the failed ones that expire. Absent if it has neither jobs nor workers.",
+    ),
     _metric("queue_jobs_completed", "queue", "Jobs that a queue's workers have completed.", "counter"),
     _metric("queue_jobs_failed", "queue", "Jobs of a queue that have failed for good.", "counter"),
     _metric("queue_oldest_age_seconds", "queue", "How long a queue's next job has been ready, or 0 if none is."),

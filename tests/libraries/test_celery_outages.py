@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import covey
 import pytest
-from celery import chord
+from celery import VERSION, chord
 from celery.exceptions import ChordError, WorkerLostError
 from covey.plugins.builtin.celery.connection import connect
 from covey.testing import running_cluster
@@ -21,6 +21,9 @@ from support.celery_workflows import make_app
 from support.waiting import TIMEOUT_SECONDS, block_until, wait_for_log
 
 pytestmark = pytest.mark.xdist_group("celery-outages")
+
+needs_running_tasks = pytest.mark.skipif(VERSION < (5, 6), reason="Celery forgets its running tasks when it reconnects")
+SPAWN = pytest.param("spawn", marks=pytest.mark.skipif(VERSION < (5, 7), reason="Celery only forks"))
 
 
 @pytest.fixture(scope="module")
@@ -68,6 +71,7 @@ def read_runs(folder):
     return sorted((folder / "runs").read_text().split())
 
 
+@needs_running_tasks
 def test_workflows_outlast_the_loss_of_the_quorum_and_no_task_runs_twice(cluster, step, tmp_path):
     results = [
         (step.si("first", waits=True) | step.si("second")).delay(),
@@ -101,6 +105,7 @@ def test_a_task_that_reaches_its_hard_time_limit_in_an_outage_runs_again(cluster
     assert read_runs(tmp_path) == ["first", "first", "second"]
 
 
+@needs_running_tasks
 def test_a_hard_time_limit_that_a_reconnection_has_put_off_fails_no_task(cluster, step, tmp_path):
     """While Celery reconnects, it runs no timers. One task has done its work by then, and the other has not."""
     finished = (step.si("first", waits=True).set(time_limit=12) | step.si("second")).delay()
@@ -184,7 +189,7 @@ def test_accepted_workflows_finish_although_callers_have_filled_the_queues(clust
         assert [result.get(TIMEOUT_SECONDS) for result in results] == ["second", "retried"]
 
 
-@pytest.mark.parametrize("pool", ["prefork", "spawn", "threads"])
+@pytest.mark.parametrize("pool", ["prefork", SPAWN, "threads"])
 def test_a_worker_that_stops_while_its_node_is_down_leaves_its_tasks_to_another(cluster, step, tmp_path, pool):
     results = [
         (step.si("first", waits=True) | step.si("second")).delay(),

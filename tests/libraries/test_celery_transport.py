@@ -437,7 +437,7 @@ def test_an_overdue_lease_does_not_return_a_task_needlessly(
     wait_for_counts(bus, name, done=1)
 
 
-@pytest.mark.parametrize("cancels", [False, True])
+@pytest.mark.parametrize("cancels", [False, True, "forgets"])
 def test_reconnecting_returns_a_running_task_only_if_celery_cancels_it(
     open_connection, bus, name, monkeypatch, cancels
 ):
@@ -445,7 +445,9 @@ def test_reconnecting_returns_a_running_task_only_if_celery_cancels_it(
     receiver = Receiver(open_connection(), name)
     running, _ = receiver.get(), receiver.get()
     monkeypatch.setattr(state, "active_requests", [SimpleNamespace(message=running)])
-    monkeypatch.setitem(current_app.conf, "worker_cancel_long_running_tasks_on_connection_loss", cancels)
+    monkeypatch.setattr(transport, "VERSION", (5, 5) if cancels == "forgets" else (5, 6))
+    monkeypatch.setattr(transport.CeleryTransport, "can_drop_prefetched", True)
+    monkeypatch.setitem(current_app.conf, "worker_cancel_long_running_tasks_on_connection_loss", cancels is True)
     receiver.connection.collect()
     running.ack()
     wait_for_counts(bus, name, ready=2 if cancels else 1, done=0 if cancels else 1)
@@ -571,7 +573,7 @@ def test_a_worker_runs_tasks_obeys_commands_and_finishes_before_it_stops(node, a
             return replies[0][f"celery@{pool}"]
 
         ask("revoke", task_id="unwanted")
-        assert ask("hello", from_node="newcomer")["revoked"] == ["unwanted"]
+        assert list(ask("hello", from_node="newcomer")["revoked"]) == ["unwanted"]
         events = []
         with app.connection_for_read() as connection:
             receiver = Receiver(connection, app.events.Receiver(connection, routing_key="task.#").queue, no_ack=True)

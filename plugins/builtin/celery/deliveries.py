@@ -56,6 +56,10 @@ class Delivery:
             self.report("unrepeatable")
             self.outcome.get_loop().call_soon_threadsafe(self._check_later)
 
+    def abandon(self) -> None:
+        """End the job of an acknowledged task whose end will not be reported."""
+        self._end(None)
+
     def fail(self, message: str, traceback: str = "") -> None:
         """Note that the task has failed. Celery keeps its result, so the job need not stay or page anybody."""
         self.failure = covey.Failed(message, expires=True)

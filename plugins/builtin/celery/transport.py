@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 
 import covey
 from amqp.protocol import queue_declare_ok_t
-from celery import current_app, current_task
+from celery import VERSION, current_app, current_task
 from celery.exceptions import CeleryWarning
 from celery.signals import task_received, worker_ready
 from celery.worker import state
@@ -344,15 +344,22 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         running = [delivery for delivery in self._acknowledged if delivery.is_running]
         while running and is_stopping():  # Their tasks end with this process, which the next worker records.
             running.pop().give_back()
+        while running and self._forgets_tasks:
+            running.pop().abandon()
         deadline = time.monotonic() + (0 if self.unacknowledged or running else CLOSE_SECONDS)
         while self._inboxes:
             self._inboxes.popitem()[1].close(max(deadline - time.monotonic(), 0))
         super().close()
 
+    @property
+    def _forgets_tasks(self) -> bool:
+        """Whether Celery will not report the end of the running tasks once it has reconnected."""
+        return bool(VERSION < (5, 6) and self._transport.can_drop_prefetched)
+
     def return_idle_jobs(self) -> None:
         """Return the jobs that no task will acknowledge, and remember this closed channel while it has others."""
         are_tasks_ending = is_stopping() or current_app.conf.worker_cancel_long_running_tasks_on_connection_loss
-        for tag in list(self.unacknowledged) if are_tasks_ending else self._find_idle():
+        for tag in list(self.unacknowledged) if are_tasks_ending or self._forgets_tasks else self._find_idle():
             self.basic_reject(tag, requeue=True, is_to_blame=False)
         if self.unacknowledged:
             self._closed_with_jobs.add(self)
