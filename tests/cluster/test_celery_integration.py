@@ -7,6 +7,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from celery import VERSION
 from covey.testing import running_cluster
 from support.celery_suite import upstream
 
@@ -23,6 +24,10 @@ NOT_APPLICABLE = {
     "test_Inspect::test_scheduled": "It expects a delayed task in a worker's memory. covey keeps it in the queue.",
 }
 """The tests that fail on covey, with the reason why they do not apply to it."""
+
+if VERSION < (5, 7):
+    _ALIAS = "Celery cannot mask the URL with which `upstream.on_covey` keeps the other tests from skipping themselves."
+    NOT_APPLICABLE |= {"test_Inspect::test_conf": _ALIAS, "test_Inspect::test_report": _ALIAS}
 
 
 @pytest.fixture(scope="module")

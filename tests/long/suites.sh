@@ -79,9 +79,10 @@ suite_celery() {
         local directory=$VENV/celery-$version
         command "$PYTHON" -m venv --clear "$directory"
         "$directory/bin/pip" install --quiet --disable-pip-version-check --editable '.[celery]' "celery~=$version.0" \
-            pytest pytest-xdist anyio hypothesis gevent
+            pytest pytest-xdist anyio hypothesis gevent jsonschema pytest-timeout redis setuptools
         "$directory/bin/pytest" -q --tb=short -n "${WORKERS:-4}" --suite=system tests/libraries/test_celery_*.py
     done
+    "$VENV/celery-5.6/bin/pytest" -v --tb=short -n "${WORKERS:-4}" tests/cluster/test_celery_integration.py
     COVEY_QUEUE_SEED=$SEED pytest -v --tb=short tests/cluster/test_celery_faults.py tests/cluster/test_celery_overfill.py
 }
 
