@@ -18,6 +18,8 @@ from pathlib import Path
 
 TESTS = Path(__file__).parents[2]
 FILES = [f"t/integration/test_{subject}.py" for subject in ("tasks", "canvas", "inspect")]
+TOO_SLOW = "t/integration/test_tasks.py::test_tasks::test_revoked_by_headers_complex_canvas"
+"""It exceeds its own time limit on Redis too. If that happens in its teardown, its tasks delay the next test."""
 TEST_TIMEOUT_SECONDS = 300
 SHARD_TIMEOUT_SECONDS = 1800
 
@@ -83,7 +85,16 @@ def run_shard(
         "PYTEST_PLUGINS": "pytest_timeout,celery.contrib.pytest,support.celery_suite.shard_plugin",
     }
     command = ["unshare", "--map-root-user", "--net", "sh", "-ec", BESIDE_REDIS, "sh"]
-    command += [sys.executable, "-m", "pytest", "-v", "--tb=short", "--show-capture=no", *selection]
+    command += [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-v",
+        "--tb=short",
+        "--show-capture=no",
+        f"--deselect={TOO_SLOW}",
+        *selection,
+    ]
     with (
         (directory / "log").open("wb") as log,
         subprocess.Popen(command, cwd=root, env=environment, stdout=log, stderr=log, process_group=0) as process,
