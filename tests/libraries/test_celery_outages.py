@@ -22,7 +22,6 @@ from support.waiting import TIMEOUT_SECONDS, block_until, wait_for_log
 
 pytestmark = pytest.mark.xdist_group("celery-outages")
 
-needs_running_tasks = pytest.mark.skipif(VERSION < (5, 6), reason="Celery forgets its running tasks when it reconnects")
 SPAWN = pytest.param("spawn", marks=pytest.mark.skipif(VERSION < (5, 7), reason="Celery only forks"))
 
 
@@ -71,7 +70,7 @@ def read_runs(folder):
     return sorted((folder / "runs").read_text().split())
 
 
-@needs_running_tasks
+@pytest.mark.skipif(VERSION < (5, 6), reason="Celery forgets its running tasks when it reconnects")
 def test_workflows_outlast_the_loss_of_the_quorum_and_no_task_runs_twice(cluster, step, tmp_path):
     results = [
         (step.si("first", waits=True) | step.si("second")).delay(),
@@ -105,7 +104,7 @@ def test_a_task_that_reaches_its_hard_time_limit_in_an_outage_runs_again(cluster
     assert read_runs(tmp_path) == ["first", "first", "second"]
 
 
-@needs_running_tasks
+@pytest.mark.skipif(VERSION < (5, 7), reason="Celery forgets its time limits when it reconnects")
 def test_a_hard_time_limit_that_a_reconnection_has_put_off_fails_no_task(cluster, step, tmp_path):
     """While Celery reconnects, it runs no timers. One task has done its work by then, and the other has not."""
     finished = (step.si("first", waits=True).set(time_limit=12) | step.si("second")).delay()
@@ -164,10 +163,11 @@ def test_a_task_that_has_raised_is_found_by_its_id_and_can_be_retried(cluster, s
         (tmp_path / "acks_early").touch()
     queue = connect(step.app.conf.broker_url).queue(tmp_path.name)
     result = step.delay("broken", fails=True)
+    show = [sys.executable, "-Pm", "covey.cli", "queue", "show", queue.name, result.id]
     assert step.delay("retried", retries=1)
     with running_worker(cluster[1], tmp_path, "-c", "1", "-P", pool):
         block_until(lambda: queue.count() == {"ready": 0, "delayed": 0, "running": 0, "failed": 1, "done": 2})
-        shown = cluster[1].covey("queue", "show", queue.name, result.id).out
+        shown = subprocess.check_output(show, env=cluster[1].environment, text=True)
         assert all(text in shown for text in ("KeyError: 'broken'", "raise KeyError(name)", r"[[\"broken\"]")), shown
         assert not [each for each in cluster[1].call("covey-queue", "findings") if each["subject"] == queue.name]
         (tmp_path / "fixed").touch()
