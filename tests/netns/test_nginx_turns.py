@@ -223,7 +223,9 @@ def test_a_standby_during_a_rollout_does_not_spread_a_broken_file(shop):
 def test_a_fix_reaches_a_service_that_is_down_while_a_host_is_dead(shop):
     shop.stop(shop.hosts[0])
     assert shop.covey("failover stop web")[0] == 0
-    shop.apply(site("store", FAILS_START, "Reload", rollout=None))
+    broken = site("store", FAILS_START, rollout=None)
+    del broken["store"]["on_change"]  # With it, the failed start would undo the change.
+    shop.apply(broken)
     assert shop.covey("failover start web --timeout 30s")[0] != 0
     assert shop.count(FAILS_START) == 2
     assert shop.apply(site("store", serves("fixed"), "Reload", rollout=None))[0] == 0
