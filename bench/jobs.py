@@ -168,7 +168,7 @@ def measure(systems: dict[str, System], options: argparse.Namespace) -> dict[str
     return results
 
 
-def summarize_row(row: Row, results: dict[str, list[Result]], others: list[str]) -> dict[str, Any]:
+def summarize_row(row: Row, results: dict[str, list[Result]], others: dict[str, str]) -> dict[str, Any]:
     """Return each system's figures, with its ratios to the row's baseline and to covey's other installations."""
     summaries: dict[str, Any] = {
         name: {
@@ -181,14 +181,14 @@ def summarize_row(row: Row, results: dict[str, list[Result]], others: list[str])
     if row.baseline in results:
         for name, ratio in ratios_to(results, row.figure, row.baseline).items():
             summaries[name]["ratios"][row.baseline] = ratio
-    if "covey" in results:
-        for other in others:
-            summaries["covey"]["ratios"][other] = ratios_to(results, row.figure, other)["covey"]
+    for other, current in others.items():
+        if other in results:
+            summaries[current]["ratios"][other] = ratios_to(results, row.figure, other)[current]
     return summaries
 
 
 def print_report(report: dict[str, Any]) -> None:
-    print(f"{'median':<20}{'':>13}{'CPU µs':>9}  ratios (range)")
+    print(f"{'median':<22}{'':>13}{'CPU µs':>9}  ratios (range)")
     for row, summaries in report["rows"].items():
         for name, summary in summaries.items():
             figure = f"{summary['figure']['median']:,.0f} {ROWS[row].unit}"
@@ -196,7 +196,7 @@ def print_report(report: dict[str, Any]) -> None:
                 "  {median:.2f} ({min:.2f}-{max:.2f}) / {baseline}".format(baseline=baseline, **ratio)
                 for baseline, ratio in summary["ratios"].items()
             )
-            print(f"{row:<7}{name:<13}{figure:>13}{summary['cpu']['median']:>9,.0f}{ratios}")
+            print(f"{row:<7}{name:<15}{figure:>13}{summary['cpu']['median']:>9,.0f}{ratios}")
     for name, reason in report["not_measured"].items():
         print(f"{name} was not measured: {reason}")
 
@@ -213,7 +213,7 @@ def main() -> None:
         action="append",
         default=[],
         metavar="PYTHON",
-        help="also measure the installation of covey that this interpreter has, as other-1; repeatable",
+        help="also measure the installation of covey that this interpreter has, as other-1 and celery-other-1; repeatable",
     )
     parser.add_argument(
         "--nodes",
@@ -227,12 +227,15 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     missing = {name: reason for name in options.systems if (reason := JOB_SYSTEMS[name].missing_requirement())}
-    others = {
-        f"other-{number}": JOB_SYSTEMS["covey"]._replace(start_server=partial(start_node, python=python))
-        for number, python in enumerate(options.beside, 1)
-    }
-    results = measure({name: JOB_SYSTEMS[name] for name in options.systems if name not in missing} | others, options)
-    rows = {row: summarize_row(ROWS[row], results[ROWS[row].measurement], list(others)) for row in options.rows}
+    systems = {name: JOB_SYSTEMS[name] for name in options.systems if name not in missing}
+    others: dict[str, str] = {}  # For each system of another installation, the name of its counterpart here.
+    for name in [name for name, system in systems.items() if system.start_server is start_node]:
+        for number, python in enumerate(options.beside, 1):
+            other = name.replace("covey", f"other-{number}")
+            systems[other] = systems[name]._replace(start_server=partial(start_node, python=python))
+            others[other] = name
+    results = measure(systems, options)
+    rows = {row: summarize_row(ROWS[row], results[ROWS[row].measurement], others) for row in options.rows}
     report = {"rows": rows, "not_measured": missing}
     if options.json:
         print(json.dumps(report))

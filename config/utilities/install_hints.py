@@ -40,7 +40,7 @@ def install_hint(*requirements: str) -> str:
 def _install_command() -> list[str]:
     environment = Path(sys.prefix)
     if is_packaged():
-        return ["pip", "--python", PLUGIN_INTERPRETER, "install"]
+        return [PLUGIN_INTERPRETER, "-m", "pip", "install"]
     if (environment / "pipx_metadata.json").exists():
         # `pipx inject` may first install a directory into an empty environment, which would ask the index for covey.
         return ["pipx", "runpip", environment.name, "install"]

@@ -41,7 +41,7 @@ Install it into covey's own environment. The command depends on how covey was in
     pip install .                                              # in its activated virtual environment
     uv pip install --python "$(uv tool dir)/covey" .           # with uv tool
     pipx runpip covey install .                                # with pipx
-    pip --python /var/lib/covey-plugins/bin/python install .   # from the Debian package"""
+    /var/lib/covey-plugins/bin/python -m pip install .         # from the Debian package"""
 
 
 def render_project(*, summary: str, dependencies: str, entry_points: str, package_data: str) -> str:

@@ -75,7 +75,8 @@ def install_environment(tree: Path, python_version: str) -> list[Distribution]:
     # setuptools would package whatever an earlier build has left in the checkout.
     shutil.copytree(SOURCE, source, ignore=shutil.ignore_patterns(".*", "build", "dist", "*.egg-info", "covey-lab"))
     pip = (sys.executable, "-m", "pip", "--python", environment / "bin/python", "--disable-pip-version-check")
-    run(*pip, "install", "--quiet", "--no-compile", "--no-warn-script-location", f"{source}[{EXTRAS}]")
+    # The package has its own pip for plugins, because the distribution's may be too old for this interpreter.
+    run(*pip, "install", "--quiet", "--no-compile", "--no-warn-script-location", f"{source}[{EXTRAS}]", "pip")
 
     for script in (environment / "bin").iterdir():
         if script.name != "python":

@@ -219,9 +219,9 @@ def test_the_cluster_is_recovered_from_a_scheduled_backup_after_all_state_is_los
 def test_a_plugin_is_installed_as_the_manual_says(hosts: Hosts) -> None:
     owner_first(hosts)
     assert all("loadavg" in output for output in on_all(hosts, *manual("Install plugins")))
-    code, output = hosts[0].attempt("pip --python /var/lib/covey-plugins/bin/python install 'click<8'")
+    code, output = hosts[0].attempt("/var/lib/covey-plugins/bin/python -m pip install 'click<8'")
     assert code != 0 and "constraint" in output
-    assert "--python /var/lib/covey-plugins/bin/python" in hosts[0].attempt("cd covey-loadavg; covey plugin test")[1]
+    assert "/var/lib/covey-plugins/bin/python -m pip" in hosts[0].attempt("cd covey-loadavg; covey plugin test")[1]
     # From now on, nginx runs only if the guard's workers can load the plugin.
     wait_for(lambda: len(query(hosts[0], "resource ls LoadAverage") or ()) == 9, "the plugin's resources")
     file = hosts[0].files / "root/cluster.yaml"
@@ -343,7 +343,7 @@ def test_removal_hands_the_service_over_and_keeps_the_state(hosts: Hosts) -> Non
     wait_for_cluster(host)
     assert query(host, "node show")["definition_id"] == identity
 
-    host.run("pip --python /var/lib/covey-plugins/bin/python uninstall --yes covey-loadavg")
+    host.run("/var/lib/covey-plugins/bin/python -m pip uninstall --yes covey-loadavg")
     assert "kept /var/lib/covey" in host.run(purge)
     added = host.run("find /etc /lib/ /usr -xdev | sort | comm -13 before - | grep covey").split()
     assert added == ["/etc/covey", "/etc/covey/cluster.secret", "/etc/covey/node.yaml"]
