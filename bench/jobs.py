@@ -213,7 +213,7 @@ def main() -> None:
         action="append",
         default=[],
         metavar="PYTHON",
-        help="also measure the installation of covey that this interpreter has, as other-1 and celery-other-1; repeatable",
+        help="also measure the covey that this interpreter has, as other-1 and celery-other-1; repeatable",
     )
     parser.add_argument(
         "--nodes",
