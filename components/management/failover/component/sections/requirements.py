@@ -8,6 +8,7 @@ from ipaddress import ip_address, ip_interface
 import covey
 import msgspec
 
+from ......controllers.schema.key_notation import names_resource, to_key_text
 from .....interfaces.failover import Definition, ResourceRef
 from .....interfaces.resources import call_resources
 from ...model.resources import interpret, is_address
@@ -33,7 +34,8 @@ async def read_requirement(bus: covey.Connection, ref: ResourceRef) -> dict[int,
     with suppress(covey.CoveyError):
         description = msgspec.to_builtins(await call_resources(bus).class_(cls=ref.cls))
         listed = await bus.resources.ls(ref.cls, fresh=True, timeout=FRESH_TIMEOUT_SECONDS)
-        rows = [row for row in listed if list(row.key.values()) == [ref.identity[1]] and row.age_s is not None]
+        key = to_key_text(ref.cls, ref.key)
+        rows = [row for row in listed if names_resource(key, row.id, row.key) and row.age_s is not None]
         outcomes = {row.node: interpret(ref, description, row.attributes, "require")[0] for row in rows}
         return {node: outcome == "running" for node, outcome in outcomes.items() if outcome != "unknown"}
     return {}

@@ -219,6 +219,24 @@ def test_settings_that_no_longer_meet_a_requirement_are_a_hazard(start_flags) ->
     assert "web on n1 may stop: the new settings do not meet" in refusal(first, "cluster", "apply", file(0))
 
 
+@pytest.mark.parametrize(
+    ("values", "key"), [({"Port": 1}, "1"), ({"Port": 1}, "Port=1"), ({"Port": 1, "Lane": 2}, "1,2")]
+)
+def test_a_new_requirement_is_read_with_any_form_of_its_key(start_flags, values, key) -> None:
+    flags = start_flags(1)
+    (first,) = flags.cluster
+    attributes = {name: {"type": "uint32", "kind": "persistent"} for name in values}
+    attributes["Running"] = {"type": "bool", "kind": "dynamic"}
+    commands = {"resources": [values], "command": ["echo", "Running=1"]}
+    classes = {"Link": {"version": 1, "key": list(values), "attributes": attributes, "exec": commands}}
+    path = flags.folder / "link.yaml"
+    path.write_text(json.dumps({"covey": 1, "controllers": {"exec": {"options": {"classes": classes}}}}))
+    assert first.covey("cluster", "apply", str(path)).code == 0
+    failover(first, "define", flags.file(lease="10m"))
+    flags.wait(first, "running", "n1")
+    failover(first, "define", flags.file(requires=[{"class": "Link", "key": key}], lease="10m"))
+
+
 def test_a_requirement_that_cannot_be_read_is_a_hazard(start_flags, monkeypatch) -> None:
     flags = start_flags(1)
     (first,) = flags.cluster
