@@ -634,7 +634,8 @@ class Dependent(Result, frozen=True):
 class StartOutcome(Result, frozen=True):
     """How far a service has got with its present definition. `detail` is a sentence about that.
 
-    *failed*: it has failed on every node that could run it. *unplaced*: no node can run it for another reason.
+    *failed*: it has failed on every node that could run it, or it runs without an addition that has never worked.
+    *unplaced*: no node can run it for another reason.
     *unreported*: no node can run it yet, and reports are outstanding.
     *other*: it waits for an operator, runs with a fault, or is in an unknown state.
     """

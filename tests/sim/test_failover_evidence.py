@@ -316,7 +316,7 @@ def test_a_service_that_is_found_after_a_restore_is_adopted_when_the_lease_is_ov
         ((), (BROKEN,), "failed"),
         ((ADDRESS,), (ADDRESS, SERVER), "running"),
         ((ADDRESS,), (BROKEN, ADDRESS), "failed"),
-        ((ADDRESS,), (ADDRESS, BROKEN), "other"),
+        ((ADDRESS,), (ADDRESS, BROKEN), "failed"),
     ],
 )
 def test_an_apply_waits_until_a_definition_runs_or_has_failed_on_all_nodes(before, after, outcome) -> None:
@@ -332,5 +332,7 @@ def test_an_apply_waits_until_a_definition_runs_or_has_failed_on_all_nodes(befor
     assert found == outcome
     if outcome == "running":
         assert [host.active for host in world.active_hosts] == [set(after)]
-    if outcome == "failed":
+    if after == (ADDRESS, BROKEN):  # An addition moves nothing.
+        assert [host.active for host in world.active_hosts] == [{ADDRESS}]
+    elif outcome == "failed":
         assert {f"start {node}.broken" for node in WEB.nodes} <= set(world.journal)

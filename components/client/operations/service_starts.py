@@ -35,7 +35,7 @@ def list_changed_services(applied: Applied) -> set[str]:
 async def wait_for_starts(
     operation: Operation, changed: Collection[str], context: str, repeated: Collection[str] = ()
 ) -> None:
-    """Wait while a `changed` service is starting. Raise Failed if it has failed on every node that can run it.
+    """Wait while a `changed` service is starting. Raise Failed if its start has failed, or that of an addition.
 
     Also raise that for the services of a `repeated` apply, so that a script cannot retry a failure into a success.
     The failure of another one is a warning, as is any other state of a changed one. The error begins with `context`.

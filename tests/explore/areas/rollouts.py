@@ -16,6 +16,7 @@ from ..wanted import Wanted, wanted_by
 from ..world import Area, Timeline, Unsettled, World
 from .alerts import Alerts
 from .declared import Declared
+from .services import units_of
 
 RETURN_WITHIN_SECONDS = 45.0
 """For the checks to fail and for the return, even if changes are slow."""
@@ -88,7 +89,9 @@ class Rollouts(Area):
             return
         if outcome.code == 0 and (difference := next(declared.differences(all_modes=False), None)):
             self.world.report("wait-ends-too-early", difference[1])
-        if outcome.code == 1 and not self.is_broken():
+        services = self.world.settings.get("failover", {}).values()
+        has_broken_unit = any("broken" in units_of(service) for service in services)
+        if outcome.code == 1 and not (self.is_broken() or has_broken_unit):
             self.world.report("good-rollout-fails", outcome.error["message"])
 
     async def _follow_hosts(self) -> None:

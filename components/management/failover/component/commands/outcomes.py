@@ -215,6 +215,8 @@ def assess_start(situation: Situation, formers: Iterable[Situation] = ()) -> Sta
         return StartOutcome(name, "other", detail)
     if state in explain.RUNNING_STATES and _is_changing_over(situation, node):
         return StartOutcome(name, "starting", f"the service {name} on {node} has yet to follow its new definition")
+    if state == "failing" and has_started(situation):  # It runs without an addition.
+        return StartOutcome(name, "failed", detail)
     if state in explain.RUNNING_STATES:
         return StartOutcome(name, "running" if state == "running" else "other", detail)
     if failures := _failures_of_all_candidates(situation):

@@ -38,8 +38,17 @@ def situation(state: State, *statuses: Status, **fields) -> Situation:
         (situation(State("n3", 7, WEB.fingerprint, active=True, unguarded=True), FIT, FIT), "other"),
     ],
 )
-def test_only_a_failure_on_every_candidate_counts_as_failed(given: Situation, outcome: str) -> None:
+def test_a_start_has_failed_only_if_it_has_on_every_candidate(given: Situation, outcome: str) -> None:
     assert assess_start(given).outcome == outcome
+
+
+@pytest.mark.parametrize(
+    ("fault", "outcome"), [({}, "running"), ({"unstarted": "it crashed"}, "failed"), ({"failing": "slow"}, "other")]
+)
+def test_an_addition_that_has_never_worked_counts_as_failed(fault, outcome) -> None:
+    state = State("n1", 7, WEB.fingerprint, active=True)
+    running = situation(state, Status("running", WEB.fingerprint, **fault), FIT, holder="n1")
+    assert assess_start(running).outcome == outcome
 
 
 @pytest.mark.parametrize(("blocked", "outcome"), [({}, "starting"), ({"n1": "it is stuck"}, "other")])
