@@ -34,6 +34,12 @@ CORRECTIONS: list[Correction] = [
         "--if-safe --at '2026-11-23 12:00'",
         "The node now checks the services of the cluster that it leaves, so a safe move back is not refused.",
     ),
+    Correction(
+        "docs/start/first-failover.md",
+        "    resources: [{class: Flag, key: web}]\n",
+        "    resources: [{class: Flag, key: web}]\n    fence: none\n",
+        "A new failover service needs fencing or `fence: none`, as the upgrade notes say.",
+    ),
 ]
 
 
