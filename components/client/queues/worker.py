@@ -297,9 +297,11 @@ class Worker:
         self._claims.give_back(claim)
 
     def _is_exchange_due(self) -> bool:
-        """Return whether an exchange is worthwhile now, to take a job or to report an outcome."""
+        """Return whether an exchange is worthwhile now, to take a job, or to report a start or an outcome."""
+        if self._must_confirm or self._claims.has_new_stage:  # The dispatcher has yet to learn of a start.
+            return True
         can_take = self._claims.may_get_more and self._free_slots() > 0
-        return can_take or self._must_confirm or self._claims.has_new_stage or bool(self._claims.list_outcomes())
+        return can_take or bool(self._claims.list_outcomes())
 
     async def _wait_for_jobs(self) -> None:
         """Once the queue seems empty, make one long poll for a ready job. If there is one, prompt an exchange."""
