@@ -453,6 +453,21 @@ def test_reconnecting_returns_a_running_task_only_if_celery_cancels_it(
     wait_for_counts(bus, name, ready=2 if cancels else 1, done=0 if cancels else 1)
 
 
+def test_an_acknowledged_task_that_ends_without_a_callback_ends_its_job(open_connection, bus, name, monkeypatch):
+    monkeypatch.setattr(inbox, "CHECK_SECONDS", 0.02)
+    send(open_connection(), name, 1)
+    receiver = Receiver(open_connection(), name)
+    message = receiver.get()
+    request = message.channel.unacknowledged[message.delivery_tag].request = SimpleNamespace(message=message)
+    monkeypatch.setattr(state, "active_requests", [request])
+    message.ack()
+    with pytest.raises(TimeoutError):
+        receiver.get(timeout=0.1)
+    assert bus.queue(name).count()["running"] == 1
+    state.active_requests.clear()
+    wait_for_counts(bus, name, done=1)
+
+
 def test_a_kept_task_that_ends_unacknowledged_returns_at_the_next_reconnection(open_connection, bus, name, monkeypatch):
     send(open_connection(), name, 1)
     receiver = Receiver(open_connection(), name)

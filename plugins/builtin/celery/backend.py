@@ -23,7 +23,7 @@ from kombu.exceptions import EncodeError, OperationalError
 
 from .chords import ChordCounter
 from .job_ids import sending_once
-from .outages import T, grace, wait_in_task
+from .outages import T, grace, repeat, wait_in_task
 from .store import get_store, guard
 from .transport import return_interrupted_job
 from .waiting import following, split_keys
@@ -67,20 +67,18 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def _retry(self, operation: Callable[[], T]) -> T:
         """Repeat an idempotent operation while the node restarts or the registry elects a primary."""
-        deadline = time.monotonic() + OUTAGE_SECONDS
         has_warned = False
-        while True:
-            try:
-                return wait_in_task(operation)
-            except Exception as error:
-                if not _is_outage(error) or time.monotonic() >= deadline:
-                    raise
-                if not has_warned:
-                    # NoDaemon names the directory itself, and leaves no connection to ask.
-                    node = self.url if isinstance(error, covey.NoDaemon) else self._store.bus.state_directory
-                    log.warning("cannot write to %s, retrying for %g s: %s", node, OUTAGE_SECONDS, error)
-                    has_warned = True
-            time.sleep(0.25)
+
+        def should_retry(error: Exception) -> bool:
+            nonlocal has_warned
+            if _is_outage(error) and not has_warned:
+                # NoDaemon names the directory itself, and leaves no connection to ask.
+                node = self.url if isinstance(error, covey.NoDaemon) else self._store.bus.state_directory
+                log.warning("cannot write to %s, retrying for %g s: %s", node, OUTAGE_SECONDS, error)
+                has_warned = True
+            return _is_outage(error)
+
+        return repeat(operation, OUTAGE_SECONDS, should_retry)
 
     # --- storing ---
 
@@ -327,8 +325,8 @@ def _explain(refusal: covey.CoveyError, task_error: object = None) -> Exception:
 
 
 def _is_outage(error: BaseException) -> bool:
-    """Return whether an error can pass. A node that is starting has no registry yet."""
-    if isinstance(error, covey.NoService | covey.QuotaExceeded | OperationalError):
+    """Return whether an error can pass."""
+    if isinstance(error, covey.QuotaExceeded | OperationalError):
         return True
     return isinstance(error, covey.CoveyError) and error.is_transient
 

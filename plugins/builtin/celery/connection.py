@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
-from functools import partial
 
 import covey
 from kombu.transport import TRANSPORT_ALIASES
 
 from .namespace import parse_url
-from .outages import T, wait_in_task
+from .outages import T, repeat
 
 # `celery report` and `celery inspect conf` parse the URL without `broker_transport`, and kombu has no entry points.
 TRANSPORT_ALIASES["covey"] = "covey:CeleryTransport"
+
+_OUTAGES = covey.NoService, covey.NoQuorum, covey.ReadOnly
 
 _connections: dict[str | None, covey.SyncConnection] = {}
 
@@ -32,22 +32,11 @@ def connect(url: str | None) -> covey.SyncConnection:
 
 
 def call_when_online(bus: covey.SyncConnection, timeout: float, operation: Callable[[], T]) -> T:
-    """Repeat an idempotent operation for up to `timeout` seconds while the node is not online or has no quorum.
+    """Repeat an idempotent operation while the node is not online or has no quorum.
 
-    A worker's task waits for the end of any outage instead.
+    These errors come at once, and Celery's own retries hardly pause.
     """
-    return wait_in_task(partial(_wait_for_service, bus, timeout, operation))
-
-
-def _wait_for_service(bus: covey.SyncConnection, timeout: float, operation: Callable[[], T]) -> T:
-    deadline = time.monotonic() + timeout
-    while True:
-        try:
-            return operation()
-        except covey.NoService as error:
-            if time.monotonic() >= deadline:
-                raise covey.NotOnline(f"the node in {bus.state_directory} is not online, or still starting") from error
-        except covey.NoQuorum, covey.ReadOnly:  # These come at once, and Celery's own retries hardly pause.
-            if time.monotonic() >= deadline:
-                raise
-        time.sleep(0.1)
+    try:
+        return repeat(operation, timeout, lambda error: isinstance(error, _OUTAGES))
+    except covey.NoService as error:
+        raise covey.NotOnline(f"the node in {bus.state_directory} is not online, or still starting") from error

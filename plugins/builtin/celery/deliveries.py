@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from contextvars import Context
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
 import covey
 from celery.worker import state
-
-CHECK_SECONDS = 5.0
-"""The time between the checks for an acknowledged task that has ended without a callback, as after a revocation."""
 
 
 @dataclass(eq=False)
@@ -27,6 +25,8 @@ class Delivery:
     """That of the job's handler."""
     was_begun: bool = False
     """Whether another worker has acknowledged and begun the task, and was then lost."""
+    accepted_at: float = math.inf
+    """When Celery took it, on the lease clock."""
     request: object = None
     is_acknowledged: bool = False
     """Whether Celery has acknowledged the task while it was running."""
@@ -50,15 +50,15 @@ class Delivery:
     def acknowledge(self) -> None:
         """End the job, or else mark it so that it never runs again, and end it with its task."""
         if not self.is_running:
-            self._end(self.failure)
-        elif self.outcome:
+            self.end(self.failure)
+        else:
             self.is_acknowledged = True
             self.report("unrepeatable")
-            self.outcome.get_loop().call_soon_threadsafe(self._check_later)
 
-    def abandon(self) -> None:
-        """End the job of an acknowledged task whose end will not be reported."""
-        self._end(None)
+    def end_if_finished(self) -> None:
+        """End the job if Celery has acknowledged its task, and no longer runs it."""
+        if self.is_acknowledged and not self.is_running:
+            self.end(self.failure)
 
     def fail(self, message: str, traceback: str = "") -> None:
         """Note that the task has failed. Celery keeps its result, so the job need not stay or page anybody."""
@@ -72,18 +72,14 @@ class Delivery:
         If the task is to blame, the attempt fails: the queue delays the job, and reports it if it keeps failing.
         """
         rejected = covey.Refused("Celery has rejected the task: its process died, it timed out, or it raised Reject")
-        self._end(rejected if is_to_blame else covey.Retry("Celery has returned the task", after=0))
+        self.end(rejected if is_to_blame else covey.Retry("Celery has returned the task", after=0))
 
     def resolve(self, error: covey.CoveyError | None) -> None:
         """End the handler's wait, unless the worker has lost the job."""
         if self.outcome and not self.outcome.done():
             self.outcome.set_result(error)
 
-    def _end(self, error: covey.CoveyError | None) -> None:
+    def end(self, error: covey.CoveyError | None) -> None:
+        """Like `resolve`, from any thread."""
         if self.outcome:
             self.outcome.get_loop().call_soon_threadsafe(self.resolve, error)
-
-    def _check_later(self) -> None:
-        if self.outcome and not self.outcome.done():
-            timer = self.outcome.get_loop().call_later(CHECK_SECONDS, self.acknowledge)
-            self.outcome.add_done_callback(lambda _: timer.cancel())

@@ -34,6 +34,9 @@ MAX_WAITING_MESSAGES = 10_000
 STALL_SECONDS = 1.0
 """If Celery takes no message for this long, the waiting jobs return to the queue if other workers may lack jobs."""
 
+CHECK_SECONDS = 5.0
+"""The time between the checks for an acknowledged task that has ended without a callback, as after a revocation."""
+
 FETCH_POLL_SECONDS = 0.005
 
 DENIED_SECONDS = 10.0
@@ -222,11 +225,14 @@ class Inbox:
         self._waiting.append(delivery)
         self.wake()
         try:
-            error = await outcome
+            while not outcome.done():
+                delivery.end_if_finished()
+                await asyncio.wait([outcome], timeout=CHECK_SECONDS)
         except asyncio.CancelledError:  # The job was removed, or has gone to another worker.
+            outcome.cancel()
             self._withdraw(delivery)
             raise
-        if error:
+        if error := outcome.result():
             raise error
 
     async def _listen(self, events: covey.Subscription, accepts: Callable[[dict[str, Any]], bool]) -> None:

@@ -74,6 +74,18 @@ def is_stopping() -> bool:
         return SHUTDOWN_VARIABLE in os.environ and probe.connect_ex(f"\0{os.environ[SHUTDOWN_VARIABLE]}") == 0
 
 
+def repeat(operation: Callable[[], T], seconds: float, should_retry: Callable[[Exception], bool]) -> T:
+    """Call an idempotent operation with `wait_in_task`, and again for `seconds` if `should_retry` allows it."""
+    deadline = time.monotonic() + seconds
+    while True:
+        try:
+            return wait_in_task(operation)
+        except Exception as error:
+            if time.monotonic() >= deadline or not should_retry(error):
+                raise
+        time.sleep(RETRY_SECONDS)
+
+
 def wait_in_task(operation: Callable[[], T]) -> T:
     """Call an idempotent operation. In a worker's task, repeat it until the outage ends or the worker must stop."""
     task = current_app.current_worker_task

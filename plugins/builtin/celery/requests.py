@@ -32,8 +32,8 @@ def follow(request: Request, delivery: Delivery, pool: str, give_back_if_overdue
             log.warning("not starting the task %s, because another worker may have it", request.id)
             state.task_ready(request)
             raise _make_silent_exit(pool)
-        delivery.report("running")
         on_accepted(*arguments)
+        delivery.report("running")  # After an early acknowledgement, this costs nothing.
 
     def fail(info: ExceptionInfo, *arguments: Any, **options: Any) -> Any:
         error = getattr(info.exception, "exc", info.exception)
@@ -53,8 +53,7 @@ def follow(request: Request, delivery: Delivery, pool: str, give_back_if_overdue
         try:
             return callback(*arguments, **options)
         finally:
-            if delivery.is_acknowledged and not delivery.is_running:
-                delivery.acknowledge()
+            delivery.end_if_finished()
 
     request.on_accepted = accept
     request.on_failure = fail

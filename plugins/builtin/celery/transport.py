@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, ClassVar
+from typing import Any
 
 import covey
 from amqp.protocol import queue_declare_ok_t
@@ -68,9 +68,8 @@ RETRY_OPTIONS = {
 }  # fmt: skip
 """The transport options that kombu itself applies."""
 
-_channels_by_tag: weakref.WeakValueDictionary[str, Channel] = weakref.WeakValueDictionary()
-"""The channel of each unacknowledged delivery."""
-
+_channels_by_tag: dict[str, Channel] = {}
+"""The channel of each unacknowledged delivery, even if it is closed."""
 
 _reply_inboxes: dict[tuple[int, str], Inbox] = {}
 """By process and queue. A caller declares its queue of replies on one connection, and reads it on others."""
@@ -83,7 +82,7 @@ def return_interrupted_job(properties: dict[str, Any], *, is_outage: bool) -> bo
     """
     tag = properties.get("delivery_tag", "")
     channel = _channels_by_tag.get(tag)
-    if channel and (is_outage or channel.was_interrupted(tag)):
+    if channel and (is_outage or channel.closed or channel.was_overdue(tag)):
         channel.basic_reject(tag, requeue=True)  # A task that keeps blocking its worker must count as failing.
         properties[RETURNED] = True
     return RETURNED in properties
@@ -135,12 +134,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     """The methods are those of AMQP, as kombu documents them."""
 
     do_restore = False  # `close` returns the jobs themselves, instead of adding copies.
-    _closed_with_jobs: ClassVar[set[Channel]] = set()
 
     def __init__(self, connection: CeleryTransport, **options: Any) -> None:
         super().__init__(connection, **options)
-        self.unacknowledged: dict[str, tuple[Delivery, float]] = {}
-        """Each delivery and its time, by tag."""
+        self.unacknowledged: dict[str, Delivery] = {}  # By tag.
         self._acknowledged: weakref.WeakSet[Delivery] = weakref.WeakSet()
         self._transport = connection
         self._bus = connect(connection.client.hostname)
@@ -303,8 +300,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         if no_ack:
             delivery.acknowledge()
         else:
+            delivery.accepted_at = covey.lease_clock()
             _channels_by_tag[tag] = self
-            self.unacknowledged[tag] = delivery, covey.lease_clock()
+            self.unacknowledged[tag] = delivery
             self.qos.append(message, tag)
         return message
 
@@ -317,8 +315,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self.basic_reject(delivery_tag, requeue=False)
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False, *, is_to_blame: bool = True) -> None:
-        delivery, _ = self.unacknowledged.pop(delivery_tag, (None, None))
-        if delivery:
+        if delivery := self.unacknowledged.pop(delivery_tag, None):
             del _channels_by_tag[delivery_tag]
             if requeue:
                 delivery.give_back(is_to_blame=is_to_blame)
@@ -339,13 +336,14 @@ class Channel(virtual.Channel):  # type: ignore[misc]
                 self.basic_cancel(tag)
         if self._inboxes or self.unacknowledged:
             # If Celery fails to store a task's failure, it reconnects without acknowledging. So check earlier channels.
-            for channel in {self, *self._closed_with_jobs}:
-                channel.return_idle_jobs()
+            for channel in set(_channels_by_tag.copy().values()):
+                if channel is self or channel.closed:
+                    channel.return_idle_jobs()
         running = [delivery for delivery in self._acknowledged if delivery.is_running]
         while running and is_stopping():  # Their tasks end with this process, which the next worker records.
             running.pop().give_back()
         while running and self._forgets_tasks:
-            running.pop().abandon()
+            running.pop().end(None)
         deadline = time.monotonic() + (0 if self.unacknowledged or running else CLOSE_SECONDS)
         while self._inboxes:
             self._inboxes.popitem()[1].close(max(deadline - time.monotonic(), 0))
@@ -357,14 +355,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         return bool(VERSION < (5, 6) and self._transport.can_drop_prefetched)
 
     def return_idle_jobs(self) -> None:
-        """Return the jobs that no task will acknowledge, and remember this closed channel while it has others."""
+        """Return the jobs that no task will acknowledge."""
         are_tasks_ending = is_stopping() or current_app.conf.worker_cancel_long_running_tasks_on_connection_loss
         for tag in list(self.unacknowledged) if are_tasks_ending or self._forgets_tasks else self._find_idle():
             self.basic_reject(tag, requeue=True, is_to_blame=False)
-        if self.unacknowledged:
-            self._closed_with_jobs.add(self)
-        else:
-            self._closed_with_jobs.discard(self)
 
     def check_leases(self) -> None:
         """Raise ConnectionLost if another worker may get a prefetched task. Celery then drops them, and reconnects.
@@ -373,29 +367,27 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         """
         if self._is_overdue and self._transport.can_drop_prefetched:
             self._is_overdue = False
-            if any(covey.lease_clock() - since >= FRESH_SECONDS for since in self._find_idle().values()):
+            if any(covey.lease_clock() - idle.accepted_at >= FRESH_SECONDS for idle in self._find_idle().values()):
                 raise covey.ConnectionLost("the lease was not renewed in time, so the prefetched tasks are dropped")
 
     def give_back_if_overdue(self, tag: str) -> bool:
         """Return a prefetched task's job if another worker may have it, and return whether that is so."""
-        delivery, since = self.unacknowledged.get(tag, (None, math.inf))
-        is_overdue = (
-            covey.lease_clock() - self._overdue_at < OVERDUE_SECONDS and self._overdue_at - since >= FRESH_SECONDS
-        )
+        delivery = self.unacknowledged.get(tag)
+        is_overdue = covey.lease_clock() - self._overdue_at < OVERDUE_SECONDS and self.was_overdue(tag)
         if delivery is None or delivery.is_lost or is_overdue:
             self.basic_reject(tag, requeue=True, is_to_blame=False)
             return True
         return False
 
-    def was_interrupted(self, tag: str) -> bool:
-        """Return whether Celery has reconnected since a delivery, or the lease of its job has been overdue."""
-        _, since = self.unacknowledged.get(tag, (None, math.inf))
-        return self.closed or self._overdue_at - since >= FRESH_SECONDS
+    def was_overdue(self, tag: str) -> bool:
+        """Return whether the lease of an unacknowledged job has been overdue since its delivery."""
+        delivery = self.unacknowledged.get(tag)
+        return delivery is not None and self._overdue_at - delivery.accepted_at >= FRESH_SECONDS
 
-    def _find_idle(self) -> dict[str, float]:
-        """Return the times of the deliveries whose tasks are not running, by tag."""
+    def _find_idle(self) -> dict[str, Delivery]:
+        """Return the deliveries whose tasks are not running, by tag."""
         running = {request.message.delivery_tag for request in tuple(state.active_requests)}
-        return {tag: since for tag, (_, since) in self.unacknowledged.copy().items() if tag not in running}
+        return {tag: delivery for tag, delivery in self.unacknowledged.copy().items() if tag not in running}
 
     def _on_overdue(self) -> None:
         self._is_overdue = True
@@ -406,9 +398,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         if inbox := _reply_inboxes.get((os.getpid(), queue)):
             return inbox
         if queue not in self._inboxes:
-            self._inboxes[queue] = Inbox(
-                self._bus, self._names.to_queue(queue), self._transport.bell.ring, self._on_overdue
-            )
+            name = self._names.to_queue(queue)
+            self._inboxes[queue] = Inbox(self._bus, name, self._transport.bell.ring, self._on_overdue)
         return self._inboxes[queue]
 
     def _listen(self, binding: Binding) -> None:
@@ -536,7 +527,7 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
 def _follow_task(sender: Any, request: Any, **_: Any) -> None:
     tag = request.message.delivery_tag
     if channel := _channels_by_tag.get(tag):
-        delivery, _since = channel.unacknowledged[tag]
+        delivery = channel.unacknowledged[tag]
         if delivery.outcome:
             follow(request, delivery, type(sender.pool).__module__, partial(channel.give_back_if_overdue, tag))
 
