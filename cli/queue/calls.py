@@ -141,15 +141,24 @@ async def _warn_if_unknown(session: Session, queue: str) -> None:
 
 
 async def _call_for_job(session: Session, method: Callable[..., Awaitable[T]], queue: str, job_id: str) -> T:
-    """Call a method for the job with this id, or else for the newest failed one whose id has it between colons."""
+    """Call a method for the job with this id, or else for the one that `_complete_id` finds."""
     try:
         return await _await_job_call(session, method(queue=queue, id=job_id))
     except JobNotFound:
-        call = call_queue(session).jobs(queue=queue, state="failed", limit=MAX_JOBS_PER_CALL, newest_first=True)
-        failed = (await _await_job_call(session, call)).jobs
-        if not (ids := [job.id for job in failed if f":{job_id}:" in job.id]):
+        whole_id = await _complete_id(session, queue, job_id)
+        if whole_id is None:
             raise
-    return await method(queue=queue, id=ids[0])
+    return await method(queue=queue, id=whole_id)
+
+
+async def _complete_id(session: Session, queue: str, part: str) -> str | None:
+    """Return the id of a recent job that has `part` between colons, as a Celery task's id is. Done jobs come last."""
+    for state in ("failed", "running", "delayed", "ready", "done"):
+        call = call_queue(session).jobs(queue=queue, state=state, limit=MAX_JOBS_PER_CALL, newest_first=True)
+        for job in (await _await_job_call(session, call)).jobs:
+            if f":{part}:" in job.id:
+                return job.id
+    return None
 
 
 async def fetch_job(session: Session, queue: str, job_id: str) -> JobDetails:
@@ -282,7 +291,12 @@ async def remove_jobs(
     `confirmed` is the selection to which the user has agreed, or None if the user was not asked.
     """
     if job_id is not None:
-        return await _await_job_call(session, call_queue(session).remove(queue=queue, id=job_id))
+        try:
+            return await _await_job_call(session, call_queue(session).remove(queue=queue, id=job_id))
+        except JobNotFound as error:
+            if whole_id := await _complete_id(session, queue, job_id):
+                error.hint = f"a removal needs the whole id, such as {shlex.quote(whole_id)}"
+            raise
     selection = confirmed or await select_jobs(session, queue, state)
     if selection.cluster_id != session.bus.node.cluster_id:
         raise ChangedMeanwhile("this node is now in another cluster; nothing was removed", "run the command again")

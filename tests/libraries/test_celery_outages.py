@@ -140,7 +140,10 @@ def test_a_prefetched_task_does_not_start_once_its_lease_may_be_gone(cluster, st
     assert read_runs(tmp_path).count("prefetched") == 1
 
 
-def test_with_default_settings_a_killed_workers_task_fails_and_its_prefetched_one_runs(cluster, step, tmp_path):
+@pytest.mark.parametrize("is_cold_shutdown", [False, True])
+def test_with_default_settings_a_killed_workers_task_fails_and_its_prefetched_one_runs(
+    cluster, step, tmp_path, is_cold_shutdown
+):
     (tmp_path / "acks_early").touch()
     body = chord([step.si("part", waits=True)], step.si("body")).delay()
     prefetched = step.delay("prefetched")
@@ -149,8 +152,11 @@ def test_with_default_settings_a_killed_workers_task_fails_and_its_prefetched_on
     def is_marked():
         return any(entry.value.get("is_unrepeatable") for entry in bus.registry.ls(f"/queues/states/{tmp_path.name}/"))
 
-    with running_worker(cluster[1], tmp_path, "-c", "1"):
+    with running_worker(cluster[1], tmp_path, "-c", "1") as worker:
         block_until(is_marked)
+        if is_cold_shutdown:
+            worker.send_signal(signal.SIGQUIT)
+            worker.wait(TIMEOUT_SECONDS)
     with running_worker(cluster[2], tmp_path, "-c", "1"):
         with pytest.raises(WorkerLostError):
             body.parent.results[0].get(TIMEOUT_SECONDS)
@@ -177,6 +183,19 @@ def test_a_task_that_has_raised_is_found_by_its_id_and_can_be_retried(cluster, s
         assert cluster[1].covey("queue", "retry", queue.name, result.id).code == 0
         block_until(lambda: queue.count()["done"] == 3)
     assert step.app.AsyncResult(result.id).get(TIMEOUT_SECONDS) == "broken"
+    assert " done" in cluster[1].covey("queue", "show", queue.name, result.id).out
+
+
+def test_a_task_that_its_worker_lacks_becomes_a_failed_job(cluster, step, tmp_path):
+    queue = connect(step.app.conf.broker_url).queue(tmp_path.name)
+    result = step.app.send_task("not.deployed.yet")
+    with running_worker(cluster[1], tmp_path, "-P", "solo"):
+        block_until(lambda: queue.count()["failed"] == 1)
+    (job,) = cluster[1].call("covey-queue", "jobs", queue=queue.name)["jobs"]
+    assert "not registered" in job["error"]["message"]
+    refusal = cluster[1].covey("queue", "rm", queue.name, result.id, "--yes")
+    assert job["id"] in refusal.out + refusal.err
+    assert queue.count()["failed"] == 1
 
 
 def test_accepted_workflows_finish_although_callers_have_filled_the_queues(cluster, step, tmp_path, request):

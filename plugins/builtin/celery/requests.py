@@ -25,6 +25,7 @@ def follow(request: Request, delivery: Delivery, pool: str, give_back_if_overdue
     delivery.request = request
     on_accepted, on_success = request.on_accepted, request.on_success
     on_failure, on_timeout = request.on_failure, request.on_timeout
+    cancel = request.cancel
 
     def accept(*arguments: Any) -> None:
         # These two pools start every task that they were given, unless this callback raises.
@@ -49,12 +50,21 @@ def follow(request: Request, delivery: Delivery, pool: str, give_back_if_overdue
             delivery.fail(f"the task exceeded its time limit of {timeout} s")
         return end_after(on_timeout, soft, timeout)
 
+    def kill(*arguments: Any, **options: Any) -> None:
+        """Let the next worker record the loss. After a cold shutdown, Celery would leave the task as RETRY for ever."""
+        was_acknowledged = delivery.is_acknowledged
+        delivery.is_acknowledged = False  # Otherwise the end of the task would end its job.
+        cancel(*arguments, **options)
+        if was_acknowledged:
+            delivery.give_back()
+
     def end_after(callback: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         try:
             return callback(*arguments, **options)
         finally:
             delivery.end_if_finished()
 
+    request.cancel = kill
     request.on_accepted = accept
     request.on_failure = fail
     request.on_timeout = time_out

@@ -312,18 +312,29 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             consumer.inbox.stop()
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
-        self.basic_reject(delivery_tag, requeue=False)
+        if delivery := self._settle(delivery_tag):
+            delivery.acknowledge()
+            self._acknowledged.add(delivery)
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False, *, is_to_blame: bool = True) -> None:
-        if delivery := self.unacknowledged.pop(delivery_tag, None):
+        delivery = self._settle(delivery_tag)
+        if delivery is None:
+            return
+        if requeue:
+            delivery.give_back(is_to_blame=is_to_blame)
+            return
+        if delivery.failure is None:
+            delivery.fail("the worker has rejected the message, as it does if the task is not registered there")
+        delivery.end(delivery.failure)
+
+    def _settle(self, delivery_tag: str) -> Delivery | None:
+        """Stop counting a delivery as unacknowledged, and return it unless that has happened before."""
+        delivery = self.unacknowledged.pop(delivery_tag, None)
+        if delivery:
             del _channels_by_tag[delivery_tag]
-            if requeue:
-                delivery.give_back(is_to_blame=is_to_blame)
-            else:
-                delivery.acknowledge()
-                self._acknowledged.add(delivery)
             self.qos.ack(delivery_tag)
             self._transport.bell.ring()  # There is room for another message.
+        return delivery
 
     def basic_recover(self, requeue: bool = False) -> None:
         for tag in list(self.unacknowledged):
