@@ -86,7 +86,7 @@ def write(
         if curve:
             print_note(f"found no address that other hosts can reach; using {LOOPBACK_ADAPTER}")
     text = _TEMPLATE.format(
-        name=name or default_node_name(),
+        name=_quote_if_needed(name or default_node_name()),
         file=file.name,
         state=_quote_if_needed(state or "./state"),
         identity="machine-id" if _has_machine_id() else "generated",
@@ -190,9 +190,12 @@ def _result(file: Path, key: Path | None, public: str, adapters: list[str], *, w
 
 
 def _quote_if_needed(text: str) -> str:
+    """Return a YAML scalar that is read as this text, even if it looks like a number or a keyword."""
     import json
 
-    return text if re.fullmatch(r"[A-Za-z0-9_./-]+", text) else json.dumps(text)
+    is_word = re.fullmatch(r"[A-Za-z_/][A-Za-z0-9_./-]*", text) and text.lower() not in ("true", "false", "null")
+    is_path_or_address = re.fullmatch(r"[A-Za-z0-9_.-]+/[A-Za-z0-9_./-]*", text)
+    return text if is_word or is_path_or_address else json.dumps(text)
 
 
 def _has_machine_id() -> bool:

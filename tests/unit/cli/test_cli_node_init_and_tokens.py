@@ -47,6 +47,13 @@ def test_init_writes_a_valid_configuration(target: str, tmp_path: Path, covey: A
     assert covey("config", "check", str(file)).exit_code == 0
 
 
+@pytest.mark.parametrize("name", ["10.10", "1e3", "0x1F", "null", "True"])
+def test_init_takes_names_that_yaml_would_not_read_as_text(name: str, tmp_path: Path, covey: Any) -> None:
+    assert covey("--state", name, "node", "init", str(tmp_path), "--open", "--name", name).exit_code == 0
+    node = load_node(tmp_path / "node.yaml").node
+    assert (node.name, node.state_dir.name) == (name, name)
+
+
 def test_init_applies_its_options(tmp_path: Path, covey: Any) -> None:
     words = ["--name", "db", "--adapter", "10.1.2.3/24", "--adapter", "fd00::3/64", "--port", "8000"]
     result = covey("--state", "/srv/a folder", "node", "init", str(tmp_path), *words)
