@@ -101,9 +101,10 @@ def locks(prefix: str) -> int:
 
     async def fetch(session: Session) -> Any:
         from ...components.client.locks.queue import escape_name, holders
+        from ...components.client.registry.watch import read_listing
         from ...components.interfaces.registry_keys import LOCKS_PREFIX
 
-        items = (await session.registry().ls(prefix=LOCKS_PREFIX + escape_name(prefix))).items
+        items, _ = await read_listing(session.registry(), LOCKS_PREFIX + escape_name(prefix))
         return [asdict(holder) for holder in holders(items)]
 
     def render(data: list[dict[str, Any]]) -> list[Block]:

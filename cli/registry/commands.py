@@ -218,10 +218,11 @@ def ls(prefix: str, consistency: Consistency) -> int:
     async def request(session: Session) -> object:
         from msgspec import to_builtins
 
-        data = await session.registry().ls(prefix=prefix, consistency=consistency)
-        if data.consistency == "stale":
+        from ...components.client.registry.watch import read_listing
+
+        entries[:], _ = await read_listing(session.registry(), prefix, consistency)
+        if consistency == "stale":
             session.warnings.append("stale read: the values may be out of date")
-        entries[:] = data.items
         return to_builtins(entries)  # This omits `lease` where it is None.
 
     def render(_: object) -> list[Block]:

@@ -104,6 +104,17 @@ def test_ls_prints_one_row_per_key(covey, bus) -> None:
     assert json.loads(covey("registry", "ls", "/app/", "-o", "json").stdout)["data"] == items
 
 
+def test_ls_reads_a_large_listing_in_pages(covey, bus) -> None:
+    def list_page(after, limit, **_):
+        assert limit, "the registry refuses a large listing without a limit"
+        item = {"key": "/app/b" if after else "/app/a", "value": 1, "mod_revision": 3}
+        return {"items": [item], "revision": 9, "consistency": "linear", "more": not after}
+
+    bus.responses["registry", "ls"] = list_page
+    listed = json.loads(covey("registry", "ls", "/app/", "-o", "json").stdout)["data"]
+    assert [item["key"] for item in listed] == ["/app/a", "/app/b"]
+
+
 def test_txn_reads_yaml_and_json(covey, bus, tmp_path) -> None:
     bus.responses["registry", "txn"] = {"revision": 5, "succeeded": True}
     file = tmp_path / "change.yaml"
