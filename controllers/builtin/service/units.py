@@ -32,6 +32,9 @@ LOOP_RESTARTS = 2
 LOOP_SECONDS = 10.0
 """After `LOOP_RESTARTS` automatic restarts, a unit counts as running only once it has been active for this long."""
 
+_COMMAND = re.compile(r"^Exec\w+=\{ path=.*? ; ignore_errors=(?:yes|no) ; ", re.MULTILINE | re.DOTALL)
+"""A command up to the end of its arguments, whose line breaks systemctl prints as they are."""
+
 _UNSET_NUMBER = 2**64 - 1
 """What older versions of systemd print in place of "[not set]"."""
 
@@ -157,7 +160,8 @@ class Unit:
 def parse_units(output: str) -> dict[str, Unit]:
     """Return the units by name. A unit with aliases appears under each of its names."""
     units: dict[str, Unit] = {}
-    for block in output.split("\n\n"):
+    one_line_each = _COMMAND.sub(lambda command: command[0].replace("\n", " "), output)
+    for block in one_line_each.split("\n\n"):
         properties: defaultdict[str, list[str]] = defaultdict(list)
         for line in block.split("\n"):
             name, _, value = line.partition("=")

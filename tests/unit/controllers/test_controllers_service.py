@@ -89,6 +89,13 @@ def test_quoted_names_and_time_spans_are_parsed() -> None:
     assert (unit.max_start_seconds, unit.max_stop_seconds) == (3690.5, 2.0)
 
 
+def test_the_lines_of_a_script_in_a_command_are_not_read_as_properties() -> None:
+    command = "ExecStart={ path=/bin/sh ; argv[]=/bin/sh -c a\n\nId=b.service\n ; ignore_errors=no ; status=0/0 }"
+    units = parse_units(f"MainPID=7\n{command}\nId=a.service\n\n{command}\nId=c.service\n")
+    assert list(units) == ["a.service", "c.service"]
+    assert units["a.service"]["MainPID"] == "7"
+
+
 def test_only_a_supervised_read_bypasses_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     systemd = FakeSystemctl(a=("active", "static"))
     monkeypatch.setattr(Systemctl, "run", systemd)
