@@ -186,7 +186,8 @@ class Response(msgspec.Struct, frozen=True, omit_defaults=True):
     def digests(self, severity: str) -> tuple[str, str]:
         """Return digests of where a webhook files an alert, and of the whole definition."""
         hook = self.webhook
-        destination = hook and (hook.url, hook.routing_key, hook.format, hook.format == "pagerduty" and severity)
+        files_by_severity = hook is not None and hook.format in ("alertmanager", "pagerduty")
+        destination = hook and (hook.url, hook.routing_key, hook.format, files_by_severity and severity)
         return _digest(destination), _digest(self)
 
 
@@ -254,6 +255,7 @@ class Record(msgspec.Struct, frozen=True):
     the responses that really ran for the open alert, despite their time windows. `severity` and `node_name` serve an
     end that outlives the condition or the node. `recovered_at` is the last recovery that the receivers have caught up
     with. `sent_with` has the `Response.digests` with which the open alert was last given to each response.
+    `former_severities` are those that the alert has had besides `severity` since it began.
     """
 
     condition: str
@@ -271,6 +273,7 @@ class Record(msgspec.Struct, frozen=True):
     node_name: str = ""
     recovered_at: int = 0
     sent_with: dict[str, tuple[str, str]] = {}
+    former_severities: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         # Releases before 0.4.0 stored no `notified`. They gave every transition to every response.
@@ -347,6 +350,12 @@ class Record(msgspec.Struct, frozen=True):
             failures=failures,
             notified=self._open_after(transition.status, (*transition.due, *transition.outcomes)),
         )
+
+    def with_severity(self, severity: Literal["critical", "warning", "info"]) -> Record:
+        """Return the record of an unresolved alert with its condition's present severity."""
+        is_new = not self.sent_with
+        former = set() if is_new else {*self.former_severities, self.severity} - {severity}
+        return replace(self, severity=severity, former_severities=tuple(sorted(former)))
 
     def with_end(self, rules_digest: str, at: str, reason: str) -> Record:
         """Return the record with an end that no recovery has caused."""

@@ -125,7 +125,7 @@ def webhook_body(
     if webhook.format == "pagerduty":
         return json.dumps(_pagerduty_event(details)).encode()
     is_alertmanager = webhook.format == "alertmanager"
-    return json.dumps([_alertmanager_alert(details, repeat, now)] if is_alertmanager else details).encode()
+    return json.dumps(_alertmanager_alerts(details, repeat, now) if is_alertmanager else details).encode()
 
 
 def _placeholder_texts(details: Mapping[str, Any]) -> dict[str, str]:
@@ -138,8 +138,8 @@ def _placeholder_texts(details: Mapping[str, Any]) -> dict[str, str]:
     return texts | {"key": key_text(details["key"]), "values": _format_values(details["values"])}
 
 
-def _alertmanager_alert(details: Mapping[str, Any], repeat: float, now: datetime) -> dict[str, Any]:
-    """The labels identify the alert, so they are the same in each of its notifications."""
+def _alertmanager_alerts(details: Mapping[str, Any], repeat: float, now: datetime) -> list[dict[str, Any]]:
+    """Return the alert, and its end under each of its `former_severities`, because the labels identify an alert."""
     labels = {name: details[name] for name in ("cluster", "severity", "class")}
     labels |= {"alertname": details["condition"], "node": details["node_name"], "resource": key_text(details["key"])}
     annotations = {"summary": details["summary"], "description": details["message"], "state": details["state"]}
@@ -147,7 +147,12 @@ def _alertmanager_alert(details: Mapping[str, Any], repeat: float, now: datetime
     if details["state"] in UNRESOLVED:
         lifetime = max(ALERTMANAGER_MISSED_REMINDERS * repeat, MIN_ALERTMANAGER_LIFETIME_SECONDS)
         times = {"startsAt": details["at"], "endsAt": (now + timedelta(seconds=lifetime)).isoformat()}
-    return {"labels": labels, "annotations": annotations, **times}
+    ends = [
+        {"labels": labels | {"severity": severity}, "annotations": annotations, "endsAt": details["at"]}
+        for severity in details.get("former_severities", ())
+        if severity != details["severity"]
+    ]
+    return [{"labels": labels, "annotations": annotations, **times}, *ends]
 
 
 def _pagerduty_event(details: Mapping[str, Any]) -> dict[str, Any]:

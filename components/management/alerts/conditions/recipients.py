@@ -142,7 +142,7 @@ class Recipients:
         if not record.last:
             return record
         if record.is_unresolved:
-            record = replace(record, severity=condition.severity)
+            record = record.with_severity(condition.severity)
             missing = self._lacking_start(record, condition, record.last[-1].values)
             if not self.is_silenced(record, record.last[-1].values):
                 record, redefined = self._note_definitions(record, condition)

@@ -128,6 +128,8 @@ class Responder:
             return await self._run_command(attempt.name, response, payload)
         if response.webhook and response.webhook.format == "pagerduty":
             payload["dedup_key"] = dedup_key((await call_dcm(self._bus).local()).cluster_id, attempt.record)
+        if response.webhook and response.webhook.format == "alertmanager":
+            payload["former_severities"] = attempt.record.former_severities
         if response.webhook:
             body = webhook_body(
                 response.webhook, payload, response.repeat, self._now(), await self._readable_values(attempt)

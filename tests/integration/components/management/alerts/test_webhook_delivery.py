@@ -213,6 +213,18 @@ def test_alertmanager_shows_an_alert_until_it_resolves(alertmanager: str) -> Non
 
 
 @pytest.mark.slow
+def test_alertmanager_shows_an_alert_only_with_its_new_severity(cluster: Start, alertmanager: str) -> None:
+    node = cluster(controllers={"host": {}})[1]
+    response = {"webhook": {"url": alertmanager, "format": "alertmanager"}, "on": "both", "repeat": "1h"}
+    node.call("resources", "condition_define", text=file_with(chat=response))
+    for severity in ("info", "critical", "warning", "info"):
+        condition = {"class": "Host", "event": 'Name != ""', "severity": severity, "responses": ["chat"]}
+        node.call("resources", "condition_define", text=json.dumps({"covey": 1, "conditions": {"up": condition}}))
+        node.clock.advance("2s")
+        block_until(lambda: [each["labels"]["severity"] for each in active_alerts(alertmanager)] == [severity])  # noqa: B023
+
+
+@pytest.mark.slow
 def test_a_receiver_gets_the_pause_that_it_asks_for(cluster: Start, receiver: Receiver) -> None:
     node = cluster(controllers={"host": {}})[1]
     receiver.respond = lambda handler: handler.wfile.write(b"HTTP/1.1 429\r\nRetry-After: 40\r\n\r\n")
