@@ -67,6 +67,8 @@ def make_schedule(
 
 
 def _make_cron_schedule(cron: str, timezone: str | tzinfo) -> Schedule:
+    # A pytz zone ignores `fold`, so a time in the repeated hour would match twice. Its `zone` is its name.
+    timezone = getattr(timezone, "zone", None) or timezone
     try:
         zone = timezone if isinstance(timezone, tzinfo) else ZoneInfo(timezone)
     except KeyError, ValueError, TypeError, OSError:

@@ -164,3 +164,13 @@ def test_default_attempts_last_about_a_day() -> None:
 def test_a_time_zone_can_be_a_zone_info() -> None:
     schedule = make_schedule("0 9 * * *", ZoneInfo("Asia/Kolkata"), None)
     assert schedule.slot_after(0) == 3.5 * 3600
+
+
+@pytest.mark.slow
+def test_a_daily_job_in_a_pytz_zone_runs_once_when_summer_time_ends() -> None:
+    import pytz
+
+    schedule = make_schedule("30 2 * * *", pytz.timezone("Europe/Berlin"), None)
+    first = schedule.slot_after(datetime.fromisoformat("2027-10-30T12:00Z").timestamp())
+    assert first == datetime.fromisoformat("2027-10-31T00:30Z").timestamp()
+    assert schedule.slot_after(first) - first == 25 * 3600
