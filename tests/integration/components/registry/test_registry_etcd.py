@@ -111,6 +111,8 @@ async def test_etcd_holds_the_documented_layout_and_its_limits_and_compaction_ar
         assert not list((nodes[1].directory / CLUSTER).rglob("log-*"))
 
         assert (await call("txn", compare=[{"key": "/app/0", "mod_revision": 0}], then=puts(124)))["succeeded"]
+        absent = [{"key": f"/app/absent/{number}", "mod_revision": 0} for number in range(122)]
+        assert (await call("txn", compare=absent, then=puts(124)))["succeeded"]
         with pytest.raises(errors.TooLarge, match="--max-txn-ops"):
             await call("txn", then=puts(129, 2))
         for count in (2, 4):  # etcd and its gRPC server each have a limit
