@@ -65,7 +65,7 @@ def requested_pause(error: BaseException) -> float:
 class Found:
     """A discovered resource: `Found("GpuDevice", key={"Index": 0}, Model="…")`.
 
-    Other keyword arguments are attributes, with None meaning unknown (in description format 2, only if optional).
+    Other keyword arguments are attributes, with None meaning unknown (only if they are optional).
     Persistent attributes are stored in the registry. Dynamic ones are only initial values, usually left to `read`.
     """
 

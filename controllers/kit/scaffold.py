@@ -182,7 +182,7 @@ def _plan_additional_class(package: Package, entry: Entry, cls: str, scope: Scop
     lines = described.source.lines
     template = templates.ADDITIONAL_CLASS
     if scope == "cluster":
-        lines = _with_format_5(lines, described.position("covey").line, path)
+        lines = _with_newest_format(lines, described.position("covey").line, path)
         template = templates.ADDITIONAL_CLUSTER_CLASS
     text = template.substitute(values).replace("\n  ", "\n" + " " * (first.column - 1))
     text = " " * (first.column - 1) + text.lstrip()
@@ -193,14 +193,12 @@ def _plan_additional_class(package: Package, entry: Entry, cls: str, scope: Scop
     return Plan(package.directory, files, f'{entry.name} = "{entry.module}:{entry.attribute}"')
 
 
-def _with_format_5(lines: list[str], number: int, path: Path) -> list[str]:
+def _with_newest_format(lines: list[str], number: int, path: Path) -> list[str]:
     """Raise the format in line `number`. That changes nothing for the present classes, unless they have format 1."""
-    if re.match(r"covey: *6\b", lines[number - 1]):
-        return lines
-    line, count = re.subn(r"^(covey: *)[2-5]\b", r"\g<1>5", lines[number - 1])
+    line, count = re.subn(r"^(covey: *)[2-6]\b", r"\g<1>6", lines[number - 1])
     if not count:
-        hint = "write covey: 5 there; a class of format 1 keeps its rules with format: 1"
-        raise Refused(f"scope: cluster needs format 5 in {path.name}; nothing was written", hint)
+        hint = "write covey: 6 there; a class of format 1 keeps its rules with format: 1"
+        raise Refused(f"scope: cluster needs a newer format in {path.name}; nothing was written", hint)
     return [*lines[: number - 1], line, *lines[number:]]
 
 

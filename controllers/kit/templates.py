@@ -102,7 +102,7 @@ class $title(Controller):
 ''')
 
 DESCRIPTION = Template("""\
-covey: 2
+covey: 6
 controller: $name
 classes:
 """)
@@ -185,7 +185,7 @@ class $title(Controller):
 ''')
 
 CLUSTER_DESCRIPTION = Template("""\
-covey: 5
+covey: 6
 controller: $name
 classes:
   $cls:

@@ -130,7 +130,7 @@ class ValueSection(Section):
 
     type: Type = Setting(
         description="bool, int32, uint32, int64, uint64, float32, float64, string, binary, timestamp, "
-        "duration, map or record (both need format 2), any or content (format 4), or [TYPE] for a list of one of them.",
+        "duration, map, record, any, content, or [TYPE] for a list of one of them.",
         examples=["string"],
     )
     unit: str = Setting(default="", description="Unit of a number, as in UCUM: By, s, %, Cel, W.")
@@ -139,21 +139,17 @@ class ValueSection(Section):
         description="Hidden in listings, logs, errors and taps, and never stored. A result reaches only its caller.",
     )
     counter: bool = Setting(
-        default=False, description="Format 3. The number or duration only grows, except when its source restarts."
+        default=False, description="The number or duration only grows, except when its source restarts."
     )
-    unordered: bool = Setting(default=False, description="Format 4. The order of the list has no meaning.")
-    optional: bool = Setting(default=False, description="Format 2. The value may be null or omitted.")
-    enum: list[Any] = Setting(
-        default=[], min_length=1, description="Format 2. The allowed values of a string or an integer."
-    )
-    min: Any = Setting(default=None, description="Format 2. Smallest allowed number, duration or timestamp.")
-    max: Any = Setting(default=None, description="Format 2. Largest allowed number, duration or timestamp.")
-    fields: dict[Name, FieldSection] = Setting(
-        default={}, min_length=1, description="Format 2. The fields of a record by name."
-    )
+    unordered: bool = Setting(default=False, description="The order of the list has no meaning.")
+    optional: bool = Setting(default=False, description="The value may be null or omitted.")
+    enum: list[Any] = Setting(default=[], min_length=1, description="The allowed values of a string or an integer.")
+    min: Any = Setting(default=None, description="Smallest allowed number, duration or timestamp.")
+    max: Any = Setting(default=None, description="Largest allowed number, duration or timestamp.")
+    fields: dict[Name, FieldSection] = Setting(default={}, min_length=1, description="The fields of a record by name.")
     values: Annotated[ValueSection | None, BeforeValidator(_expand_values)] = Setting(
         default=None,
-        description="Format 2. The type of a map's values: string, or {type: uint64, unit: By}.",
+        description="The type of a map's values: string, or {type: uint64, unit: By}.",
         json_schema_extra=_allow_type_shorthand,
     )
 
@@ -183,12 +179,12 @@ class AttributeSection(FieldSection):
     writable: bool = Setting(default=False, description="May be set by callers.")
     deprecated: DeprecatedSection | None = Setting(default=None, description="{since: RELEASE, use: ATTRIBUTE}")
     renamed_from: Name | list[Name] = Setting(
-        default=[], description="Format 2. The attribute's earlier name, or a list of them with the newest first."
+        default=[], description="The attribute's earlier name, or a list of them with the newest first."
     )
     replaced_by: list[Name] = Setting(
-        default=[], description="Format 4. Declaring one of these attributes without this one ends its effect."
+        default=[], description="Declaring one of these attributes without this one ends its effect."
     )
-    create_only: bool = Setting(default=False, description="Format 5. May be given to `define`, and never set.")
+    create_only: bool = Setting(default=False, description="May be given to `define`, and never set.")
 
 
 class ActionSection(Section):
@@ -202,7 +198,7 @@ class ActionSection(Section):
     )
     effects: list[str] = Setting(default=[], description="Attributes that the action may change.")
     role: Literal["operator", "admin"] = Setting(
-        default="operator", description="Format 4. The role that it requires: operator (the default) or admin."
+        default="operator", description="The role that it requires: operator (the default) or admin."
     )
 
 
@@ -226,29 +222,29 @@ class ClassSection(Section):
         default=[], description="Classes that are discovered and changed first, and removed last."
     )
     format: Literal[1] | None = Setting(
-        default=None, description="Format 3. With 1, the class keeps the rules of format 1, but may mark counters."
+        default=None, description="With 1, the class keeps the rules of format 1, but may mark counters."
     )
     change_deadline: Annotated[Duration, between("100ms", "1h")] | None = Setting(
         default=None,
-        description="Format 4. Timeout of `define`, `set` and `undefine`, 100ms to 1h. Default 10s. "
+        description="Timeout of `define`, `set` and `undefine`, 100ms to 1h. Default 10s. "
         "`save` and `restore` get 5m, or this if it is longer.",
     )
     change_role: Literal["operator", "admin"] = Setting(
-        default="operator", description="Format 4. The role that changes require: operator (the default) or admin."
+        default="operator", description="The role that changes require: operator (the default) or admin."
     )
     replication: Literal["synchronous", "asynchronous"] | None = Setting(
-        default=None, description="Format 4. synchronous or asynchronous. The controller must be `covey.Replicable`."
+        default=None, description="synchronous or asynchronous. The controller must be `covey.Replicable`."
     )
     scope: Literal["node", "cluster"] = Setting(
         default="node",
-        description="Format 5. node (the default): each node has its own resources. cluster: all nodes share them, "
+        description="node (the default): each node has its own resources. cluster: all nodes share them, "
         "and one acts on them.",
     )
     settle: Annotated[Duration, between("0s", "1h")] = Setting(
-        default=0.0, description="Format 5. How long a change may take to appear in a discovery, up to 1h. Default 0s."
+        default=0.0, description="How long a change may take to appear in a discovery, up to 1h. Default 0s."
     )
     replace: Literal["remove_first"] | None = Setting(
-        default=None, description="Format 6. With remove_first, the class's removals precede its creations in a turn."
+        default=None, description="With remove_first, the class's removals precede its creations in a turn."
     )
 
 

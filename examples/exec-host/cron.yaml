@@ -1,4 +1,4 @@
-covey: 4
+covey: 6
 controller: exec
 classes:
   CronEntry:

@@ -88,16 +88,16 @@ class ExecSection(Section):
     )
     get: Command | None = Field(
         default=None,
-        description="Format 4. Command that prints one resource's persistent attributes, as one NAME=VALUE line each "
+        description="Command that prints one resource's persistent attributes, as one NAME=VALUE line each "
         "or as a JSON object, and nothing if it does not exist. Declared resources then need not be listed.",
     )
-    define: Command | None = Field(default=None, description="Format 4. Command that creates one. Default: `set`.")
+    define: Command | None = Field(default=None, description="Command that creates one. Default: `set`.")
     set: Command | None = Field(
         default=None,
-        description="Format 4. Command that changes one. As in `define`, {ATTRIBUTE} is substituted, and the values "
+        description="Command that changes one. As in `define`, {ATTRIBUTE} is substituted, and the values "
         "are in the environment as COVEY_VALUE_ATTRIBUTE.",
     )
-    undefine: Command | None = Field(default=None, description="Format 4. Command that removes one.")
+    undefine: Command | None = Field(default=None, description="Command that removes one.")
 
 
 class ExecClass(ClassSection):

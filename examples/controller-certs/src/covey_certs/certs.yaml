@@ -1,4 +1,4 @@
-covey: 2
+covey: 6
 controller: certs
 classes:
   Certificate:

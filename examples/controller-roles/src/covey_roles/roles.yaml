@@ -1,4 +1,4 @@
-covey: 5
+covey: 6
 controller: roles
 classes:
   Role:

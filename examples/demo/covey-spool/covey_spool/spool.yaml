@@ -1,4 +1,4 @@
-covey: 2   # the version of this format
+covey: 6   # the version of this format
 controller: spool
 classes:
   Spool:
