@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from ...config.utilities.control_characters import indented_lines, one_line
+from ...config.utilities.trace_ids import short_trace_id
 from .output import Block
 
 if TYPE_CHECKING:
@@ -19,7 +20,8 @@ def render_log(data: list[LogLine]) -> list[Block]:
 def format_entry(entry: LogLine) -> str:
     """Format an entry as one line, so that its text cannot pass for another entry."""
     where = f" {entry.node_name or entry.node}" if entry.node else ""
-    return one_line(f"{entry.at}{where} {entry.component} {entry.level}: {entry.message}")
+    trace = f" (trace {short_trace_id(entry.cause)})" if entry.cause else ""
+    return one_line(f"{entry.at}{where} {entry.component} {entry.level}: {entry.message}{trace}")
 
 
 def traceback_lines(entry: LogLine) -> list[str]:

@@ -147,7 +147,7 @@ answers:
 
   queue.ls: [queue:QueueStats]
   queue.ls QUEUE: queue:JobList
-  queue.show: queue:JobDetails
+  queue.show: {...: queue:JobDetails, cause: text, trace: text}
   queue.put: queue:Added
   queue.retry: queue:Changed
   queue.rm: queue:Changed

@@ -149,7 +149,8 @@ def show(select: str, level: str, node: str | None, last: int, follow: bool) -> 
     """Show recent process log entries, oldest first.
 
     Also works when the local daemon is not running. EXPR can use the fields at, component, level, message, logger and
-    cause (the trace id); see `covey tap --help` for the syntax. Requires the operator role.
+    cause (the trace id, in full or as short as the tap shows it); see `covey tap --help` for the syntax. Requires the
+    operator role.
     """
 
     silent: set[_Source] = set()

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
+from msgspec.structs import asdict
 
 from ...bus.codec import encode_item
 from ...bus.messages import topic_matches
@@ -31,8 +32,10 @@ from ...components.interfaces.queue import (
     QueueStats,
     State,
     call_queue,
+    job_trace_id,
 )
 from ...config.utilities.display_units import format_quantity
+from ...config.utilities.trace_ids import short_trace_id
 from ...errors import (
     ChangedMeanwhile,
     ConnectionLost,
@@ -161,8 +164,17 @@ async def _complete_id(session: Session, queue: str, part: str) -> str | None:
     return None
 
 
-async def fetch_job(session: Session, queue: str, job_id: str) -> JobDetails:
-    return await _call_for_job(session, call_queue(session).job, queue, job_id)
+class TracedJob(JobDetails, frozen=True, kw_only=True):
+    """A job with the trace id of its attempts. As in the tap, `cause` is the full id and `trace` the short one."""
+
+    cause: str
+    trace: str
+
+
+async def fetch_job(session: Session, queue: str, job_id: str) -> TracedJob:
+    job = await _call_for_job(session, call_queue(session).job, queue, job_id)
+    cause = job_trace_id(job.queue, job.id)
+    return TracedJob(**asdict(job), cause=cause, trace=short_trace_id(cause))
 
 
 async def list_completions(settings: Settings, queue: str | None, for_retry: bool) -> list[str]:

@@ -10,7 +10,8 @@ from ...config.utilities.timestamps import format_time
 from ..core.output import Block, Fields, Table, to_json, to_plain
 
 if TYPE_CHECKING:
-    from ...components.interfaces.queue import JobDetails, JobList, JobSummary, QueueStats
+    from ...components.interfaces.queue import JobList, JobSummary, QueueStats
+    from .calls import TracedJob
 
 
 class SubscriptionChange(TypedDict):
@@ -65,7 +66,7 @@ def render_jobs(listing: JobList) -> list[Block]:
     return [Table(columns, [row(job) for job in listing.jobs], "no jobs", has_details=True)]
 
 
-def render_job(job: JobDetails) -> list[Block]:
+def render_job(job: TracedJob) -> list[Block]:
     # The data is shown as JSON, so that the string "1" looks different from the number 1.
     data_name, data = ("result", job.result) if job.state == "done" else ("body", job.body)
     fields = {
@@ -79,6 +80,7 @@ def render_job(job: JobDetails) -> list[Block]:
         "priority": job.priority or None,
         "timeout": format_duration(job.timeout) if job.timeout else None,
         "worker": job.worker,
+        "trace": job.trace,
         "error": _format_error(job),
         "headers": to_json(job.headers) if job.headers else None,
         data_name: to_json(to_plain(data)),

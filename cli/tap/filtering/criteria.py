@@ -19,12 +19,13 @@ import msgspec
 from ....bus.capture.record import Record
 from ....config.expressions.expression import Binary, Items, Literal, Name, Node, Unary, format_expression, parse
 from ....config.expressions.predicate import FieldType, compile_predicate, sql_to_shell_pattern
+from ....config.utilities.trace_ids import is_short_trace_id, short_trace_id
 from ....errors import Malformed
 from ...core.output import to_plain
 from ..model.calls import Call
 from ..model.entries import Entry
 from ..model.payload import decode_payload
-from ..model.shown_names import ShownNames, is_short_trace_id, short_trace_id
+from ..model.shown_names import ShownNames
 from .filters import BODY, CLIENT_FIELDS, OUTCOME
 
 ADDRESS_FIELDS = ("source", "destination")

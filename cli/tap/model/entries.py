@@ -8,10 +8,10 @@ from typing import Any, Literal
 from ....bus.capture.record import Record
 from ....config.utilities.node_names import NodeFormatter
 from ....config.utilities.timestamps import format_time
+from ....config.utilities.trace_ids import short_trace_id
 from .calls import Call
 from .jobs import JobStep
 from .routine import is_expected
-from .shown_names import short_trace_id
 
 Unanswered = Literal["waiting", "no answer", "answer unseen"]
 """`no answer`: the caller's timeout has passed. `answer unseen`: the tap has lost messages since the request."""

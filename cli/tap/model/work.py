@@ -16,10 +16,10 @@ from ....bus.capture.trace_selector import w3c_trace_id
 from ....components.interfaces.queue import SERVICE
 from ....config.expressions.expression import quote
 from ....config.utilities.routine import JOB_TRACE_PREFIX, POLL_PREFIX
+from ....config.utilities.trace_ids import is_short_trace_id, short_trace_id
 from .calls import Call, Calls
 from .jobs import JOB_TOPICS, Jobs, JobStep
 from .routine import is_routine
-from .shown_names import is_short_trace_id, short_trace_id
 
 BACKLOG_BYTES = 64 * 1024 * 1024
 """Messages are kept until at least this much has followed, in case they turn out to belong to the work."""

@@ -11,11 +11,11 @@ from typing import Any
 from weakref import WeakSet
 
 from ....config.utilities.control_characters import one_line
+from ....config.utilities.trace_ids import short_trace_id
 from ...core.output import binary_field, truncate
 from ..model.calls import Call
 from ..model.entries import Entry
 from ..model.payload import format_plain
-from ..model.shown_names import short_trace_id
 from .columns import Row, format_row
 from .summary import format_count, join_words
 from .view import View, format_clock, format_headers, payload_fields

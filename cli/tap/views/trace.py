@@ -19,12 +19,12 @@ from ....bus.capture.trace_selector import w3c_trace_id
 from ....bus.messages import FIRST_RECEIPT_ID
 from ....config.utilities.control_characters import one_line
 from ....config.utilities.routine import COMPONENTS
+from ....config.utilities.trace_ids import is_short_trace_id
 from ....errors import NoService, UsageError
 from ...core.output import print_note
 from ..model.jobs import JOB_TOPICS, JobStep
 from ..model.processes import ANONYMOUS, Processes, is_from_broker, service_of
 from ..model.routine import is_expected
-from ..model.shown_names import is_short_trace_id
 from ..model.work import Selected, Work, needs_all_traces
 from .pairs import PairView
 from .view import format_clock, format_message

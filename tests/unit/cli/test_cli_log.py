@@ -13,6 +13,7 @@ import pytest
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.node_log import LogFile
 from covey.components.management.diagnostics.support.handlers import read_log_lines
+from covey.config.utilities.trace_ids import short_trace_id
 from covey.errors import Denied, Refused
 from support.status import node_status
 
@@ -129,3 +130,15 @@ def test_plugin_why_adds_recent_errors_if_the_log_may_be_read(bus: Any, covey: A
     bus.responses["dcm", "log_show"] = Denied("dcm.log_show needs the role operator")
     result = covey("plugin", "why", "gpu")
     assert result.exit_code == 0 and "running" in result.stdout and "needs the role operator" in result.stderr
+
+
+@pytest.mark.parametrize("shorten", [str, short_trace_id])
+def test_both_forms_of_a_trace_id_select_its_entries(bus: Any, covey: Any, tmp_path: Path, shorten: Any) -> None:
+    fields = {"at": "2027-01-01T00:00:00Z", "component": "dcm", "level": "info", "logger": "covey"}
+    entries = [fields | {"message": cause, "cause": cause} for cause in ("a@1#1", "b@1#1")]
+    (tmp_path / "log").write_text("".join(json.dumps(each) + "\n" for each in [*entries, fields | {"message": "none"}]))
+    bus.responses["dcm", "log_show"] = lambda **query: msgspec.to_builtins(read_log_lines(tmp_path / "log", **query))
+    wanted = shorten("a@1#1")
+    for select, cause in (f'cause == "{wanted}"', "a@1#1"), (f"cause != '{wanted}'", "b@1#1"):
+        (line,) = covey("log", "show", "-s", select).stdout.splitlines()
+        assert line.endswith(f"{cause} (trace {short_trace_id(cause)})")

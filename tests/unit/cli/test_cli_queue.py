@@ -12,7 +12,8 @@ import pytest
 from covey.cli.queue import calls, commands
 from covey.cli.root import root
 from covey.cli.web.queries import prepare
-from covey.components.interfaces.queue import PREFIX, SERVICE, STATES
+from covey.components.interfaces.queue import PREFIX, SERVICE, STATES, job_trace_id
+from covey.config.utilities.trace_ids import short_trace_id
 from covey.errors import ConnectionLost, NoQuorum, NoService, QueuesDown, Timeout
 from support.nodes.output_schema import check
 from support.queue_samples import failed_job, queue_stats, stats
@@ -59,6 +60,13 @@ def test_ls_shows_subscriptions_and_one_command_ends_them(bus: Any, covey: Any) 
     bus.responses[SERVICE, "unsubscribe"] = in_turn(["a.*", "b"], [])
     assert covey("queue", "unsubscribe", "mail").stdout == "unsubscribed mail from a.*\nunsubscribed mail from b\n"
     assert "no such subscription" in covey("queue", "unsubscribe", "mail", "c").stderr
+
+
+def test_show_has_the_trace_id_of_the_attempts(bus: Any, covey: Any) -> None:
+    job = json.loads(covey("queue", "show", "mail", "a", "-o", "json").stdout)["data"]
+    assert job["cause"] == job_trace_id("mail", "a")
+    assert job["trace"] == short_trace_id(job["cause"])
+    assert job["trace"] in covey("queue", "show", "mail", "a").stdout.split()
 
 
 def test_show_ends_with_the_traceback(bus: Any, covey: Any) -> None:

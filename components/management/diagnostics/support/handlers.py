@@ -13,6 +13,7 @@ import msgspec
 from .....bus.messages import Role
 from .....bus.rpc.services.service import verb
 from .....config.expressions.predicate import FieldType, compile_predicate
+from .....config.utilities.trace_ids import short_trace_id
 from .....errors import BadArguments, CoveyError
 from ....dcm.node.state import LocalNode
 from ....dcm.storage.audit_log import AuditLog
@@ -82,11 +83,22 @@ def read_log_lines(path: Path, select: str = "", level: str = "debug", last: int
         raise BadArguments(f"unknown level {level!r}", f"levels: {', '.join(LEVELS)}")
     levels = LEVELS[LEVELS.index(level) :]
     matches = compile_predicate(select, LINE_FIELDS) if select else None
+
+    def is_wanted(line: Mapping[str, Any]) -> bool:
+        return line["level"] in levels and (matches is None or bool(matches(_with_typed_cause(line, select))))
+
     try:
-        lines = read_log(path, lambda line: line["level"] in levels and (matches is None or matches(line)), last, after)
+        lines = read_log(path, is_wanted, last, after)
     except OSError as error:
         raise CoveyError(f"{path} cannot be read: {error.strerror}", "check the node's disk") from None
     return msgspec.convert(lines, LogLines)
+
+
+def _with_typed_cause(line: Mapping[str, Any], select: str) -> Mapping[str, Any]:
+    """Return a line with its trace id in the short form if a filter has that as a string, so that both forms match."""
+    short_id = short_trace_id(line.get("cause", ""))
+    is_typed = f'"{short_id}"' in select or f"'{short_id}'" in select
+    return {**line, "cause": short_id} if short_id and is_typed else line
 
 
 def _check_last(last: int) -> None:
