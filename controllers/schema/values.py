@@ -11,6 +11,7 @@ import json
 import math
 import operator
 import re
+from array import array
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -29,7 +30,6 @@ from .classes import NUMERIC, STRUCTURED, Field
 from .content import FOUND_PREFIX, is_content_reference
 from .sensitive_values import redact_value
 
-_FLOAT32_MAX = (2 - 2**-23) * 2.0**127
 _MAX_DECIMAL_EXPONENT = 308
 _MAX_ANY_DEPTH = 16
 _INTEGER_RANGES = {
@@ -216,9 +216,18 @@ def _normalize_float(value: Any, type_name: str) -> float:
         number = float(value)
     except OverflowError:
         number = math.inf
-    if not math.isfinite(number) or (type_name == "float32" and abs(number) > _FLOAT32_MAX):
+    if type_name == "float32":
+        number = _round_to_float32(number)
+    if not math.isfinite(number):
         raise _type_error(value, type_name, "it must be finite; use null if unknown")
     return number
+
+
+def _round_to_float32(number: float) -> float:
+    """Return the shortest decimal that means the same float32, so that 0.9950000047683716 equals 0.995."""
+    rounded = array("f", [number])
+    decimals = (float(f"{rounded[0]:.{digits}g}") for digits in range(6, 10))  # Nine digits always suffice.
+    return next((each for each in decimals if array("f", [each]) == rounded), number)
 
 
 def _normalize_string(value: Any, type_name: str) -> str:

@@ -31,6 +31,23 @@ def test_a_decimal_that_does_not_fit_is_refused(text: str, type_name: str) -> No
         normalized(Decimal(text), type_name)
 
 
+@pytest.mark.parametrize(
+    ("declared", "reported"),
+    [(0.995, 0.9950000047683716), (0.123456789, 0.12345679104328156), (3.4028235e38, 3.4028234663852886e38)],
+)
+def test_a_float32_equals_what_a_backend_reports_for_it(declared: float, reported: float) -> None:
+    assert normalized(declared, "float32") == normalized(reported, "float32")
+    assert normalized(declared, "float64") != normalized(reported, "float64")
+
+
+def test_a_float32_at_its_limit_is_in_range() -> None:
+    field = Field(name="Ratio", type="float32", min=0.7, max=0.995)
+    assert normalize(0.9950000047683716, field, reported=True) == 0.995
+    assert normalize(0.699999988079071, field, reported=True) == 0.7
+    with pytest.raises(ValueError, match=r"0\.9950001 is out of range"):
+        normalize(0.9950001, field)
+
+
 @pytest.mark.slow
 def test_numpy_scalars_are_converted_within_their_kind() -> None:
     numpy = pytest.importorskip("numpy")
