@@ -3,6 +3,9 @@
 A packet holds one item: the envelope's length (two bytes, big-endian), the envelope and the body. Each segment starts
 with a snapshot, as events marked `welcome`: node names, class descriptions and retained events. Losses are stored as
 the drop count of the next packet; a closing event carries each node's final losses.
+
+A body that is too large for Wireshark is all in the packet's `overflow`. A reader that does not know those options thus
+sees a body that was not captured, and never a part of one.
 """
 
 from __future__ import annotations
@@ -197,7 +200,10 @@ class Segments:
         size = len(data) + max(record.size - len(body), 0)
         direction: pcapng.Direction = "in" if record.direction == "in" else "out"
         interface, comment = self._interfaces[record.node], record.undelivered and _UNDELIVERED + record.undelivered
-        self._write(pcapng.packet(pcapng.Packet(interface, record.at, data, size, direction, record.lost, comment)))
+        packet = pcapng.Packet(interface, record.at, data, size, direction, record.lost, comment)
+        if len(data) > pcapng.MAX_PACKET_BYTES:
+            packet = packet._replace(data=data[: -len(body)], overflow=data[-len(body) :])
+        self._write(pcapng.packet(packet))
 
     def _write(self, block: bytes) -> None:
         assert self._file is not None
@@ -244,7 +250,7 @@ def _node_of_interface(interface: pcapng.Interface) -> int | None:
 
 
 def _decode_packet(packet: pcapng.Packet, node: int) -> RecordedMessage | None:
-    data = packet.data
+    data = packet.data + packet.overflow
     body_start = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
     try:
         envelope = codec.decode_envelope(data[_LENGTH_BYTES:body_start])

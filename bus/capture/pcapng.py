@@ -22,6 +22,15 @@ _COMMENT = 1
 _SECTION_APPLICATION = 4
 _INTERFACE_NAME, _INTERFACE_DESCRIPTION, _INTERFACE_TIME_RESOLUTION, _INTERFACE_FILTER = 2, 3, 9, 11
 _PACKET_FLAGS, _PACKET_DROP_COUNT = 2, 4
+_CUSTOM_BINARY = 2989  # Tools such as mergecap copy it. It may be repeated.
+
+_ENTERPRISE = 32473
+"""Begins each custom option. covey has no enterprise number, so this is the one for examples (RFC 5612)."""
+
+_CUSTOM_DATA_BYTES = 65_000
+
+MAX_PACKET_BYTES = 262_144
+"""Wireshark takes a file for corrupt from the first packet that has more data."""
 
 # The size of the fixed fields at the start of a block's body.
 _SECTION_FIELDS_BYTES, _INTERFACE_FIELDS_BYTES, _PACKET_FIELDS_BYTES = 16, 8, 20
@@ -54,7 +63,10 @@ class Interface(NamedTuple):
 
 
 class Packet(NamedTuple):
-    """A packet. `at` is Unix time, `size` the original length, and `lost` the drop count since the previous one."""
+    """A packet. `at` is Unix time, `size` the original length, and `lost` the drop count since the previous one.
+
+    `overflow` continues `data` in custom options, which do not count towards `MAX_PACKET_BYTES`.
+    """
 
     interface: int
     at: float
@@ -63,6 +75,7 @@ class Packet(NamedTuple):
     direction: Direction = ""
     lost: int = 0
     comment: str = ""
+    overflow: bytes = b""
 
 
 class Cut(NamedTuple):
@@ -99,7 +112,11 @@ def packet(captured: Packet) -> bytes:
     rest = data + bytes(-len(data) % 4) + _packet_options.pack(_PACKET_FLAGS, 4, _DIRECTION_BITS[captured.direction])
     if captured.lost:
         rest += _packet_lost.pack(_PACKET_DROP_COUNT, 8, captured.lost)
-    rest += _encode_options((_COMMENT, captured.comment.encode())) or _END_OF_OPTIONS
+    custom = [
+        (_CUSTOM_BINARY, struct.pack("<I", _ENTERPRISE) + captured.overflow[start : start + _CUSTOM_DATA_BYTES])
+        for start in range(0, len(captured.overflow), _CUSTOM_DATA_BYTES)
+    ]
+    rest += _encode_options((_COMMENT, captured.comment.encode()), *custom) or _END_OF_OPTIONS
     total = _packet_header.size + len(rest) + 4
     header = _packet_header.pack(
         _PACKET, total, captured.interface, time >> 32, time & 0xFFFFFFFF, len(data), captured.size
@@ -175,7 +192,8 @@ def _parse_block(kind: int, body: bytes, order: str, ticks: list[int]) -> Block 
     lost = struct.unpack(f"{order}Q", options[_PACKET_DROP_COUNT])[0] if _PACKET_DROP_COUNT in options else 0
     at = (high << 32 | low) / (ticks[number] if number < len(ticks) else 10**6)
     comment = options.get(_COMMENT, b"").decode(errors="replace")
-    return Packet(number, at, rest[:captured], size, _DIRECTIONS.get(flags & 3, ""), lost, comment)
+    overflow = options.get(_CUSTOM_BINARY, b"")
+    return Packet(number, at, rest[:captured], size, _DIRECTIONS.get(flags & 3, ""), lost, comment, overflow)
 
 
 def _encode_options(*options: tuple[int, bytes]) -> bytes:
@@ -186,15 +204,20 @@ def _encode_options(*options: tuple[int, bytes]) -> bytes:
 
 
 def _read_options(data: bytes, order: str) -> dict[int, bytes]:
+    """Return the first value of each option. The data of covey's custom options is joined."""
     options: dict[int, bytes] = {}
+    custom = []
     offset = 0
     while offset + 4 <= len(data):
         code, length = struct.unpack_from(f"{order}HH", data, offset)
         if code == 0:
             break
-        options.setdefault(code, data[offset + 4 : offset + 4 + length])
+        value = data[offset + 4 : offset + 4 + length]
+        options.setdefault(code, value)
+        if code == _CUSTOM_BINARY and value.startswith(struct.pack(f"{order}I", _ENTERPRISE)):
+            custom.append(value[4:])
         offset += 4 + length + -length % 4
-    return options
+    return options | {_CUSTOM_BINARY: b"".join(custom)}
 
 
 def _encode_block(kind: int, body: bytes) -> bytes:

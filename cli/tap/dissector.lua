@@ -297,7 +297,9 @@ local function show_body(tree, part, message, size)
     local there = part.to - part.at
     if size == 0 then return end
     if there == 0 then
-        tree:add(("Body, %d B: it was not recorded"):format(size))
+        local is_too_large = part.tvb:reported_len() > MAX_PACKET_BYTES
+        local reason = is_too_large and "too large for Wireshark; try `covey tap read`" or "it was not recorded"
+        tree:add(("Body, %d B: %s"):format(size, reason))
         return
     end
     local range = part.tvb(part.at, there)

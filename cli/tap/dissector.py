@@ -9,6 +9,7 @@ from pathlib import Path
 
 from msgspec import inspect
 
+from ...bus.capture.pcapng import MAX_PACKET_BYTES
 from ...bus.messages import PROTOCOL, Envelope
 from .views.view import KIND_ABBREVIATIONS
 
@@ -27,7 +28,11 @@ def script() -> str:
     """Return the script, in Lua."""
     template = Path(__file__).with_suffix(".lua").read_text(encoding="utf-8")
     short = ", ".join(f'{kind} = "{word}"' for kind, word in KIND_ABBREVIATIONS.items())
-    lines = [f"local PROTOCOL = {PROTOCOL}", f"local SHORT = {{{short}}}"]
+    lines = [
+        f"local PROTOCOL = {PROTOCOL}",
+        f"local MAX_PACKET_BYTES = {MAX_PACKET_BYTES}",
+        f"local SHORT = {{{short}}}",
+    ]
     lines += [f"local HEADERS_PLACE = {Envelope.__struct_fields__.index('headers') + 1}", "local ENVELOPE = {"]
     info = inspect.type_info(Envelope)
     assert isinstance(info, inspect.StructType)

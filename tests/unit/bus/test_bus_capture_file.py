@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import random
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from covey.bus import codec
 from covey.bus.capture import capture_file, pcapng
 from covey.bus.capture.capture_file import END_TOPIC, STATE_TOPIC, Segments
 from covey.bus.capture.record import Record, TapCounters, TapState
+from covey.bus.messages import Envelope, Kind
 from covey.errors import InvalidFile
 from msgspec.structs import replace
 from support.bus.samples import tap_state
@@ -33,6 +35,30 @@ def request(number: int, node: int = 1, **fields: Any) -> Record:
 def read(path: Path) -> list[capture_file.RecordedMessage]:
     with path.open("rb") as file:
         return list(capture_file.read(file))
+
+
+@pytest.mark.parametrize("size", [262_000, 262_144, 300_000])
+def test_a_large_body_is_kept_whole_in_a_packet_that_wireshark_accepts(tmp_path: Path, size: int) -> None:
+    body = codec.encode_item(random.Random(size).randbytes(size))
+    records = [replace(request(1), body=body, size=len(body)), request(2)]
+    segments = Segments(tmp_path / "a.pcapng")
+    segments.open({1: state(1)})
+    for record in records:
+        segments.write(record)
+    segments.close()
+    assert [each.message.records[0] for each in read(segments.paths[0]) if not each.is_metadata] == records
+    with segments.paths[0].open("rb") as file:
+        assert max(len(each.data) for each in pcapng.read(file) if isinstance(each, pcapng.Packet)) <= 262_144
+
+
+def test_a_large_body_in_the_packet_itself_is_read() -> None:
+    """Earlier releases have recorded it so."""
+    envelope = codec.encode_envelope(Envelope(Kind.EVENT, source="shop@1", topic="large"))
+    body = codec.encode_item("x" * 300_000)
+    data = len(envelope).to_bytes(2) + envelope + body
+    header = pcapng.section(capture_file.APPLICATION) + pcapng.interface("node 1")
+    (recorded,) = capture_file.read(io.BytesIO(header + pcapng.packet(pcapng.Packet(0, 1.0, data, len(data)))))
+    assert recorded.message.body == body
 
 
 def test_any_segment_can_be_read_alone_and_all_together(tmp_path: Path) -> None:

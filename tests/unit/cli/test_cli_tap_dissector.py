@@ -249,3 +249,13 @@ def test_every_field_is_filterable_and_damage_causes_no_lua_error(covey, home: P
     ]
     everything = tshark(home, *options, "-e", "frame.number", "-e", "_ws.expert.message", "-e", "covey.body")
     assert everything.count("\n") == 1002
+
+
+@pytest.mark.system
+@needs_tshark
+def test_tshark_reads_on_after_a_large_message(covey, home: Path) -> None:
+    (home / "covey.lua").write_text(covey("tap", "dissector").stdout)
+    route = ("client-3@1", "registry")
+    write_recording(home / "a.pcapng", [record("request", 10.0, route, value) for value in ("x" * 300_000, "next")])
+    _, after = tshark(home, "-X", "lua_script:covey.lua", "-r", "a.pcapng", "-O", "covey").split("too large for")
+    assert "next" in after.split()
