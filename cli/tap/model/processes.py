@@ -54,7 +54,7 @@ class Processes:
         self._processes: Recent[str, str] = Recent()  # By client, if it is not the only one of its process.
         self._services: Recent[str, set[str]] = Recent()  # By process.
         self._providers: Recent[str, str] = Recent()  # The latest of each service.
-        self._components: Recent[str, None] = Recent()  # The clients with the role `component`, as an ordered set.
+        self._components: Recent[str, None] = Recent()  # covey's own clients, as an ordered set.
         self._inferred: Recent[str, set[str]] = Recent()  # Services by client. None are inferred if a status has it.
 
     def add_status(self, node: int, status: BrokerStatus) -> None:
@@ -66,7 +66,7 @@ class Processes:
         providers: dict[int, list[str]] = {}
         for client in status.parties:
             self._inferred[f"{client.name}@{node}"] = set()
-            if client.role == "component":
+            if client.role == "component" and is_built_in(client.name):
                 self._components[f"{client.name}@{node}"] = None
             if names := _list_names(client):
                 address = f"{client.name}@{node}"
@@ -148,7 +148,7 @@ class Processes:
         return [client for client in chosen if filter_names(self.all_names(client), pattern)]
 
     def is_component(self, client: str) -> bool:
-        """Whether a client is a component or a controller. Only a broker's status reveals a third party's component."""
+        """Whether a client is one of covey's own components, or the process in which covey runs a controller."""
         name = client.partition("@")[0]
         if name in BUILT_IN or client in self._components or _JOINING_NAME.fullmatch(name):
             return True

@@ -21,7 +21,7 @@ from covey.config.utilities.trace_ids import short_trace_id
 from covey.errors import Denied
 from rich.cells import cell_len
 from support.bus.fake_tap import FakeTap, record
-from support.bus.samples import tap_state
+from support.bus.samples import broker_status, node_row, party, tap_state
 from support.nodes.output_schema import check
 from support.terminal import covey_on_terminal
 
@@ -203,3 +203,15 @@ def test_a_recording_is_cut_by_time(covey: Any, tmp_path: Path) -> None:
 def test_a_filter_without_matches_names_the_closest_message(covey: Any, tmp_path: Path) -> None:
     result = covey("tap", "read", record_traffic(tmp_path, 0), "--topic", "stock.reserv")
     assert "the closest message is the request stock.reserve" in result.stderr
+
+
+def test_only_coveys_own_components_are_hidden(covey: Any, bus: Any) -> None:
+    names = ("dcm", "covey-queue", "greeter")
+    parties = [party(name, 1, name, role="component") for name in names]
+    bus.responses["bus", "status"] = broker_status(parties=parties)
+    bus.responses["dcm", "node_ls"] = [node_row()]
+    FakeTap([record(0, kind="event", source=f"{name}@1", destination="", topic="tick") for name in names]).put_on(bus)
+    result = covey("tap", "--brief", "--node", "1", "--last", "1m", "-o", "json")
+    *entries, summary = map(json.loads, result.stdout.splitlines())
+    assert [entry["from"] for entry in entries] == ["greeter@1"]
+    assert summary["summary"]["hidden"] == 2
