@@ -148,9 +148,9 @@ def _fields(heading: str, values: Mapping[str, object]) -> list[Block]:
 
 
 def _records(heading: str, records: Sequence[Mapping[str, object]]) -> list[Block]:
-    """Render a table with a column for every field."""
-    columns = list(records[0]) if records else []
-    return _table(heading, columns, [list(record.values()) for record in records])
+    """Render a table with a column for every field that any record has."""
+    columns = list(dict.fromkeys(name for record in records for name in record))
+    return _table(heading, columns, [[record.get(name) for name in columns] for record in records])
 
 
 def _table(heading: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> list[Block]:

@@ -113,3 +113,9 @@ def test_ping_of_a_node_name_suggests_its_dcm(covey: Any, cluster: Any) -> None:
 @pytest.mark.parametrize("typed", ["@1", "dcm@"])
 def test_ping_rejects_empty_service_or_node(typed: str, covey: Any) -> None:
     assert covey("ping", typed).exit_code == 2
+
+
+def test_status_shows_a_field_that_only_some_clients_have(cluster: Any, covey: Any) -> None:
+    status = cluster.responses["bus", "status"] = broker_status(parties=[party("dcm", 1), party("client-2", 2)])
+    status["parties"][1]["label"] = "shop"
+    assert "shop" in covey("bus", "status").stdout.split()
