@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from .components.client.connection import Connection as Connection
     from .components.client.connection import connect as connect
     from .components.client.context import ComponentContext as ComponentContext
+    from .components.client.event_failures import EventFailures as EventFailures
     from .components.client.features import require_feature as require_feature
     from .components.client.groups import Group as Group
     from .components.client.groups import GroupEvent as GroupEvent
@@ -162,6 +163,7 @@ _HOMES: dict[str, str] = {
     "JobHandler": "apps.job_handler",
     "HandlerSignature": "components.client.handler_signature",
     "to_seconds": "config.fields.quantity_text",
+    "EventFailures": "components.client.event_failures",
     "HandlerThreads": "bus.rpc.services.handler_threads",
     "run_in_middleware": "bus.rpc.services.wrapped_handler",
     "notify_systemd": "components.daemon.process.systemd_notify",

@@ -32,6 +32,7 @@ class EventReader:
         self.subscription.middleware = ()
         self._handler = handler
         self._threads = threads
+        self._failures = covey.EventFailures(bus, handler.function)
         self._is_handling = False
         self._logged_losses = 0
         self.handled_count = 0
@@ -54,6 +55,7 @@ class EventReader:
                     self.handled_count += 1
         finally:
             watching.cancel()
+            self._failures.flush()
             self._log_losses()
 
     async def _watch_losses(self) -> None:
@@ -77,7 +79,7 @@ class EventReader:
             await asyncio.wait([running], timeout=CATCH_UP_POLL_SECONDS)
 
     async def _handle(self, event: covey.Event) -> None:
-        """Run the handler inside the middleware, and log its failure."""
+        """Run the handler inside the middleware, and report its failure."""
         message = covey.Message("event", event.topic, dict(event.headers), event.body, event.source)
         body = msgspec.Raw(event.encoded_body) if event.encoded_body else event.body
         handle = partial(self._handler.run, body, event, self._threads)
@@ -88,11 +90,11 @@ class EventReader:
             reader = asyncio.current_task()
             if reader and reader.cancelling():  # Any other CancelledError is the handler's own failure.
                 raise
-            failure = self._make_timeout() if limit.expired() else error
-            self.last_error = failure
-            unexpected = None if isinstance(failure, covey.CoveyError) else failure
-            name = self._handler.name
-            log.error("%s failed on an event of '%s': %s", name, event.topic, failure, exc_info=unexpected)
+            self.last_error = error
+            if limit.expired():
+                self.last_error = self._make_timeout()
+                self.last_error.__cause__ = error  # Its traceback has the line at which the handler was waiting.
+            self._failures.add(event, self.last_error)
 
     def _make_timeout(self) -> covey.Timeout:
         message = f"it took more than {HANDLER_SECONDS:g} s"

@@ -113,10 +113,14 @@ class BodyHandler:
         return BodyHandler, self._arguments
 
     @property
+    def function(self) -> Function:
+        """The function without its bound arguments."""
+        return self._function.func if isinstance(self._function, partial) else self._function
+
+    @property
     def name(self) -> str:
         """The function's name, for messages."""
-        function = self._function.func if isinstance(self._function, partial) else self._function
-        return getattr(function, "__qualname__", repr(function))
+        return getattr(self.function, "__qualname__", repr(self.function))
 
     def check_body(self, body: Any) -> None:
         """Raise BadArguments unless the function takes this body."""

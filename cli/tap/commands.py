@@ -192,7 +192,8 @@ def play(file: str, program: tuple[str, ...], select: str, speed: float, node: s
     command waits for PROGRAM and returns its exit code.
 
     --into publishes the events on a running node with the source replay@NODE, and requires the admin role. It skips
-    events from covey's own components, because the cluster would act on them.
+    the topics of components, because the cluster would act on them, and fails unless it has skipped only covey's own
+    events and published others.
     """
     if program and into is not None:
         raise click.UsageError("PROGRAM and --into cannot be used together")

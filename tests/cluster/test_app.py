@@ -483,7 +483,9 @@ def test_no_event_is_retained_from_an_earlier_test(apps: Apps, repetition: int) 
         assert not events.get(TIMEOUT_SECONDS).welcome
 
 
-def test_bad_events_harm_only_themselves(apps: Apps, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bad_events_harm_only_themselves(
+    apps: Apps, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr(events, "HANDLER_SECONDS", 0.2)
     app = covey.App("reader")
     seen = []
@@ -502,6 +504,7 @@ def test_bad_events_harm_only_themselves(apps: Apps, monkeypatch: pytest.MonkeyP
     for body in (1, "hang", "cancel", "good"):
         apps.bus.publish("words", body)
     assert block_until(lambda: seen) == ["good"]
+    assert f"test_app.py:{read.__code__.co_firstlineno + 3})" in caplog.text  # The line at which it hangs.
 
 
 def test_waiting_reports_failed_and_unfinished_jobs(apps: Apps) -> None:

@@ -247,9 +247,9 @@ class Responses:
         ]
 
     def _count_unrouted(self, envelope: Envelope, body: Any) -> None:
-        """Count responses for which no caller waits. The errors and receipts of one-way requests are expected."""
+        """Count responses for which no caller waits. Those about one-way requests and events are expected."""
         is_receipt = [number >= FIRST_RECEIPT_ID for number in envelope.ids]
-        if envelope.kind is ERROR and (not envelope.destination or any(is_receipt)):
+        if envelope.kind is ERROR and (not envelope.ids or not envelope.destination or any(is_receipt)):
             self._count_errors(envelope, body)
         elif orphans := envelope.count - sum(is_receipt):
             self._counters["orphan_reply"] += orphans

@@ -40,6 +40,9 @@ class Call:
         """Return the call of which this is the first message that was captured."""
         if record.kind not in ("reply", "error"):
             return cls(record)
+        if reports_failed_event(record):
+            event = replace(record, kind="event", source=record.destination, destination=record.source, body=None)
+            return cls(event, record, is_timed=False)
         provider, _, node = record.source.partition("@")
         service = record.topic.rpartition(".")[0] or provider
         if is_from_broker(record) and node == record.destination.partition("@")[2]:
@@ -119,6 +122,13 @@ class Calls:
         is_new = counts[record.node] == max(counts.values(), default=0)
         counts[record.node] += 1
         return Call.from_record(record) if is_new else None
+
+
+def reports_failed_event(record: Record | None) -> bool:
+    """Whether a message is the error of an event's handler, as `covey.EventFailures` sends it."""
+    if record is None or record.kind != "error" or is_from_broker(record):
+        return False
+    return bool(record.destination) and not record.id
 
 
 def _has_callers_id(record: Record) -> bool:

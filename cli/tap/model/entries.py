@@ -9,7 +9,7 @@ from ....bus.capture.record import Record
 from ....config.utilities.node_names import NodeFormatter
 from ....config.utilities.timestamps import format_time
 from ....config.utilities.trace_ids import short_trace_id
-from .calls import Call
+from .calls import Call, reports_failed_event
 from .jobs import JobStep
 from .routine import is_expected
 
@@ -54,6 +54,8 @@ class Entry:
             return self.job.outcome
         if self.call.is_open:
             return self.unanswered
+        if reports_failed_event(response):
+            return "failed"
         if response:
             return "ok" if response.kind == "reply" else (self.error or {}).get("code") or "error"
         if request.undelivered:  # The reason follows a colon or a comma.

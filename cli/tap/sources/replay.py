@@ -23,9 +23,11 @@ from ....bus.server.broker import Broker, BrokerSettings
 from ....bus.server.broker_service import run_broker
 from ....components.client.operations.node_numbers import node_number
 from ....config.utilities.node_names import format_node
-from ....errors import InvalidFile, NotFound
+from ....config.utilities.routine import BUILT_IN
+from ....errors import InvalidFile, NotFound, Refused
 from ...core.output import print_note
 from ...core.session import Session
+from ..views.summary import format_count, join_words
 from ..views.view import View
 from .recordings import read_messages
 from .selection import RecordedTap
@@ -56,6 +58,8 @@ class Player:
     def __init__(self, file: str, view: View, filter: str, speed: float, node: str | None) -> None:
         """Open the recording and select a node (None: the first); raises InvalidFile or NotFound."""
         self.reads_standard_input = file == "-"
+        self.unrecorded_count = 0
+        """The events that were skipped because the recording lacks their bodies."""
         self._view = view
         self._speed = speed
         self._messages = read_messages(file)
@@ -108,6 +112,7 @@ class Player:
                 else:
                     view.summary.dropped += 1
                     if record.body is None:
+                        self.unrecorded_count += 1
                         view.warn(f"-- skipping {record.topic!r}: its payload was not recorded --")
         finally:
             self._tap.add_counts(view.summary)
@@ -116,14 +121,31 @@ class Player:
 
 
 async def play_on_node(session: Session, node: str, player: Player) -> None:
-    """Replay the events on a running node."""
+    """Replay the events on a running node; raises Refused if it skips any but covey's own, or all."""
     number = await node_number(session, node)
+    owners: set[str] = set()  # The components whose topics the broker has refused.
 
     async def publish(event: Record, body: bytes) -> bool:
         broker = session.broker(node=number, timeout=10.0)
-        return await broker.tap_play(topic=event.topic, body=body, cause=event.cause, headers=event.headers or None)
+        is_allowed = await broker.tap_play(
+            topic=event.topic, body=body, cause=event.cause, headers=event.headers or None
+        )
+        if not is_allowed:
+            owners.add(event.topic.partition(".")[0])
+        return is_allowed
 
-    await player.play(publish)
+    published = await player.play(publish)
+    if owners:
+        message = (
+            f"skipped the events of {join_words(sorted(owners))}: only a component may publish its topics on a node"
+        )
+        has_plugin = not owners <= {*BUILT_IN, "controller"}
+        if has_plugin or not published:
+            raise Refused(message, "to test a program against them, run `covey tap play FILE -- PROGRAM`")
+        print_note(message)
+    if player.unrecorded_count:
+        count = format_count(player.unrecorded_count, "event")
+        raise Refused(f"skipped {count} without a recorded body", "`covey tap --write FILE` records large bodies too")
 
 
 async def play_on_private_bus(player: Player, command: Sequence[str]) -> int:

@@ -13,7 +13,7 @@ from weakref import WeakSet
 from ....config.utilities.control_characters import one_line
 from ....config.utilities.trace_ids import short_trace_id
 from ...core.output import binary_field, truncate
-from ..model.calls import Call
+from ..model.calls import Call, reports_failed_event
 from ..model.entries import Entry
 from ..model.payload import format_plain
 from .columns import Row, format_row
@@ -27,7 +27,7 @@ MAX_PAYLOAD_CHARACTERS = 1000
 """The limits for the text of one body. Data has it whole."""
 
 _KEY = re.compile(r"(#[0-9a-f]{8})[0-9a-f]{56}$")
-_NOUNS = {"call": "call", "event": "event", "job": "job step"}
+_NOUNS = {"call": "call", "event": "event", "failure": "handler failure", "job": "job step"}
 
 
 class BriefLines:
@@ -45,15 +45,18 @@ class BriefLines:
         """Print an entry. `depth` is its level in a trace."""
         view, request = self._view, entry.call.request
         self.first_at = self.first_at or request.at
-        self._counts[entry.type] += bool(entry.job) or entry.call not in self._counted
+        counted_as = "failure" if reports_failed_event(entry.call.response) else entry.type
+        self._counts[counted_as] += bool(entry.job) or entry.call not in self._counted
         if not entry.job:
             self._counted.add(entry.call)
         view.lines += 1
         fields, payload_rows = self._read_payloads(entry)
+        recipient = view.processes.likely_label(entry.recipient)  # An event's handler is known by its client's name.
         if view.stream.output_format != "table":
-            view.stream.line(entry.data(view.node_names) | fields | ({} if depth is None else {"depth": depth}), [])
+            line = entry.data(view.node_names) | {"to": recipient} | fields
+            view.stream.line(line | ({} if depth is None else {"depth": depth}), [])
             return
-        sender, recipient = self._shorten(entry.sender), self._shorten(entry.recipient)
+        sender, recipient = self._shorten(entry.sender), self._shorten(recipient)
         clock, trace = format_clock(request.at), short_trace_id(entry.cause)
         row = Row(clock, sender, recipient, entry.subject, _format_outcome(entry), entry.seconds, trace, depth or 0)
         view.stream.line({}, [format_row(row, terminal_width()), *self._format_reason(entry), *payload_rows])
@@ -76,7 +79,7 @@ class BriefLines:
         return name if is_at_home else self._view.node_names.address(_KEY.sub(r"\1…", address))
 
     def _format_reason(self, entry: Entry) -> list[str]:
-        if not self._has_reasons:
+        if not (self._has_reasons or reports_failed_event(entry.call.response)):
             return []
         reason = entry.call.request.undelivered.partition(": ")[2]
         if error := entry.error:  # The line of a call already has the code.
