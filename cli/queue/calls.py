@@ -26,7 +26,6 @@ from ...components.interfaces.queue import (
     Added,
     Changed,
     Cutoff,
-    JobDetails,
     JobList,
     NewJob,
     QueueStats,
@@ -49,6 +48,7 @@ from ..core.node_names import COMPLETION_TIMEOUT_SECONDS
 from ..core.options import Settings
 from ..core.output import print_note
 from ..core.session import OUTAGES, Session, open_session
+from .traced_job import TracedJob
 from .views import PauseChange, SubscriptionChange, format_job_count
 
 T = TypeVar("T")
@@ -162,13 +162,6 @@ async def _complete_id(session: Session, queue: str, part: str) -> str | None:
             if f":{part}:" in job.id:
                 return job.id
     return None
-
-
-class TracedJob(JobDetails, frozen=True, kw_only=True):
-    """A job with the trace id of its attempts. As in the tap, `cause` is the full id and `trace` the short one."""
-
-    cause: str
-    trace: str
 
 
 async def fetch_job(session: Session, queue: str, job_id: str) -> TracedJob:

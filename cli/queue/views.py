@@ -11,7 +11,7 @@ from ..core.output import Block, Fields, Table, to_json, to_plain
 
 if TYPE_CHECKING:
     from ...components.interfaces.queue import JobList, JobSummary, QueueStats
-    from .calls import TracedJob
+    from .traced_job import TracedJob
 
 
 class SubscriptionChange(TypedDict):
