@@ -134,8 +134,8 @@ def run_command(
     Raises Failed if it cannot start, exceeds `timeout` seconds or prints more than `max_output` bytes on
     stdout or stderr. After a timeout, the error's details have `timed_out`.
 
-    Cancelling the current action, or setting `abort` from another thread, kills the command's process group and raises
-    Cancelled. The action's later clean-up commands run normally.
+    The deadline of the controller's call, cancelling the current action, or setting `abort` from another thread kills
+    the command's process group and raises Cancelled. The call's later clean-up commands run normally.
     """
     deadline = time.monotonic() + timeout
     control = progress.current.get()
@@ -325,13 +325,18 @@ def _drain_in_background(pipe: int) -> None:
     """Give a pipe a reader that is independent of this process and ends when the last writer closes it."""
     os.set_blocking(pipe, True)
     with suppress(OSError):  # The command has succeeded even if no process can be started now.
-        subprocess.run(
-            ["/bin/sh", "-c", "exec 3<&0; cat <&3 &"],  # A background job's stdin would be /dev/null.
-            stdin=pipe,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            cwd="/",
-            env={"PATH": f"{DEFAULT_PATH}:{os.environ.get('PATH') or DEFAULT_PATH}"},
-            start_new_session=True,
-            check=False,
-        )
+        start_reader(pipe, "exec cat")
+
+
+def start_reader(pipe: int, script: str, *arguments: str) -> None:
+    """Start a shell script that reads a pipe, and is no child of this process. Raises OSError."""
+    subprocess.run(
+        ["/bin/sh", "-c", f"exec 3<&0; ({script}) <&3 &", "sh", *arguments],  # A background job's stdin is /dev/null.
+        stdin=pipe,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        cwd="/",
+        env={"PATH": f"{DEFAULT_PATH}:{os.environ.get('PATH') or DEFAULT_PATH}"},
+        start_new_session=True,
+        check=False,
+    )

@@ -4,6 +4,7 @@ A synchronous method runs on a thread. Coroutines share one event loop thread pe
 synchronous methods of a single-threaded controller. Python cannot kill a thread, so a call that times out is abandoned.
 An abandoned `exclusive` call blocks only its own subject, while too many others block their method.
 `wait_until_broken` reports busy loops, a blocked event loop and memory exhaustion, which require a process restart.
+`find_hang` reports the abandoned calls that merely do not return.
 
 Every method sees its caller's context variables, which hold the request's headers and what middleware has set.
 
@@ -23,6 +24,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
 from contextlib import aclosing, contextmanager, suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -32,6 +34,8 @@ from ...errors import Cancelled, CoveyError, Failed, Gone, PluginError, Retry, T
 from ...plugins import debugger, log_handlers
 from ...plugins.tracebacks import PluginRoot, format_failure, locate_exception, locate_frame
 from ..api.base import MAX_RESOURCES
+from ..api.progress import Control, current
+from ..commands.orphans import kill_descendants_of_thread
 from .call_threads import CallThreads, Job, run_on_new_thread
 
 MAX_ABANDONED_CALLS = 4
@@ -69,6 +73,7 @@ class Call:
     subject: Hashable = None
     deadline: float = 0.0  # On the clock of the caller's event loop. A background call has none.
     is_loop_blocked: Callable[[], bool] = lambda: False
+    abandoned_at: float = 0.0
 
 
 class Executor:
@@ -121,7 +126,9 @@ class Executor:
             raise self._blocked_error(f"{label}: the controller's only thread hangs in {holder.method}", holder)
         is_async = inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method)
         start_sync = self._start_on_one_thread if self.single_threaded else self._start_in_thread
-        call, cancel = (self._start_on_loop if is_async else start_sync)(label, function)
+        control = Control()  # Cancelling it kills the commands that the method runs with `run_command`.
+        with current.set(control):
+            call, cancel = (self._start_on_loop if is_async else start_sync)(label, function)
         call.deadline = asyncio.get_running_loop().time() + deadline
         if subject is not None:
             call.subject = subject
@@ -133,12 +140,12 @@ class Executor:
         except TimeoutError:
             location = locate_frame(call.frame(), self.root)
             blocks = call.is_loop_blocked()
-            self._abandon(call)
+            self._abandon(call, control)
             cancel()
             suffix = f" ({'its event loop is blocked ' if blocks else ''}at {location})" if location else ""
             raise Timeout(f"{label}: timed out after {deadline:g} s{suffix}", "it may still complete") from None
         except asyncio.CancelledError:
-            self._abandon(call)
+            self._abandon(call, control)
             cancel()
             raise
         if call.error is None:
@@ -277,8 +284,10 @@ class Executor:
 
     # --- abandoned calls ----------------------------------------------------------------------------------------
 
-    def _abandon(self, call: Call) -> None:
+    def _abandon(self, call: Call, control: Control) -> None:
         if not call.finished.is_set():
+            control.cancel()
+            call.abandoned_at = time.monotonic()
             self._abandoned[id(call)] = call
             self._needs_check.set()
 
@@ -286,6 +295,28 @@ class Executor:
         """Wait until the calls that have timed out so far have returned."""
         for call in list(self._abandoned.values()):
             await call.finished.wait()
+
+    async def find_hang(self, patience: float) -> str:
+        """Wait until a call has not returned `patience` seconds after its timeout, and describe it.
+
+        A busy loop does not count: where its process cannot be ended, each restart would add another one.
+        """
+        while True:
+            await self._needs_check.wait()
+            oldest = next(iter(self._abandoned.values()), None)
+            if oldest is None and not self._exhaustion_reason:
+                self._needs_check.clear()
+            if oldest and time.monotonic() - oldest.abandoned_at >= patience and not self._find_busy_loop():
+                location = locate_frame(oldest.frame(), self.root)
+                suffix = f" (at {location})" if location else ""
+                return f"{oldest.method} still hangs {patience:g} s after its deadline{suffix}"
+            await asyncio.sleep(ABANDONED_CHECK_INTERVAL_SECONDS)
+
+    def kill_awaited_processes(self) -> None:
+        """Kill the processes that the threads of abandoned calls have started. Only that can end such a thread."""
+        for call in self._abandoned.values():
+            if call.thread is not None:
+                kill_descendants_of_thread(Path(f"/proc/self/task/{call.thread.native_id}"))
 
     async def wait_until_broken(self) -> str:
         """Wait until the controller's process must be restarted, and return the reason."""
@@ -314,22 +345,26 @@ class Executor:
         """Wait until the controller runs out of memory or is stuck in a busy loop."""
         while True:
             await self._needs_check.wait()
-            if self._exhaustion_reason:
-                return self._exhaustion_reason
-            cpu_by_call = {
-                id: _cpu_seconds(call.thread) - call.cpu_seconds_at_start for id, call in self._abandoned.items()
-            }
-            oldest = min((call.started_at for call in self._abandoned.values()), default=time.monotonic())
-            elapsed = time.monotonic() - oldest
-            if elapsed >= BUSY_LOOP_SECONDS and sum(cpu_by_call.values()) >= BUSY_LOOP_CPU_SHARE * elapsed:
-                call = self._abandoned[max(cpu_by_call, key=lambda id: cpu_by_call[id])]
-                location = locate_frame(call.frame(), self.root)
-                suffix = f" (at {location})" if location else ""
-                usage = f"{sum(cpu_by_call.values()):.0f} s of CPU in {elapsed:.0f} s"
-                return f"{call.method} is stuck in a busy loop, using {usage}{suffix}"
+            if reason := self._exhaustion_reason or self._find_busy_loop():
+                return reason
             if not self._abandoned:
                 self._needs_check.clear()
             await asyncio.sleep(ABANDONED_CHECK_INTERVAL_SECONDS)
+
+    def _find_busy_loop(self) -> str:
+        """Describe the abandoned call that keeps using the CPU, or return ""."""
+        cpu_by_call = {
+            id: _cpu_seconds(call.thread) - call.cpu_seconds_at_start for id, call in self._abandoned.items()
+        }
+        oldest = min((call.started_at for call in self._abandoned.values()), default=time.monotonic())
+        elapsed = time.monotonic() - oldest
+        if elapsed < BUSY_LOOP_SECONDS or sum(cpu_by_call.values()) < BUSY_LOOP_CPU_SHARE * elapsed:
+            return ""
+        call = self._abandoned[max(cpu_by_call, key=lambda id: cpu_by_call[id])]
+        location = locate_frame(call.frame(), self.root)
+        suffix = f" (at {location})" if location else ""
+        usage = f"{sum(cpu_by_call.values()):.0f} s of CPU in {elapsed:.0f} s"
+        return f"{call.method} is stuck in a busy loop, using {usage}{suffix}"
 
     def _blocked_error(self, text: str, hung: Call) -> Timeout:
         location = locate_frame(hung.frame(), self.root)

@@ -42,6 +42,9 @@ MAX_PROGRESS_REPORTS = 100
 
 CHANGE_METHODS = ("define", "set", "undefine", "restore")
 
+REPEATABLE_METHODS = ("define", "set", "save")
+"""The operations that a restart may cut short once they have timed out. Any other may be deleting or restoring data."""
+
 SendProgress = Callable[[str, list[Progress]], Awaitable[None]]
 """Delivers a run's new reports."""
 
@@ -225,6 +228,15 @@ class Operations:
         if not remaining:
             self._refuse_until = asyncio.get_running_loop().time() + hold
         return remaining
+
+    def close_if_idle(self) -> bool:
+        """Refuse new operations for good, unless a restart would cut one short. Return whether they are refused."""
+        self._forget_finished()
+        # An action has a run, and may have any name.
+        if any(not each.abandoned or each.run or each.name not in REPEATABLE_METHODS for each in self._held.values()):
+            return False
+        self._drains += 1
+        return True
 
     async def stop(self) -> None:
         """Cancel the running actions and give them `CLEAN_UP_TIMEOUT_SECONDS` to finish."""

@@ -50,7 +50,7 @@ from ..schema.secret_tracking import fields_showing_secrets, register_secrets
 from ..schema.values import format_value
 from .acting import Acting
 from .binding import BoundController
-from .executor import Executor
+from .executor import ABANDONED_CHECK_INTERVAL_SECONDS, Executor
 from .interface import (
     ControllerStatus,
     DiscoveryPage,
@@ -102,6 +102,7 @@ class ControllerService:
         *,
         root: PluginRoot | None = None,
         operations: Operations | None = None,
+        executor: Executor | None = None,
     ) -> None:
         self.name = name
         self.reason = self.detail = ""
@@ -122,7 +123,7 @@ class ControllerService:
         self._root = root or PluginRoot(name)
         self._bound: BoundController | None = None
         self._controller: Controller | None = None
-        self._executor: Executor | None = None
+        self._executor = executor
         self._attached = asyncio.Event()
         self._discovery_lock = asyncio.Lock()
         self._discover_deadline: float | None = None
@@ -543,6 +544,17 @@ class ControllerService:
         """Wait until the controller's process must be restarted, and return the reason."""
         await self._attached.wait()
         return await self._require_loaded()[2].wait_until_broken()
+
+    async def wait_until_hung(self, patience: float) -> str:
+        """Wait until a call hangs and a restart would cut no operation short, and return the reason."""
+        assert self._executor is not None
+        while True:
+            reason = await self._executor.find_hang(patience)
+            if self.operations.close_if_idle():
+                if not self.acting.may_end_process:
+                    self._executor.kill_awaited_processes()
+                return reason
+            await asyncio.sleep(ABANDONED_CHECK_INTERVAL_SECONDS)
 
     # --- helpers --------------------------------------------------------------------------------------------
 

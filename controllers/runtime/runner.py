@@ -2,23 +2,26 @@
 
 Built-in controllers share a process and each third-party controller has its own, unless `isolation: inline`. Imports
 run off the event loop with a timeout, and a load failure affects only that controller. A dedicated process exits on a
-busy loop, a blocked event loop or memory exhaustion, and the DCM restarts it with backoff.
+busy loop, a blocked event loop or memory exhaustion, and the DCM restarts it with backoff. A third-party controller
+that stays hung is restarted too. With `isolation: inline` it then gets a new instance, and the hung threads remain.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from ...bus.backoff import backoff
 from ...bus.rpc.component_context import ComponentContext, Local
 from ...bus.rpc.typed.interface import OneWay
 from ...config.utilities.known_secrets import scrub
 from ...errors import CoveyError, PluginError, Timeout
-from ...plugins import log_handlers
+from ...plugins import debugger, log_handlers
 from ...plugins.manager import PluginManager
 from ...plugins.tracebacks import find_plugin_root, format_traceback_tail
 from ..api.base import GROUP, Controller, Node
@@ -45,15 +48,21 @@ LOAD_TIMEOUT_SECONDS = 10.0
 
 MAX_LOAD_RETRIES = 3
 
+HANG_PATIENCE_SECONDS = (30.0, 120.0)
+"""How long a call may outlast its deadline before a restart: at first, and at most. Each recent crash doubles it."""
+
+MAX_INLINE_THREADS = 500
+"""An inline node with this many threads restarts no hung controller, because each restart leaves some more behind."""
+
 Start = Callable[[], Awaitable[None]]
 
 
 async def run_controllers(
-    context: ComponentContext, plugins: PluginManager, name: str = "", *, alone: bool = False
+    context: ComponentContext, plugins: PluginManager, name: str = "", *, alone: bool = False, recent_crashes: int = 0
 ) -> None:
     """Serve the third-party controller `name`, or all enabled built-in ones, until cancelled.
 
-    `alone` means the process runs nothing else. Raises PluginError when the process must be restarted.
+    `alone` means the process runs nothing else. Raises PluginError when the controller must be restarted.
     """
     settings = context.local.settings.get("controllers") or {}
     names = [name] if name else list_builtin_controllers(plugins, settings)
@@ -66,12 +75,14 @@ async def run_controllers(
         ) as services:
             for service in services:
                 service.acting.may_end_process = alone
-            if alone and name and services:
-                return await services[0].wait_until_broken()
-            return await asyncio.Future[str]()
+            can_restart = alone or threading.active_count() < MAX_INLINE_THREADS
+            if not (name and services and can_restart) or debugger.is_enabled():
+                return await asyncio.Future[str]()
+            hung = services[0].wait_until_hung(backoff(*HANG_PATIENCE_SECONDS, recent_crashes))
+            return await (first_result(services[0].wait_until_broken(), hung) if alone else hung)
 
     if not (alone and name):
-        await serve()
+        raise PluginError(f"restarting the controller {name}: {await serve()}")
     limits.limit_messages()
     limit = int((settings.get(name) or {}).get("memory") or limits.DEFAULT_MAX_MEMORY_BYTES)
     baseline = context.kept.setdefault("memory_baseline", limits.memory_in_use())  # covey's own memory is exempt.
@@ -210,7 +221,7 @@ async def load_service(
             plugins.fail(GROUP, name, scrub(service.reason), service.detail)
 
     operations = Operations(name, send_progress, local.state_dir if local else "")
-    service = ControllerService(name, node, root=root, operations=operations)
+    service = ControllerService(name, node, root=root, operations=operations, executor=executor)
     stack.push_async_callback(service.close)
     if error := await _try_start(start, service, executor):
         stack.callback(remember_failed_import)

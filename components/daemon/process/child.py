@@ -34,6 +34,7 @@ from ....config.host.host_addresses import usable_addresses
 from ....config.host.prctl import die_with_parent, set_process_name
 from ....config.utilities.known_secrets import scrub
 from ....config.utilities.thread_reserve import PoolWithReserve
+from ....controllers.commands.orphans import kill_descendants_at_exit
 from ....errors import CoveyError
 from ....plugins import log_handlers
 from ....plugins.discovery import CORE, rescan
@@ -41,8 +42,10 @@ from ....plugins.manager import PluginManager
 from ...client.connection import Connection
 from ...dcm.join_token import TOKEN_PATTERN
 from ...dcm.lifecycle.component_runs import POLL_GRACE_SECONDS, POLL_SECONDS
+from ...dcm.lifecycle.crash_records import LOOP_RECOVERY_SECONDS, read_recent_crashes
 from ...dcm.node.config_file import roles_by_uid
 from ...dcm.settings import JOIN_TOPICS, STOP_TIMEOUT_SECONDS
+from ...dcm.storage.layout import ClusterLayout
 from ...dcm.storage.node_log import LogFile
 from ...interfaces.dcm import call_dcm
 from ...liveness.messages import PROBE_KEY_TOPIC
@@ -221,6 +224,8 @@ def component_main(bus_endpoint: str, plugins: PluginManager, name: str) -> None
         # Cached bytecode would hide an edit made within the same second.
         sys.dont_write_bytecode = True
         rescan()
+    if name.startswith("controller:"):
+        kill_descendants_at_exit(owns_group=True)
     run_until_terminated(run_connected(bus_endpoint, plugins, name, own_process=True))
 
 
@@ -282,7 +287,11 @@ async def _run_controllers(context: ComponentContext, plugins: PluginManager, na
     """
     from ....controllers.runtime.runner import run_controllers
 
+    recent_crashes = 0
     if name:
+        records = ClusterLayout(Path(context.local.folder)).core
+        crashes = await asyncio.to_thread(read_recent_crashes, records, LOOP_RECOVERY_SECONDS)
+        recent_crashes = len(crashes.get(f"controller:{name}", ()))
         try:
             await attach_middleware(context, is_controller_work)
         except CoveyError as error:
@@ -290,7 +299,7 @@ async def _run_controllers(context: ComponentContext, plugins: PluginManager, na
             log.error("controller %s: %s", name, error, exc_info=error.__cause__)
             plugins.fail("covey.controllers", name, str(error))
             context.kept.clear()  # Drop the controller if an earlier run in this process has loaded it.
-    await run_controllers(context, plugins, name, alone=alone)
+    await run_controllers(context, plugins, name, alone=alone, recent_crashes=recent_crashes)
 
 
 async def _fetch_local_config(bus: Client) -> Local:

@@ -16,6 +16,7 @@ from ....bus.server.broker_service import run_broker
 from ....config.host.priority import drop_priority
 from ....config.utilities.hangup import sighup_reloads
 from ....config.utilities.thread_reserve import PoolWithReserve
+from ....controllers.commands.orphans import kill_descendants_at_exit
 from ....errors import CoveyError
 from ....plugins import log_handlers
 from ....plugins.discovery import CORE
@@ -92,6 +93,8 @@ class TaskSpawner:
     async def _run(self, name: str) -> None:
         reason = "it returned"
         try:
+            if self._socket and name.startswith("controller:"):  # Without a socket, the process belongs to a test.
+                kill_descendants_at_exit(owns_group=False)
             if self._socket and is_plugin(name) and not name.startswith("controller:"):
                 await self._threads.run(name, partial(run_connected, self._socket, self._plugins, name))
             else:

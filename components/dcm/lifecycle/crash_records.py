@@ -43,17 +43,23 @@ class _Crash(msgspec.Struct):
 def find_crash_loops(directory: Path) -> tuple[str, ...]:
     """Describe each process that keeps crashing. The records outlast crashes of the DCM itself. Blocks."""
     now = wall_clock.now()
+    return tuple(
+        f"{name} has crashed {len(crashes)} times within an hour: {crashes[-1].describe()}"
+        for name, crashes in read_recent_crashes(directory, LOOP_WINDOW_SECONDS).items()
+        if len(crashes) >= MIN_LOOP_CRASHES and (now - crashes[-1].at).total_seconds() < LOOP_RECOVERY_SECONDS
+    )
+
+
+def read_recent_crashes(directory: Path, seconds: float) -> dict[str, list[_Crash]]:
+    """Return the crashes of the last `seconds` by process, oldest first. Blocks."""
+    now = wall_clock.now()
     recent: dict[str, list[_Crash]] = {}
     for file in sorted(directory.glob("*.json")):
         with suppress(CoveyError):  # A damaged record is one crash less, and a loop soon writes more.
             crash = read_document(file, "crash", _Crash)
-            if crash is not None and 0 <= (now - crash.at).total_seconds() < LOOP_WINDOW_SECONDS:
+            if crash is not None and 0 <= (now - crash.at).total_seconds() < seconds:
                 recent.setdefault(crash.name, []).append(crash)
-    return tuple(
-        f"{name} has crashed {len(crashes)} times within an hour: {crashes[-1].describe()}"
-        for name, crashes in recent.items()
-        if len(crashes) >= MIN_LOOP_CRASHES and (now - crashes[-1].at).total_seconds() < LOOP_RECOVERY_SECONDS
-    )
+    return recent
 
 
 def write_record(directory: Path, record: dict[str, Any]) -> Path:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import subprocess
 import threading
 from contextlib import ExitStack
 from datetime import timedelta
@@ -12,6 +13,7 @@ import covey
 import pytest
 from covey.controllers.api.base import MAX_RESOURCES
 from covey.controllers.api.reporter import Reports
+from covey.controllers.runtime import runner
 from covey.testing import HostedNode, check_controller
 from support.nodes.box_controller import Boxes, Start, rows, stack, start
 from support.waiting import block_until
@@ -103,6 +105,28 @@ def test_hung_reads_are_not_repeated_and_the_controller_keeps_working(start: Sta
     assert "has not returned yet" in rows(node)["b"]["reason"]
     assert node.call("resources", "refresh")[0]["state"] == "done"
     assert node.call("resources", "run", cls="Box", key="a", action="Tell")["result"] == {"Keep": 7}
+
+
+@pytest.mark.slow
+def test_a_controller_that_stays_hung_gets_a_new_instance(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "HANG_PATIENCE_SECONDS", (0.0, 0.0))
+    commands: list[subprocess.Popen[bytes]] = []
+
+    class Hanging(Boxes):
+        def discover(self) -> Any:
+            return [found.with_deadlines(read=0.1) for found in super().discover()]
+
+        def read(self, resource: covey.Resource) -> Any:
+            if not commands:
+                commands.append(subprocess.Popen(["sleep", "1000"]))
+                commands[0].wait()
+            return {"Weight": 1}
+
+    node = start(Hanging)
+    block_until(lambda: node.clock.advance(1) or (commands and commands[0].returncode), "the command to be killed")
+    block_until(lambda: node.clock.advance(1) or weights(node) == {"a": 1}, "a read to succeed")
+    [record] = node.state.rglob("core/*.json")
+    assert "read still hangs 0 s after its deadline (at " in record.read_text()
 
 
 @pytest.mark.slow

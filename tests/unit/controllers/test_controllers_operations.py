@@ -89,3 +89,36 @@ def test_progress_does_nothing_outside_an_action_but_checks_its_arguments() -> N
     assert covey.cancelled() is False
     with pytest.raises(TypeError, match="takes a message"):
         covey.progress(0.5, "step")  # type: ignore[arg-type]
+
+
+async def test_the_deadline_of_a_read_kills_its_command() -> None:
+    def read() -> None:
+        subprocesses.run_command(["sleep", "1000"], timeout=1000)
+
+    executor = Executor("jobs", PluginRoot("jobs"))
+    with pytest.raises(covey.Timeout):
+        await executor.call(read, deadline=0.05)
+    await asyncio.wait_for(executor.wait_for_abandoned_calls(), 60)
+
+
+@pytest.mark.parametrize(
+    ("name", "may_restart"), [("set", True), ("undefine", False), ("restore", False), ("Import", False)]
+)
+async def test_a_restart_waits_for_a_call_that_may_delete_or_restore_data(name: str, may_restart: bool) -> None:
+    operations, entered, release = Operations("jobs"), threading.Event(), threading.Event()
+
+    def hang(_: covey.Resource) -> None:
+        entered.set()
+        release.wait(60)
+
+    executor, resource = Executor("jobs", PluginRoot("jobs")), covey.Resource("Job", {"Name": "a"}, "a")
+    call = asyncio.ensure_future(operations.call(executor, hang, resource, name=name, deadline=60))
+    await wait_until(entered.is_set)
+    assert not operations.close_if_idle()
+    call.cancel()  # This abandons the call, as its deadline would.
+    await asyncio.wait([call])
+    assert operations.close_if_idle() is may_restart
+    release.set()
+    await wait_until(operations.close_if_idle)
+    with pytest.raises(covey.Retry, match="about to stop"):
+        await start(operations, lambda _: None)

@@ -1,0 +1,41 @@
+"""What a controller starts without `run_command` ends with its process, unless it has its own session."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import suppress
+
+import psutil
+import pytest
+from support.waiting import block_until
+
+PROGRAM = """
+import os, subprocess, sys
+from covey.controllers.commands.orphans import kill_descendants_at_exit
+owns_group = sys.argv[1] == "True"
+kill_descendants_at_exit(owns_group=owns_group)
+for options in [{"start_new_session": True}, {"process_group": 0}, {"env": {} if owns_group else None}]:
+    print(subprocess.Popen(["/bin/sleep", "100"], stdout=subprocess.DEVNULL, **options).pid, flush=True)
+os.kill(os.getpid(), 9)
+"""
+
+
+def is_running(pid: int) -> bool:
+    with suppress(psutil.NoSuchProcess):
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    return False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("owns_group", [True, False], ids=["process", "inline"])
+def test_only_a_process_with_its_own_session_outlives_a_killed_controller(owns_group: bool) -> None:
+    words = [sys.executable, "-c", PROGRAM, str(owns_group)]
+    result = subprocess.run(words, check=False, stdout=subprocess.PIPE, timeout=60, process_group=0)
+    server, *orphans = map(int, result.stdout.split())
+    try:
+        assert len(orphans) == 2
+        block_until(lambda: not any(map(is_running, orphans)), "the orphans to end")
+        assert is_running(server)
+    finally:
+        psutil.Process(server).kill()
