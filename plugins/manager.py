@@ -24,6 +24,7 @@ from ..config.utilities.suggestions import closest_match
 from ..errors import NotFound
 from . import hookspecs
 from .discovery import GROUPS, Candidate, find_plugins
+from .imported_code import remember_sources
 from .timed_import import timed_import
 from .tracebacks import PluginRoot, find_plugin_root, format_failure, format_traceback_tail
 from .wrappers import Results, attribute_results, call_wrapped, is_wrapper
@@ -179,6 +180,8 @@ class PluginManager:
             # Controllers and components need no import timeout, because they have their own processes.
             timed = plugin.candidate.group == "covey" and not plugin.candidate.shipped
             loaded = _resolve_attribute((timed_import if timed else import_module)(entry.module), entry)
+            if not plugin.candidate.shipped:
+                remember_sources(entry.module)
             step = "api"
             _check_api(loaded, entry.module)
             step = "hooks"

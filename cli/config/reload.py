@@ -17,7 +17,7 @@ from ..core.session import Session, run_query
 from ..plugin.options import RESTART_TIMEOUT_SECONDS, force_option
 
 if TYPE_CHECKING:
-    from ...components.interfaces.plugins import Reload, SettingChange
+    from ...components.interfaces.plugins import PluginChange, Reload, SettingChange
 
 CONTROLLERS = "covey.controllers"
 
@@ -59,9 +59,12 @@ def command(plan: bool, force: bool, if_safe: IfSafe) -> int:
                 return "at the next enrolment"
             return when_reloaded(change.services or ()) if change.at_once else "on restart"
 
+        def plugin_effect(change: PluginChange) -> str:
+            return "on restart" if change.at_once is False else when_reloaded(change.services or ())
+
         rows = [(change.setting, effect(change)) for change in result.changed]
         rows += dict.fromkeys(
-            (f"plugin {each.name} ({each.change})", when_reloaded(each.services or ())) for each in result.plugins or ()
+            (f"plugin {each.name} ({each.change})", plugin_effect(each)) for each in result.plugins or ()
         )
         return [Table(("setting", "takes effect"), rows)]
 

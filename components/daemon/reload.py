@@ -22,6 +22,7 @@ from ...bus.rpc.services.service import Request, verb
 from ...errors import CoveyError, InvalidFile, Refused
 from ...plugins import discovery
 from ...plugins.discovery import Candidate
+from ...plugins.imported_code import is_outdated
 from ...plugins.manager import PluginManager
 from ...plugins.middleware import Offer
 from ..dcm.lifecycle.rpc_context import RpcContext
@@ -199,6 +200,7 @@ class ReloadHandlers:
             if _changes_middleware(changes, new.middleware, [*self._plugins.middleware_offers, *offers]):
                 third_party = [plugin for plugin in installed if not (plugin.shipped or plugin.shadowed)]
                 changes = _Changes(names, changes.plugins, third_party)
+            outdated = await asyncio.to_thread(self._find_outdated, changes, installed)
             stopping = self._stopping_controllers(changes)
             actions = await self._controllers.running_actions(stopping)
             if applied := bool(names or changes.plugins) and not plan:
@@ -219,10 +221,7 @@ class ReloadHandlers:
             warnings.append(
                 f"reload waits up to {DRAIN_TIMEOUT_SECONDS:g} s for {describe_actions(actions)}, and is then refused"
             )
-        if self._settings.config.isolation == "inline":
-            warnings += [
-                f"{name}: {INLINE_CODE_WARNING}" for (_, name), change in changes.plugins.items() if change == "updated"
-            ]
+        warnings += [f"{name}: {INLINE_CODE_WARNING}" for name in sorted(outdated)]
         notes = await enrolment_only_settings(
             previous.cluster, new.cluster, self._local_node.replica, self._find_listed_nodes
         )
@@ -233,9 +232,23 @@ class ReloadHandlers:
             else SettingChange(name, at_once=name not in needs_restart)
             for name in names
         ]
-        plugins = [PluginChange(name, group, change) for (group, name), change in changes.plugins.items()]
+        plugins = [
+            PluginChange(name, group, change, at_once=name not in outdated)
+            for (group, name), change in changes.plugins.items()
+        ]
         labels = UNSET if new.node.labels == previous.node.labels else new.node.labels
         return Reload(str(file), applied, changed, plugins, actions, warnings, labels)
+
+    def _find_outdated(self, changes: _Changes, installed: list[Candidate]) -> set[str]:
+        """Return the changed plugins of which an inline node keeps running the code that it has imported. Blocks."""
+        if self._settings.config.isolation != "inline":
+            return set()
+        outdated = set()
+        for plugin in installed:
+            change = changes.plugins.get((plugin.group, plugin.name))
+            if change == "updated" or (change == "added" and is_outdated(plugin.value.partition(":")[0])):
+                outdated.add(plugin.name)
+        return outdated
 
     async def _confirm_labels(self, result: Reload) -> Reload:
         """Wait until the labels are stored, and add to the result whatever keeps them from taking effect."""

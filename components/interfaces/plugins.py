@@ -108,12 +108,13 @@ class SettingChange(Result, frozen=True):
 
 
 class PluginChange(Result, frozen=True):
-    """A change in the installed plugins, with `services` as in `SettingChange`."""
+    """A change in the installed plugins, with `services` and `at_once` as in `SettingChange`."""
 
     name: str
     group: str
     change: Annotated[str, one_of("added", "removed", "updated")]
     services: Maybe[list[str]] = UNSET
+    at_once: Maybe[bool] = UNSET
 
 
 class ControllerAction(Result, frozen=True):

@@ -22,6 +22,7 @@ from ...bus.rpc.typed.interface import OneWay
 from ...config.utilities.known_secrets import scrub
 from ...errors import CoveyError, PluginError, Timeout
 from ...plugins import debugger, log_handlers
+from ...plugins.imported_code import is_outdated
 from ...plugins.manager import PluginManager
 from ...plugins.tracebacks import find_plugin_root, format_traceback_tail
 from ..api.base import GROUP, Controller, Node
@@ -55,6 +56,9 @@ MAX_INLINE_THREADS = 500
 """An inline node with this many threads restarts no hung controller, because each restart leaves some more behind."""
 
 Start = Callable[[], Awaitable[None]]
+
+_last_bound: dict[tuple[str, type], BoundController] = {}
+"""The latest binding in this process, by plugin name and class."""
 
 
 async def run_controllers(
@@ -186,9 +190,9 @@ async def load_service(
 
     def load() -> BoundController | None:
         bound: list[BoundController] = []
-        plugins.load(GROUP, only=[name], accept=lambda entry, cls: bound.append(bind(entry, cls)))
+        plugins.load(GROUP, only=[name], accept=lambda entry, cls: bound.append(_bind_imported(entry, cls)))
         running = plugins.load(GROUP, only=[name])
-        return (bound or [bind(name, running[name])])[0] if name in running else None
+        return (bound or [_bind_imported(name, running[name])])[0] if name in running else None
 
     async def start() -> None:
         bound = loaded.get(name) or await executor.call(load, deadline=LOAD_TIMEOUT_SECONDS)
@@ -228,6 +232,15 @@ async def load_service(
         if isinstance(error, Timeout):
             stack.callback(asyncio.create_task(_retry_slow_start(start, service, executor)).cancel)
     return service
+
+
+def _bind_imported(name: str, controller: Any) -> BoundController:
+    """Bind a class to the description that belongs to its code. After an upgrade, the file on disk no longer does."""
+    if not (isinstance(controller, type) and is_outdated(controller.__module__)):
+        _last_bound[name, controller] = bind(name, controller)
+    if (name, controller) not in _last_bound:
+        raise PluginError("its code has changed since this process imported it", "restart the node")
+    return _last_bound[name, controller]
 
 
 async def _try_start(start: Start, service: ControllerService, executor: Executor) -> CoveyError | None:

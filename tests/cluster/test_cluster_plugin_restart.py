@@ -284,13 +284,23 @@ def test_dev_runs_a_new_component_and_survives_a_syntax_error(tmp_path: Path) ->
     assert not state.parent.exists()
 
 
-def test_an_inline_node_reports_the_version_whose_code_runs(nodes: ClusterFactory, tmp_path: Path) -> None:
+def test_an_inline_node_keeps_code_and_description_and_reports_their_version(
+    nodes: ClusterFactory, tmp_path: Path
+) -> None:
     put_component(tmp_path, "fine", source("fine"))
+    put_controller(tmp_path, "gpu", 'yield covey.Found("Gpu", key={"Index": 7})')
     node = started(nodes, tmp_path, "inline")
-    wait_for(node, fine="running")
-    info = (tmp_path / "covey_fine-1.2.dist-info").rename(tmp_path / "covey_fine-1.3.dist-info")
-    (info / "METADATA").write_text((info / "METADATA").read_text().replace("Version: 1.2", "Version: 1.3"))
-    assert "new code cannot be loaded" in node.covey("reload").err
+    wait_for(node, fine="running", gpu="running")
+    for name in ("fine", "gpu"):
+        info = (tmp_path / f"covey_{name}-1.2.dist-info").rename(tmp_path / f"covey_{name}-1.3.dist-info")
+        (info / "METADATA").write_text((info / "METADATA").read_text().replace("Version: 1.2", "Version: 1.3"))
+    for file in (tmp_path / "covey_gpu").glob("*.*"):
+        file.write_text(file.read_text().replace("Index", "Slot"))
+    reloaded = node.covey("reload")
+    assert "new code cannot be loaded" in reloaded.err and "plugin gpu (updated)   on restart" in reloaded.out
+    assert node.covey("plugin", "restart", "gpu").code == 0
+    (described,) = node.call("controller.gpu", "classes")
+    assert "Index" in str(described) and "Slot" not in str(described), "the description stays with its code"
     wait_for(node, fine="running: restart the node to load version 1.3")
     assert node.covey("plugin", "why", "fine", "-o", "json").data["version"] == "1.2"
     drift = node.covey("cluster", "drift", "-o", "json")

@@ -28,7 +28,8 @@ MAX_REASON_LENGTH = 500
 """Maximum length of a block reason, in characters."""
 
 INLINE_CODE_WARNING = (
-    "with `isolation: inline`, new code cannot be loaded once a plugin is imported; restart the node to load it"
+    "with `isolation: inline`, new code cannot be loaded once a plugin is imported, "
+    "so it keeps its old code and description; restart the node to load the new ones"
 )
 
 
