@@ -84,7 +84,7 @@ def covey_component() -> Component:  # type: ignore[empty-body]
 
 @hookspec
 def covey_commands() -> list[object]:  # type: ignore[empty-body]
-    """Return `click.Command` objects to add to the `covey` command.
+    """Return a `click.Command`, or a list of them, to add to the `covey` command.
 
     Called for help and completion, and when the command is not built in. Duplicate names are ignored.
     A command's return value is its exit code, and a `covey.CoveyError` is displayed like any other covey error.

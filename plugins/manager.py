@@ -263,6 +263,8 @@ class PluginManager:
         for plugin, implementation in plain:
             with self._catching_failure(plugin, hook_name):
                 result = implementation.function(*(arguments[name] for name in implementation.argnames))
+                if hook_name == "covey_commands" and _is_command(result):
+                    result = [result]
                 _check_result(hook_name, result)
                 if result is not None:
                     results.append((plugin.candidate.name, result))
@@ -365,6 +367,12 @@ def _with_observed_status(plugin: _Plugin, status: PluginStatus) -> _Plugin:
     if (candidate.group, candidate.package) != (status.group, status.package) or candidate.shadowed:
         return plugin
     return replace(plugin, state=status.state, reason=status.reason, detail=status.detail)
+
+
+def _is_command(result: object) -> bool:
+    import click  # Only commands call that hook, and a daemon's processes need not load click.
+
+    return isinstance(result, click.Command)
 
 
 def _check_result(hook_name: str, result: Any) -> None:

@@ -81,16 +81,22 @@ def new(kind: str, name: str, cls: str | None, scope: Literal["node", "cluster"]
 @standalone_command("check", examples=["covey plugin check", "covey plugin check covey-gpu -o json"])
 @_directory_argument
 def check(directory: Path) -> int:
-    """Check a plugin package without running or installing it.
+    """Check a plugin package without installing it.
 
     Reports invalid class descriptions, broken entry points, files missing from the distribution, invalid hooks,
     stale generated types, and attributes, actions or arguments that differ between description and code. See `covey
     explain CODE` for each finding. Exits with code 10 on errors, and 0 if there are only warnings.
+
+    Only the plugins of the entry-point group `covey` are run: they are imported, and their hooks are called.
     """
     from ...config.loading.findings import render_findings
     from ...controllers.kit.check import check_package
+    from .hook_trial import try_hooks
 
     findings = check_package(directory)
+    # An error or a missing dependency would only be reported a second time.
+    if not any(finding.severity == "error" or finding.code == "plugin.missing_module" for finding in findings):
+        findings += try_hooks(directory)
     failed = any(finding.severity == "error" for finding in findings)
 
     def render(_: Any) -> list[Block]:

@@ -103,7 +103,8 @@ FINDINGS: dict[str, str] = {
     "plugin.undefined_name": "A name is used but never defined or imported. This raises NameError at run time.",
     "plugin.inner_import": "Import only from `covey`, `covey.errors` and `covey.testing`. Internal modules may change "
     "in any release.",
-    "plugin.bad_hook": "A set-up or tear-down hook cannot be called as written. The hint shows the correct form.",
+    "plugin.bad_hook": "A set-up or tear-down hook cannot be called as written, or a plugin of the group `covey` fails "
+    "when it is loaded.",
     "plugin.unknown_hook": "A function is marked with `covey.hookimpl`, but this version has no hook of its name, so "
     "the plugin will not load. Correct the name, or pass `optionalhook=True` if the hook belongs to a later version.",
     "plugin.thread_bound": "The controller keeps an object that works only on the thread that created it. Mark the "

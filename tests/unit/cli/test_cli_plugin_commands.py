@@ -137,6 +137,25 @@ def test_help_and_completion_list_the_commands_that_can_run(covey: Any) -> None:
     assert complete(covey, "covey lamps on --st") == ["--state"]
 
 
+HOOK = "import click, covey\n@covey.hookimpl\ndef covey_commands():\n    return {}\n"
+ONE_COMMAND = "click.Command('solo', callback=lambda: click.echo('done'))"
+
+
+def test_the_hook_may_return_one_command(covey: Any, install: Callable[[str, str], None]) -> None:
+    install("one_command", HOOK.format(ONE_COMMAND))
+    assert covey("solo").stdout == "done\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("result", "problem"), [(ONE_COMMAND, ""), ("'solo'", "returned str, not list")])
+def test_plugin_check_calls_the_hook(result: str, problem: str, covey: Any, tmp_path: Path) -> None:
+    project = '[project]\nname = "x"\ndependencies = ["covey"]\n[project.entry-points.covey]\nsolo = "solo"\n'
+    (tmp_path / "pyproject.toml").write_text(project)
+    (tmp_path / "solo.py").write_text(HOOK.format(result))
+    checked = covey("plugin", "check", str(tmp_path))
+    assert checked.exit_code == (10 if problem else 0) and problem in checked.stdout
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("code", ["print('noise'); 1 / 0", "raise SystemExit(3)", "import time; time.sleep(3600)"])
 def test_a_broken_or_slow_plugin_does_not_hide_the_others(
