@@ -32,7 +32,7 @@ def command(plan: bool, force: bool, if_safe: IfSafe) -> int:
     Changes to roles, plugin settings and the files they refer to take effect immediately. The affected plugins are
     restarted, and one that then fails produces a warning. Their running actions get 10 seconds to finish; --plan lists
     them. A failover service that runs here keeps its resources' settings until it is restarted, and is named.
-    So are the declarations and conditions that no longer fit a controller's classes.
+    So are the declarations and conditions that no longer fit a controller's classes, also by --plan.
 
     Changed labels are stored in the cluster. A node that is offline or has no quorum warns, and stores them later.
     Failover services that no longer select the node leave it. It is refused if one would have nowhere to run.
@@ -77,6 +77,9 @@ def command(plan: bool, force: bool, if_safe: IfSafe) -> int:
         guard = nullcontext() if labels is None else relabelling(session, if_safe, labels)
         async with guard, session.extending_timeout_for_stops(None):
             result = await session.dcm().reload(plan=plan, force=force)
+        # A daemon of 0.9.0 sends no `at_once`, and cannot predict.
+        if plan and any(each.at_once is not msgspec.UNSET for each in result.plugins or ()):
+            result = await session.dcm().reload(plan=True, predict=True)
         session.warnings += result.warnings or ()
         if plan and result.labels is not msgspec.UNSET:
             hazards, others = await predict_labels(session, result.labels)

@@ -104,15 +104,18 @@ class ReloadHandlers:
         self._find_listed_nodes = find_listed_nodes
 
     @verb(Role.ADMIN)
-    async def reload(self, request: Request, *, plan: bool = False, force: bool = False) -> Reload:
+    async def reload(
+        self, request: Request, *, plan: bool = False, force: bool = False, predict: bool = False
+    ) -> Reload:
         """Apply the changes in the node file and in the installed plugins, or with `plan` only list them.
 
+        With `predict`, a plan imports the updated controllers in another process, and warns of what they would break.
         A setting with `enrolment_only` does not change the cluster that this node is in, and has a warning.
         Raises InvalidFile, Refused if a change requires a restart, or Busy if running actions do not finish in time
         and `force` is not set; nothing is applied in these cases.
         """
         if plan:
-            return await self._reread_file(plan=True)
+            return await self._reread_file(plan=True, predict=predict)
         async with self._rpc.audited(request, "reload") as record:
             result = await self._reload(force)
             record["changed"] = _changed_names(result)
@@ -170,7 +173,7 @@ class ReloadHandlers:
             log.warning("%s", warning)
         return result
 
-    async def _reread_file(self, *, plan: bool = False, force: bool = False) -> Reload:
+    async def _reread_file(self, *, plan: bool = False, force: bool = False, predict: bool = False) -> Reload:
         """Apply the changes in the node file and the installed plugins, or with `plan` only report them."""
         file = getattr(self._settings.config, "file", None)
         if file is None:
@@ -221,6 +224,8 @@ class ReloadHandlers:
             warnings.append(
                 f"reload waits up to {DRAIN_TIMEOUT_SECONDS:g} s for {describe_actions(actions)}, and is then refused"
             )
+        if predict:
+            warnings += await self._predict_warnings(changes)
         warnings += [f"{name}: {INLINE_CODE_WARNING}" for name in sorted(outdated)]
         notes = await enrolment_only_settings(
             previous.cluster, new.cluster, self._local_node.replica, self._find_listed_nodes
@@ -362,6 +367,14 @@ class ReloadHandlers:
             else:
                 warnings += await self._controllers.misfit_warnings(name)
         return warnings
+
+    async def _predict_warnings(self, changes: _Changes) -> list[str]:
+        """Return what would break because of the controllers that were updated or removed."""
+        names = [name for name in self._plugins.controller_names() if (CONTROLLERS, name) in changes.plugins]
+        # The code of a blocked controller must not run, and a node that is offline knows no declarations.
+        names = [name for name in names if self._plugins.has_work(name) and self._daemon.machine.running]
+        predictions = await asyncio.gather(*map(self._controllers.predict_warnings, names))
+        return [warning for warnings in predictions for warning in warnings]
 
     async def _start_warnings(self, changes: _Changes) -> list[str]:
         """Wait for the affected plugins to start; return a warning for each that does not."""

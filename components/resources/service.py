@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
-from typing import cast
+from typing import Any, cast
 
 from ...bus.messages import Role
 from ...bus.rpc.component_context import ComponentContext
@@ -47,18 +47,22 @@ class ResourcesService(ResourceHandlers):
         return [finding for check in checks for finding in await check()]
 
     @verb(Role.COMPONENT)
-    async def misfits(self, *, controller: str) -> list[str]:
+    async def misfits(self, *, controller: str, planned: list[dict[str, Any]] | None = None) -> list[str]:
         """Return a message for each declaration and condition that does not fit a controller's present classes.
 
         An apply or a reload that has restarted the controller ends with this call. So it also waits until this node
-        lists the classes, and the user's next command finds them.
+        lists the classes, and the user's next command finds them. With `planned`, it checks those classes instead.
         """
         # The controller has had the classes of its stored resources, so one that it no longer describes is lost.
         stored = self._host.machine.writer.resources(controller)
         classes: dict[str, ClassDescription | None] = {resource.cls: None for resource in stored}
-        # The controller itself is asked, because the Resource Manager may not have noticed its restart yet.
-        present = list(map(from_wire, await call_controller(self._bus, service=f"controller.{controller}").classes()))
-        await self._cluster.variants.wait_for_own(present)
+        if planned is None:
+            # The controller itself is asked, because the Resource Manager may not have noticed its restart yet.
+            described = await call_controller(self._bus, service=f"controller.{controller}").classes()
+            present = list(map(from_wire, described))
+            await self._cluster.variants.wait_for_own(present)
+        else:
+            present = list(map(from_wire, planned))
         classes |= {description.name: description for description in present}
         return [message for check in self._host.misfit_checks for message in await check(classes)]
 

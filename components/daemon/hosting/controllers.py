@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
+from typing import Any
 
 from msgspec.structs import asdict
 
 from ....bus.rpc.calls.fan_out import call_each, without_errors
 from ....config.utilities.suggestions import format_some
 from ....controllers.runtime.interface import ControllerMethods, RunningOperation, call_controller
-from ....errors import Busy, CoveyError
+from ....errors import Busy, CoveyError, PluginError
 from ...dcm.lifecycle.driver import Daemon
 from ...dcm.node import lifecycle_events
 from ...dcm.node.state import LocalNode
+from ...dcm.plugins.inspector import call_in_new_process
+from ...dcm.plugins.installed_classes import InstalledClasses, read_installed_classes
 from ...dcm.plugins.status import BUILTIN_PROCESS, PluginList
 from ...dcm.settings import CONTROLLER_STATUS_TIMEOUT_SECONDS, DRAIN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS
 from ...interfaces.plugins import ControllerAction
@@ -104,11 +107,23 @@ class ControllerProcesses:
         elif machine.running and process in self._plugins.processes():
             self._daemon.feed(lifecycle_events.ControllersRequested((process,)))  # ignored until controllers may run
 
-    async def misfit_warnings(self, name: str) -> list[str]:
-        """Name the declarations and conditions that do not fit the classes with which a controller has started."""
+    async def predict_warnings(self, name: str) -> list[str]:
+        """Name what would break if a controller ran the code that is installed now."""
+        try:
+            planned = await call_in_new_process(read_installed_classes, name)
+        except (PluginError, OSError) as error:
+            planned = InstalledClasses(problem=str(error))
+        if planned.problem:
+            return [f"controller {name} would fail: {planned.problem}"]
+        if planned.classes is None:
+            return [f"controller {name} describes its classes when it starts, so they are checked only then"]
+        return [f"after the change, {warning}" for warning in await self.misfit_warnings(name, planned.classes)]
+
+    async def misfit_warnings(self, name: str, planned: list[dict[str, Any]] | None = None) -> list[str]:
+        """Name the declarations and conditions that do not fit the `planned` classes, or else the running ones."""
         try:
             resources = call_resources(self._local_node.bus, timeout=CONTROLLER_STATUS_TIMEOUT_SECONDS)
-            misfits = await resources.misfits(controller=name)
+            misfits = await resources.misfits(controller=name, planned=planned)
         except CoveyError as error:
             misfits = [f"its declarations and conditions could not be checked: {error.message}"]
         if len(misfits) > MAX_MISFIT_WARNINGS:

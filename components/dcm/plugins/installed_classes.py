@@ -1,0 +1,31 @@
+"""Reads the classes of a controller as it is installed now. This imports it, so it runs in a short-lived process."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from ....controllers.api.base import GROUP
+from ....controllers.runtime.binding import BoundController, bind
+from ....controllers.schema.classes import to_wire
+from ....plugins.manager import PluginManager
+
+
+class InstalledClasses(msgspec.Struct, frozen=True):
+    """A controller's classes, or why it cannot be loaded. `classes` is None if only its `describe()` knows them."""
+
+    classes: list[dict[str, Any]] | None = None
+    problem: str = ""
+
+
+def read_installed_classes(request: str) -> InstalledClasses:
+    """Return the classes of the controller called `request`. One that is not installed has none."""
+    plugins = PluginManager()
+    if not any(plugin.name == request for plugin in plugins.candidates(GROUP)):
+        return InstalledClasses([])
+    bound: list[BoundController] = []
+    plugins.load(GROUP, only=[request], accept=lambda name, controller: bound.append(bind(name, controller)))
+    if not bound:
+        return InstalledClasses(problem=next(each.reason for each in plugins.status(GROUP) if each.name == request))
+    return InstalledClasses(None if bound[0].describes else [to_wire(cls) for cls in bound[0].classes])
