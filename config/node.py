@@ -354,6 +354,7 @@ class Checks(TypedDict, total=False):
     `controllers`, `components` and `identity_sources` list what is installed, `check_key` validates the key file, and
     `options_of` supplies controller option models. The options of the `cluster_controllers` may be incomplete, because
     they only override those of the cluster. `check_middleware` returns an error if a name cannot be used.
+    With `allows_missing_plugins`, settings for a plugin that is not installed are only a warning.
     """
 
     controllers: Collection[str] | None
@@ -363,6 +364,7 @@ class Checks(TypedDict, total=False):
     check_middleware: MiddlewareCheck | None
     options_of: OptionsOf | None
     cluster_controllers: ClusterControllers | None
+    allows_missing_plugins: bool | None
 
 
 def load_node(
@@ -414,11 +416,11 @@ def cross_field_problems(data: Any, context: Mapping[str, Any]) -> Iterator[Prob
     yield from _unknown_users(_get_nested(data, "security", "roles"))
     yield from _middleware_problems(_get_nested(data, "middleware"), context.get("check_middleware"))
     if context.get("controllers") is not None:
-        yield from _uninstalled_plugins("controller", _get_nested(data, "controllers"), context["controllers"])
+        yield from _uninstalled_plugins("controller", data, context["controllers"], context)
     if context.get("options_of") is not None:
         yield from _controller_options(data, context)
     if (models := context.get("components")) is not None:
-        yield from _uninstalled_plugins("component", _get_nested(data, "components"), models)
+        yield from _uninstalled_plugins("component", data, models, context)
         for name, options in _plugin_options(_get_nested(data, "components")):
             yield from option_checks("component", name, options, lambda name: models.get(name, AnyOptions))
 
@@ -503,8 +505,11 @@ _NOT_INSTALLED = {
 }
 
 
-def _uninstalled_plugins(kind: str, settings: Any, installed: Collection[str]) -> Iterator[Problem]:
+def _uninstalled_plugins(
+    kind: str, data: Any, installed: Collection[str], context: Mapping[str, Any]
+) -> Iterator[Problem]:
     code, noun = _NOT_INSTALLED[kind]
+    settings = _get_nested(data, f"{kind}s")
     for name in settings if isinstance(settings, dict) else ():
         if name in installed:
             continue
@@ -513,6 +518,8 @@ def _uninstalled_plugins(kind: str, settings: Any, installed: Collection[str]) -
         if _get_nested(settings, name, "enabled") is False:
             message += ", so disabling it has no effect"
             yield Problem(path, code, message, hint, "warning", at_key=True, repair=DROP)
+        elif context.get("allows_missing_plugins"):
+            yield Problem(path, code, f"{message}, so it counts as failed", hint, "warning", at_key=True)
         elif broken := explain_broken_plugins():  # The entry may be right, so offer no repair.
             yield Problem(path, code, message, f"{hint} ({broken})".lstrip(), at_key=True)
         else:

@@ -56,10 +56,10 @@ def load_or_fail(file: str) -> Any:
 
 
 def load_with_warnings(file: str) -> tuple[NodeConfig, list[Finding]]:
-    """Return a node configuration and its warnings; raises InvalidFile with all findings."""
+    """Return a node configuration as a node loads it, and its warnings; raises InvalidFile with all findings."""
     from ...config.node import check_node, load_node
 
-    installed = installed_plugins()
+    installed = installed_plugins() | {"allows_missing_plugins": True}
     return load_node(file, **installed), check_node(file, **installed)
 
 
@@ -72,7 +72,7 @@ def check(file: str, deep: bool, fix: bool) -> int:
 
     Runs the same validation as `covey node start`, including `conf.d/*.yaml` next to FILE and the key file (present,
     intact and private). Files used by the `exec` controller and the options of components are also checked; at run
-    time, an error in them fails only that plugin.
+    time, an error in them fails only that plugin. So do settings for a plugin that is not installed.
 
     Each finding has a position, a code (see `covey explain CODE`) and a suggestion. Exits with code 10 on errors, and 0
     if there are only warnings.

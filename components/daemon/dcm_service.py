@@ -184,9 +184,13 @@ def _create_plugin_list(manager: PluginManager, local_node: LocalNode) -> Plugin
     plugins.blocked = settings.blocked
     plugins.middleware_offers = InstalledMiddleware(manager).offers
     plugins.middleware_in_use = settings.sections["middleware"]
-    settings.on_configured = lambda: plugins.configure(
-        settings.sections["controllers"], settings.sections["components"]
-    )
+
+    def configure() -> None:
+        plugins.configure(settings.sections["controllers"], settings.sections["components"])
+        plugins.expected = settings.list_own_plugins()
+
+    settings.on_configured = configure
+    configure()
     return plugins
 
 

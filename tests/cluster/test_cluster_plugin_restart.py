@@ -223,6 +223,23 @@ def test_new_code_and_editable_installs_are_loaded_although_hooks_were_imported_
     wait_for(node, gpu="running")
 
 
+def test_settings_for_a_missing_plugin_fail_only_that_plugin(nodes: ClusterFactory, tmp_path: Path) -> None:
+    lab = nodes(1, "inline", environment={"PYTHONPATH": str(tmp_path)})
+    node = lab[1]
+    (node.file.parent / "conf.d").mkdir()
+    (node.file.parent / "conf.d" / "a.yaml").write_text("components: {late: {}}\ncontrollers: {gpu: {options: {a: 1}}}")
+    lab.up()
+    wait_for(node, late="failed: this node's YAML has settings", gpu="it is not installed")
+    assert node.covey("config", "check", str(node.file)).code == 10
+    assert "covey reload" in node.covey("plugin", "why", "gpu").out
+    findings = node.call("dcm", "doctor")
+    assert [each["code"] for each in findings if "not installed" in each["message"]] == ["doctor.plugin"] * 2
+
+    put_component(tmp_path, "late", source("late"))
+    assert node.covey("reload").code == 0
+    wait_for(node, late="running", gpu="it is not installed")
+
+
 def test_running_actions_are_awaited_or_cancelled(nodes: ClusterFactory, tmp_path: Path) -> None:
     put_package(tmp_path, "covey-slow", SLOW, {"slow": "covey_slow:Slow"})
     began, go, cleaned = (tmp_path / "covey_slow" / name for name in ("began", "go", "cleaned"))
@@ -291,11 +308,14 @@ def test_an_inline_node_keeps_code_and_description_and_reports_their_version(
     put_controller(tmp_path, "gpu", 'yield covey.Found("Gpu", key={"Index": 7})')
     node = started(nodes, tmp_path, "inline")
     wait_for(node, fine="running", gpu="running")
+    condition = "covey: 1\nconditions: {seventh: {class: Gpu, event: Index == 7}}"
+    assert node.call("dcm", "cluster_apply", text=condition, file="cluster.yaml")
     for name in ("fine", "gpu"):
         info = (tmp_path / f"covey_{name}-1.2.dist-info").rename(tmp_path / f"covey_{name}-1.3.dist-info")
         (info / "METADATA").write_text((info / "METADATA").read_text().replace("Version: 1.2", "Version: 1.3"))
     for file in (tmp_path / "covey_gpu").glob("*.*"):
         file.write_text(file.read_text().replace("Index", "Slot"))
+    assert "after the change, controller gpu: the condition seventh is not" in node.covey("reload", "--plan").err
     reloaded = node.covey("reload")
     assert "new code cannot be loaded" in reloaded.err and "plugin gpu (updated)   on restart" in reloaded.out
     assert node.covey("plugin", "restart", "gpu").code == 0

@@ -39,6 +39,15 @@ class LocalSettings:
         self.sections = _component_settings(effective)
         self.on_configured()
 
+    def list_own_plugins(self) -> list[tuple[str, str]]:
+        """Return the entry-point group and the name of each plugin that the node file itself sets up."""
+        return [
+            (f"covey.{section}", name)
+            for section in ("controllers", "components")
+            for name, settings in getattr(self.config, section, {}).items()
+            if settings.enabled
+        ]
+
     def for_components(self) -> dict[str, Any]:
         """Return the `sections` with blocked controllers disabled, and the controllers' log levels."""
         controllers = self.sections["controllers"]

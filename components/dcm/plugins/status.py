@@ -25,6 +25,8 @@ HOOKS = "covey"
 """The entry point group of plugins that only implement hooks and have no process of their own."""
 BUILTIN_PROCESS = "controllers"
 DISABLED_REASON = "`enabled: false` in this node's YAML"
+MISSING_REASON = "this node's YAML has settings for it, but it is not installed"
+MISSING_ADVICE = "  Install it or remove its settings, and run `covey reload`."
 
 
 class PluginReport(msgspec.Struct, frozen=True):
@@ -52,6 +54,8 @@ class PluginList:
         """The middleware that was found at startup or by the last reload."""
         self.middleware_in_use: Sequence[str] = ()
         """The names in the node file."""
+        self.expected: Sequence[tuple[str, str]] = ()
+        """The group and the name of each plugin that the node file has settings for."""
         self._imported: dict[tuple[str, str], str] = {}  # Versions, by group and name.
         self._shipped = {plugin.name for plugin in manager.candidates(CONTROLLERS) if plugin.shipped}
         self.configure(settings, components)
@@ -106,7 +110,7 @@ class PluginList:
         loadable = {plugin.name for plugin in self._manager.loadable(CONTROLLERS) if self.may_run(plugin.name)}
         return {
             row.name: f"its controller is {row.state}: {row.reason}"
-            for row in self.list_rows({}, [])
+            for row in self._list_installed({}, [])
             if row.group == CONTROLLERS and row.state != "shadowed" and row.name not in loadable
         }
 
@@ -158,6 +162,21 @@ class PluginList:
 
     def list_rows(self, crashed: dict[str, str], running: list[str]) -> list[PluginRow]:
         """Return the rows of `plugin ls`. `crashed` and `running` are by process name."""
+        return [*self._list_installed(crashed, running), *self._list_missing()]
+
+    def list_problems(self, crashed: dict[str, str], running: list[str]) -> tuple[tuple[str, str], ...]:
+        """Return the name and the reason of each plugin that needs attention."""
+        return tuple((row.name, row.reason) for row in self.list_rows(crashed, running) if row.state == "failed")
+
+    def _list_missing(self) -> list[PluginRow]:
+        installed = {(plugin.group, plugin.name) for plugin in self.installed()}
+        return [
+            PluginRow(name, group, "", "", "failed", [], MISSING_REASON)
+            for group, name in self.expected
+            if (group, name) not in installed
+        ]
+
+    def _list_installed(self, crashed: dict[str, str], running: list[str]) -> list[PluginRow]:
         rows = []
         middleware = self._describe_middleware()
         for status in self._manager.status():
@@ -222,6 +241,9 @@ class PluginList:
                 f"this node has no plugin {name!r}",
                 f"{suggested}see `covey plugin ls`; `covey reload` finds newly installed plugins",
             )
+        if best in self._list_missing():
+            story = [f"{name}: failed: {MISSING_REASON}", MISSING_ADVICE]
+            return ExplainedPlugin(**msgspec.structs.asdict(best), story=story)
         detail = self.hosted[name].detail if name in self.hosted else ""
         # Components, controllers and middleware run in other processes, so the manager must be given their states.
         process_statuses = [

@@ -92,6 +92,12 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "event": 'Code == "doctor.crash_loop"',
         "summary": "A component or controller keeps crashing.",
     },
+    "plugin-failed": {
+        "class": "Finding",
+        "event": 'Code == "doctor.plugin"',
+        "for": 45.0,  # A plugin that recovers by its first restarts must not raise it.
+        "summary": "A plugin has failed, or is missing on a node that has settings for it.",
+    },
     "backup-failing": {
         "class": "Finding",
         "event": 'Code == "doctor.backup_failing"',

@@ -436,6 +436,15 @@ def _check_crash_loops(survey: Survey) -> Iterator[Finding]:
             yield Finding("doctor.crash_loop", "warning", health.number, f"on {health.name}, {loop}", CRASH_HINT)
 
 
+def _check_plugins(survey: Survey) -> Iterator[Finding]:
+    for health in survey.health:
+        for name, reason in health.plugins if health.state == "online" else ():
+            hint = f"`covey plugin why {name}` there"
+            yield Finding(
+                "doctor.plugin", "warning", health.number, f"the plugin {name} on {health.name}: {reason}", hint
+            )
+
+
 def _check_hosts(survey: Survey) -> Iterator[Finding]:
     for health in survey.health:
         yield from check_disk_space(health.number or None, health.name, health.free, health.used or 0)
@@ -445,11 +454,6 @@ def _check_hosts(survey: Survey) -> Iterator[Finding]:
         for name, reason in sorted(health.crashed.items()):
             message = f"{name} on {health.name} crashed: {reason}"
             yield Finding("doctor.crash", "warning", health.number, message, CRASH_HINT)
-        for name, reason in health.plugins if health.state == "online" else ():
-            hint = f"`covey plugin why {name}` there"
-            yield Finding(
-                "doctor.plugin", "warning", health.number, f"the plugin {name} on {health.name}: {reason}", hint
-            )
 
 
 def check_disk_space(node: int | None, subject: str, free: int, used: int) -> Iterator[Finding]:
@@ -471,7 +475,7 @@ def check_file_limit(node: int | None, subject: str, limit: int) -> Iterator[Fin
         yield Finding("doctor.open_files", "warning", node, message, open_files.HINT)
 
 
-BRIEF_CHECKS = (_check_responses, _check_registry, _check_quota, _check_crash_loops)
+BRIEF_CHECKS = (_check_responses, _check_registry, _check_quota, _check_crash_loops, _check_plugins)
 """The checks whose findings raise a built-in alert, or show that its state is unknown. They need only brief reports."""
 
 DOCTOR_CHECKS = (

@@ -63,11 +63,13 @@ class DoctorHandlers:
 
     @verb(Role.COMPONENT)
     async def health_brief(self) -> Health:
-        """Return only this node's state and crash loops, for a brief `doctor_report`."""
+        """Return only this node's state, crash loops and failed plugins, for a brief `doctor_report`."""
         local_node, replica = self._local_node, self._local_node.replica
         number, name = (replica.node.number, replica.node.name) if replica else (0, local_node.name)
         crash_loops = await asyncio.to_thread(find_crash_loops, local_node.cluster_layout.core) if replica else ()
-        return Health(number, name, NodeReport(), self._daemon.machine.state, crash_loops=crash_loops)
+        machine = self._daemon.machine
+        plugins = self._plugins.list_problems(self._daemon.crashed, machine.running)
+        return Health(number, name, NodeReport(), machine.state, crash_loops=crash_loops, plugins=plugins)
 
     @verb(Role.LOOK)
     async def doctor(self, request: Request) -> list[Finding]:
@@ -277,7 +279,6 @@ class DoctorHandlers:
         )
         free, used = await asyncio.to_thread(probes.disk_space, local_node.layout.state_dir)
         verdict = machine.verdict
-        plugins = self._plugins.list_rows(self._daemon.crashed, machine.running)
         health = await self.health_brief()
         return msgspec.structs.replace(
             health,
@@ -305,7 +306,6 @@ class DoctorHandlers:
             unit_findings=await asyncio.to_thread(systemd_unit.check_own_unit, health.number or None, health.name),
             provider_findings=await check_providers(local_node.bus, health.number or None, health.name),
             crashed=dict(self._daemon.crashed),
-            plugins=tuple((row.name, row.reason) for row in plugins if row.state == "failed"),
         )
 
 

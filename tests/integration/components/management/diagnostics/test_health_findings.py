@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from covey.components.dcm.membership import preflight_probes
+from covey.components.dcm.plugins.status import PluginList
 from covey.components.groups.settings import Settings
 from covey.components.management.alerts.definitions import BUILT_IN_CONDITIONS
 from covey.components.management.diagnostics.doctor import checks, groups, probes
@@ -48,10 +49,13 @@ def test_built_in_alerts_fire_within_one_period_without_any_probe(
     probed.clear()
     monkeypatch.setattr(doctor, "find_crash_loops", lambda core: ("x",) if core.is_relative_to(second.state) else ())
     monkeypatch.setattr(checks, "QUOTA_USE_LIMITS", (0.0, 0.0))
+    monkeypatch.setattr(PluginList, "list_problems", lambda *_: (("gpu", "it is not installed"),))
     clock.advance(PERIOD_SECONDS)
     assert firing(first) == {"component-crashing", "registry-nearly-full", "registry-full"}
     (record,) = first.call("resources", "condition_show", name="component-crashing")["records"]
     assert record["key"]["Name"] == "doctor.crash_loop:n2"
+    clock.advance(2 * PERIOD_SECONDS)
+    assert "plugin-failed" in firing(first)
     assert probed == []
 
 
@@ -97,6 +101,7 @@ def test_the_built_in_conditions_test_only_codes_of_the_brief_report() -> None:
         "jobs_failing",
         "jobs_stalled",
         "jobs_waiting",
+        "plugin",
         "queues_down",
         "queues_full",
         "quota",
