@@ -140,6 +140,7 @@ if TYPE_CHECKING:
     from .controllers.commands.subprocesses import run_command as run_command
     from .controllers.runtime.lifecycle import actor_task as actor_task
     from .controllers.runtime.lifecycle import discovery_deadline as discovery_deadline
+    from .controllers.runtime.lifecycle import secret_check as secret_check
     from .controllers.runtime.lifecycle import setup as setup
     from .controllers.runtime.lifecycle import single_threaded as single_threaded
     from .controllers.runtime.lifecycle import task as task
@@ -231,6 +232,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("resource_source", "resource_test"), "controllers.runtime.standalone_resources"),
     "now": "bus.wall_clock",
     **dict.fromkeys(("actor_task", "setup", "task", "teardown", "validator"), "controllers.runtime.lifecycle"),
+    "secret_check": "controllers.runtime.lifecycle",
     **dict.fromkeys(("discovery_deadline", "single_threaded"), "controllers.runtime.lifecycle"),
     "Undiscovered": "controllers.api.partial_discovery",
     **dict.fromkeys(("escape_name", "unescape_name"), "controllers.api.escaping"),

@@ -12,7 +12,7 @@ from ...config.utilities.suggestions import closest_match
 from ...plugins.manager import HOOK_NAMES
 from .source_analysis import ControllerCode, Function, Method, Module, Symbol, last_name, own_nodes
 
-_MAX_HOOK_ARGUMENTS = {"setup": 1, "teardown": 0, "discovery_deadline": 0, "validator": 1}
+_MAX_HOOK_ARGUMENTS = {"setup": 1, "teardown": 0, "discovery_deadline": 0, "validator": 1, "secret_check": 3}
 """How many arguments each hook may take besides `self`."""
 
 

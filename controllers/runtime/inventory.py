@@ -6,7 +6,7 @@ which keeps them across restarts.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -55,6 +55,7 @@ class Inventory:
         self._set_values: dict[ResourceKey, dict[str, Any]] = {}
         self._changed_since_discovery: set[ResourceKey] = set()
         self._reporting_runs: dict[ResourceKey, dict[str, TaskRun | None]] = {}  # The last source of each pushed value.
+        self._secrets_hold: dict[ResourceKey, dict[str, bool | None]] = {}  # As of the last `check_secrets`.
 
     def resource(self, cls: ClassDescription, key: dict[str, Any], stored: Mapping[str, Any] | None = None) -> Resource:
         """Return the argument for a controller method. Raises BadAttribute for an invalid key."""
@@ -163,6 +164,24 @@ class Inventory:
         """Let changes from now on take precedence over the discovery, whose data may be older."""
         self._changed_since_discovery.clear()
 
+    async def check_secrets(self, items: Collection[Any], check: Callable[..., Awaitable[Any]]) -> None:
+        """Ask whether the discovered resources still have the sensitive values that were set. Raises CoveyError.
+
+        The answer is None for a value that this instance of the controller has not set.
+        """
+        self._secrets_hold = {}
+        for item in items:
+            cls = self._description.get(str(item.class_name)) if isinstance(item, Found) else None
+            key = check_key(cls, item.key)[0] if cls and cls.secret_attributes else None
+            if cls is None or key is None:
+                continue
+            resource = self.resource(cls, key)
+            values = attributes_for_code(cls, self._set_values.get((cls.name, resource.id), {}))
+            names = [each.name for each in cls.secret_attributes if each.writable and each.kind == "persistent"]
+            self._secrets_hold[cls.name, resource.id] = {
+                name: bool(await check(resource, name, values[name])) if name in values else None for name in names
+            }
+
     def record_discovered(
         self, item: Any, seen: set[ResourceKey], violations: list[Violation]
     ) -> dict[str, Any] | None:
@@ -180,6 +199,8 @@ class Inventory:
         if resource_key in self._changed_since_discovery and resource_key in self._known:
             known.attributes |= self._known[resource_key].attributes
         self._known[resource_key] = known
+        if resource_key in self._secrets_hold:
+            entry["secrets_hold"] = self._secrets_hold[resource_key]
         return entry
 
     def end_discovery(self, seen: set[ResourceKey], failures: Collection[Mapping[str, Any]]) -> None:

@@ -83,6 +83,15 @@ def validator(method: Method) -> Method:
     return _mark_hook(method, "validator")
 
 
+def secret_check(method: Method) -> Method:
+    """Mark a `method(resource, attribute, value)` that returns whether a resource still has a sensitive value.
+
+    `value` is what covey last set, and only the answer leaves the controller. It is called after each discovery, within
+    the same deadline. If it returns False for a declared value, covey treats that as drift.
+    """
+    return _mark_hook(method, "secret_check")
+
+
 def class_revision(method: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
     """Mark a quick method that returns a digest of all that one class was loaded from, given the class's name."""
     return _mark_hook(method, "class_revision")
@@ -181,6 +190,7 @@ class Lifecycle:
         if only_acts:
             self._actor_methods += self._unstarted_tasks
             self._unstarted_tasks = []
+        self.secret_check = next(reversed(_find_hooks(controller, "secret_check")), None)
         self._queue = Reports()
         self._tasks = Tasks(name, executor, self._queue)
         self._actor_tasks = Tasks(name, executor, self._queue)

@@ -589,12 +589,18 @@ class ControllerService:
         await self._lifecycle.set_up(deadline)
         if self._only_acts and not self.acting.may_begin:  # The set-up has outlasted the grant.
             return []
+        clock = asyncio.get_running_loop().time
+        ends_at = clock() + deadline
         result = await executor.call(controller.discover, deadline=deadline)
         if not isinstance(result, (list, tuple, set, frozenset)):
             raise PluginError(f"discover: returned {format_value(result)}, not resources", _bug_hint(self.name))
         if len(result) > MAX_RESOURCES:
             text = f"discover: found {len(result)} resources, the limit is {MAX_RESOURCES}"
             raise Failed(text, "report fewer, coarser resources")
+        if check := self._lifecycle.secret_check:
+            await self._inventory.check_secrets(
+                result, lambda *arguments: executor.call(check, *arguments, deadline=max(ends_at - clock(), 0))
+            )
         return result
 
     def _stop_acting(self) -> None:

@@ -34,7 +34,8 @@ class Resource(msgspec.Struct, frozen=True):
 
     `set_values` is None if the class has nothing to set; it and `unapplied` are explained in `set_values.py`.
     `units` lets a listing show the values while no node has the class. `discarded` says why each persistent attribute
-    is None whose reported value did not match the class. It and `deadlines` are not stored.
+    is None whose reported value did not match the class. `secrets_hold` has the answers of the controller's
+    `secret_check`, with None where it has no value to compare. These two and `deadlines` are not stored.
     """
 
     cls: str
@@ -48,6 +49,7 @@ class Resource(msgspec.Struct, frozen=True):
     deadlines: Mapping[str, float] = {}
     units: Mapping[str, str] = {}
     discarded: Mapping[str, str] = {}
+    secrets_hold: Mapping[str, bool | None] = {}
 
     @property
     def path(self) -> str:

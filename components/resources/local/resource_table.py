@@ -199,6 +199,7 @@ class ResourceTable:
             unapplied={name: value for name, value in before.unapplied.items() if name in untouched},
             deadlines=before.deadlines,
             discarded={name: why for name, why in before.discarded.items() if name in unknown},
+            secrets_hold={name: holds for name, holds in before.secrets_hold.items() if name not in names},
         )
         self._poller.apply_change(now, resource, values)
         self.backlog.put(resource, first=True)

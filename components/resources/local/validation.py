@@ -157,6 +157,7 @@ def validate_discovery(
             _valid_deadlines(item.get("deadlines")),
             local_class.units,
             discarded,
+            item.get("secrets_hold", {}),
         )
         if len(msgspec.msgpack.encode(resource)) > MAX_RESOURCE_BYTES:
             incomplete_classes.add(description.name)

@@ -111,6 +111,16 @@ def test_the_cluster_file_is_applied(cluster: Callable[..., HostedCluster], dire
     assert "s3cret" not in (directory / "log").read_text()
 
 
+def test_a_password_that_was_changed_by_hand_is_noticed(roles: Roles, admin: psycopg.Connection[Any]) -> None:
+    role = resource("Role", Name="checked")
+    roles.define(role, {"Password": PASSWORD})
+    assert roles.has_password(role, "Password", PASSWORD)
+    for other in ("'other'", "NULL"):
+        admin.execute(f"ALTER ROLE checked PASSWORD {other}".encode())
+        assert not roles.has_password(role, "Password", PASSWORD)
+    roles.undefine(role)
+
+
 def test_an_earlier_actor_cannot_connect_late() -> None:
     with session_with(8):
         pass

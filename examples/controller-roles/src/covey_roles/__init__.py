@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
+import hmac
+from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from typing import Any
@@ -54,6 +57,14 @@ class Roles(covey.Controller):
             for row in session.execute(GRANTS):
                 yield covey.Found("Grant", key=row)
 
+    @covey.secret_check
+    def has_password(self, role: covey.Resource, attribute: str, password: str | None) -> bool:
+        """Compare a password with the role's hash, so that covey notices when somebody has changed it."""
+        with self._session() as session:
+            row = session.execute("SELECT rolpassword FROM pg_authid WHERE rolname = %s", [role.key["Name"]]).fetchone()
+        hashed = row["rolpassword"] if row else None
+        return _matches_scram(password, hashed) if password and hashed else not (password or hashed)
+
     def read(self, resource: covey.Resource) -> dict[str, Any]:
         """Return a database's size."""
         query = 'SELECT pg_database_size(oid) AS "Size" FROM pg_database WHERE datname = %s'
@@ -102,6 +113,17 @@ class Roles(covey.Controller):
 
     def _session(self) -> AbstractContextManager[Session]:
         return open_session(self.options.server, self.options.password.get_secret_value(), self.node)
+
+
+def _matches_scram(password: str, hashed: str) -> bool:
+    """`hashed` is SCRAM-SHA-256$ITERATIONS:SALT$STORED_KEY:SERVER_KEY, as in RFC 5803."""
+    if not hashed.startswith("SCRAM-SHA-256$"):
+        return False
+    if not password.isascii():  # The server may have normalized it, so a mismatch would prove nothing.
+        return True
+    _, iterations, salt, _, server_key = hashed.replace("$", ":").split(":")
+    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), b64decode(salt), int(iterations))
+    return hmac.compare_digest(hmac.digest(salted, b"Server Key", "sha256"), b64decode(server_key))
 
 
 def _quote(name: str) -> Identifier:

@@ -113,8 +113,12 @@ def _assess_values(
     for name, reason in observation.discarded(entry.id).items():
         if name in entry.target.values:
             visible[name] = f"{name} is unknown ({reason})"
+    checked = {name: holds for name, holds in observation.secrets_hold(entry.id).items() if name in entry.target.files}
+    visible |= {name: f"{name} does not have the value that was set" for name in checked if checked[name] is False}
+    # A restarted controller needs the secrets again in order to check them.
+    lost = [name for name in checked if checked[name] is None and entry.declaration.drift != "report"]
     differences = dict(visible)
-    for name in unsent_secrets(declared, entry, observation.secrets):
+    for name in [*unsent_secrets(declared, entry, observation.secrets), *lost]:
         differences.setdefault(name, f"{name} is not known to match its file")
     if not differences:
         if unreadable := [name for name in entry.target.values if name not in actual]:
@@ -126,10 +130,14 @@ def _assess_values(
     if not writable:
         return Assessment("different", message, tuple(differences), obstacle=NOT_WRITABLE)
     # A new run sends the secrets again. That is no change if the journal shows that their files are the same.
-    is_first_sending = not visible and entry.sent_secrets is None
+    is_first_sending = not visible and (entry.sent_secrets is None or bool(lost))
     is_resend = is_first_sending and declared.record_of(entry).secrets == entry.stamp(observation)
     is_refresh = all(str(actual.get(name)).startswith(OUTDATED_PREFIX) for name in differences)
     obstacle = _find_obstacle(declared, entry, observation, is_refresh)
+    if visible and entry.applied and not (obstacle or is_refresh):
+        # Whoever has changed the resource may also have changed the secrets that its controller cannot check.
+        unchecked = [name for name in entry.target.files if name not in checked and name not in differences]
+        writable += tuple(filter(declared.is_writable, unchecked))
     assessment = Assessment(
         "different",
         message,

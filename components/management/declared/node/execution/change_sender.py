@@ -46,8 +46,9 @@ from ..class_decisions.comparison import assess
 from ..class_decisions.reports import status_item
 from ..class_decisions.undo import note_undo, note_undo_error, undo_request
 from ..state.declared_class import DeclaredClass
-from ..state.entries import Observation
+from ..state.entries import Entry, Observation
 from ..state.states import UNKNOWN_OUTCOME, DataStep, Restore, Reverting, SetBack
+from ..state.transitions import is_unverified
 from .surroundings import Surroundings, now
 
 log = logging.getLogger(__name__)
@@ -72,6 +73,8 @@ class ChangeSender:
     _declined_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # A batch's removals would compete for one key.
     _last_corrections: dict[str, DeclaredCorrection] = field(default_factory=dict)
     """By declaration, the correction that an undo would take back, because no other change has followed it."""
+    _unconfirmed: dict[str, DeclaredCorrection] = field(default_factory=dict)
+    """By declaration, the correction that no discovery has judged yet."""
 
     async def save(self, changes: list[PlannedChange], observation: Observation) -> list[PlannedChange]:
         """Have the controller save the resources that an undo or a rollback may restore. Return the changes to make.
@@ -379,17 +382,34 @@ class ChangeSender:
         return "done"
 
     def _report_correction(self, change: PlannedChange) -> None:
-        """Count, log and list a correction of drift."""
+        """Count and list a correction of drift. `confirm_corrections` logs it."""
         assessment = change.assessment
         change.entry.count_correction(now())
         cause = assessment.message.removeprefix("differs: ") if assessment.action == "set" else "it does not exist"
         item = status_item(change.name, change.entry, assessment.state, f"was corrected: {cause}", "")
-        log.warning("resources/%s: %s", change.name, item.message)
         correction = DeclaredCorrection(change.name, item.cls, item.key, item.message, current_timestamp())
         self._corrections.append(correction)
         listed = self._corrections
         self._last_corrections = {name: each for name, each in self._last_corrections.items() if each in listed}
-        self._last_corrections[change.name] = correction
+        self._last_corrections[change.name] = self._unconfirmed[change.name] = correction
+
+    def confirm_corrections(self, observation: Observation) -> None:
+        """Log the corrections that a discovery has shown, and stop listing those that it has not."""
+        for name, correction in list(self._unconfirmed.items()):
+            entry = self._declared.entries.get(name)
+            if entry is not None and self._awaits_discovery(entry, observation):
+                continue
+            del self._unconfirmed[name]
+            if entry is not None and not assess(self._declared, entry, observation).differs:
+                log.warning("resources/%s: %s", name, correction.message)
+            elif correction in self._corrections:
+                self._corrections.remove(correction)
+
+    def _awaits_discovery(self, entry: Entry, observation: Observation) -> bool:
+        """Return whether it is too early to tell what the last change of a resource has achieved."""
+        if observation.problem or observation.listed_at < entry.changed_at:
+            return True
+        return observation.is_settling(entry.id) or is_unverified(self._declared.record_of(entry).state)
 
     async def undo(self, resource_id: str) -> None:
         """Take the change of a reverting record back, and log and audit the result.

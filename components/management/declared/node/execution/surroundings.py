@@ -104,6 +104,7 @@ class Surroundings:
             find=resources.find,
             expects_controller=is_expected,
             discarded=resources.discarded,
+            secrets_hold=resources.secrets_hold,
             is_settling=resources.is_settling,
             is_in_doubt=lambda resource_id: supervisor.absences.is_in_doubt(resource_path(cls, resource_id)),
             is_duplicate=lambda resource_id: supervisor.is_duplicate(resource_path(cls, resource_id)),
@@ -166,6 +167,11 @@ class _LocalResources:
         """Return the attributes of a resource whose reported values do not match the class, each with the reason."""
         polled = self._poller.resources.get(resource_path(self._cls, resource_id))
         return polled.resource.discarded if polled else {}
+
+    def secrets_hold(self, resource_id: str) -> Mapping[str, bool | None]:
+        """Return the answers of the controller's `secret_check` about a resource."""
+        polled = self._poller.resources.get(resource_path(self._cls, resource_id))
+        return polled.resource.secrets_hold if polled else {}
 
     def find(self, text: str) -> tuple[str, Mapping[str, Any]] | None:
         """Return the id and the key of the resource that a text names."""

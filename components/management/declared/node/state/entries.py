@@ -86,6 +86,8 @@ class Observation:
     """Whether the controller is starting or restarting within its deadlines, so that `problem` is no failure yet."""
     discarded: Callable[[str], Mapping[str, str]] = lambda _: {}
     """Returns, by a resource's id, the attributes whose values do not match the class, each with the reason."""
+    secrets_hold: Callable[[str], Mapping[str, bool | None]] = lambda _: {}
+    """Returns, by a resource's id, whether each sensitive value is as it was set. None: the controller has lost it."""
     is_settling: Callable[[str], bool] = lambda _: False
     """Returns whether a resource is in doubt, or its last change has not appeared yet, within its class's `settle`."""
     is_paused: bool = False

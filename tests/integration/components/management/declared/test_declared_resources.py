@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import call, patch
 
+import covey
 import msgspec
 import pytest
 import yaml
@@ -58,7 +59,8 @@ class Accounts(covey.Controller):
 
     async def set(self, resource, values):
         self._record("set", resource)
-        accounts[self.node.name][resource.key["Name"]].update(values)
+        if "ignore" not in faults:
+            accounts[self.node.name][resource.key["Name"]].update(values)
 
     async def undefine(self, resource):
         self._record("undefine", resource)
@@ -321,6 +323,46 @@ def test_a_manual_change_of_a_declared_value_warns_that_it_will_be_undone(node: 
     assert world.accounts["n1"]["ann"]["Quota"] == 1
     assert "covey will define it again" in change("undefine")[0]
     assert "ann" in world.accounts["n1"]
+
+
+@pytest.mark.parametrize("can_check", [True, False])
+def test_a_password_that_was_changed_by_hand_is_corrected(
+    world: Any, cluster: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture, can_check: bool
+) -> None:
+    """Without a `secret_check`, other drift must show that somebody was at work. Only a success is logged."""
+
+    async def holds(self: Any, resource: Any, name: str, value: str) -> bool:
+        return world.accounts["n1"]["ann"][name] == value
+
+    if can_check:
+        world.Accounts.holds = covey.secret_check(holds)
+    node = cluster(controllers={"accounts": {}})[1]
+    path = tmp_path / "password"
+    path.touch(0o600)
+    path.write_text("the-secret")
+    apply(node, account(Quota=1, Password={"file": str(path)}))
+    node.clock.advance("5s")
+    node.call("dcm", "plugin_restart", name="accounts")
+    node.clock.advance("45s")
+    assert len(world.calls) == 1 + can_check
+
+    world.faults.add("ignore")
+    world.accounts["n1"]["ann"] |= {"Password": "by-hand"} | ({} if can_check else {"Quota": 2})
+    node.clock.advance("25s")
+    assert "ann" in states(node) and "was corrected:" not in caplog.text
+    assert not node.call("resources", "declared")["corrected"]
+
+    world.faults.clear()
+    node.clock.advance("60s")
+    assert world.accounts["n1"]["ann"]["Password"] == "the-secret"
+    assert "the-secret" not in caplog.text + repr(node.call("registry", "ls", prefix="/"))
+
+    caplog.clear()
+    node.clock.advance("6m")
+    world.accounts["n1"]["ann"] |= {"Password": "by-hand"} | ({} if can_check else {"Quota": 2})
+    node.clock.advance("25s")
+    assert (world.accounts["n1"]["ann"]["Password"], states(node)) == ("the-secret", {})
+    assert caplog.text.count("was corrected:") == 1
 
 
 def test_a_secret_comes_from_the_nodes_file_and_is_never_stored(node: HostedNode, world: Any, tmp_path: Path) -> None:
