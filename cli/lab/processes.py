@@ -129,18 +129,19 @@ def find_daemon(node: Node) -> Daemon | None:
 def kill(daemon: Daemon) -> int:
     """Kill a daemon's parent process and return the number of processes that exited.
 
-    Raises LabFailed if any child survives.
+    Raises LabFailed if any child survives, except one with its own session, such as a server of a controller.
     """
     family = daemon_processes(daemon.pid)
     os.kill(daemon.pid, signal.SIGKILL)
-    remaining = wait_for_exit(daemon, family, CHILD_EXIT_TIMEOUT_SECONDS)
+    survivors = wait_for_exit(daemon, family, CHILD_EXIT_TIMEOUT_SECONDS)
+    remaining = [process for process in survivors if process.session == daemon.pid]
     if remaining:
         raise LabFailed(
             f"{daemon.node.name} was killed, but {len(remaining)} of its {len(family)} processes are still running: "
             + ", ".join(str(process.pid) for process in remaining),
             "this is a bug: they should exit with their parent",
         )
-    return len(family)
+    return len(family) - len(survivors)
 
 
 def set_paused(daemon: Daemon, paused: bool) -> int:
