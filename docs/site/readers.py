@@ -43,6 +43,7 @@ READERS = (
         modules="""
             apps.* bus.messages bus.models bus.rpc.client bus.rpc.services.* bus.rpc.typed.*
             components.client.blocking.* components.client.groups components.client.handler_signature
+            components.client.event_failures
             components.client.locks.* components.client.operations.* components.client.queues.*
             components.client.registry.* components.client.resource* components.daemon.process.systemd_notify
             components.interfaces.cluster_file components.interfaces.groups components.interfaces.health
