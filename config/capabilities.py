@@ -25,6 +25,9 @@ FEATURES_OF_0_9 = (
 PRIVATE_KEY_FILES = "files.private-keys"
 """The node gives a new file with a private key the mode 0600, where 0.9.0 gives it 0644."""
 
+REFERENCES = "resources.references"
+"""The node resolves `{resource: NAME, attribute: A}` in a declaration, which 0.9.0 takes for an ordinary mapping."""
+
 NEWEST_FEATURE_OF_0_9 = "covey-queue.offers"
 """A name that no outdated node announces."""
 

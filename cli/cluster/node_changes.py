@@ -34,6 +34,8 @@ def render_node_changes(data: Applied | Resumed) -> Iterator[Block]:
         ]
         yield Table(("nodes", "declaration", "resource", "action", "note"), rows)
         for row in changes:
+            for reference, value in (row.references or {}).items():
+                yield f"{row.name} on {', '.join(row.nodes)} uses {reference}: {value}"
             for attribute, lines in (row.diffs or {}).items():
                 yield f"{attribute} of {row.name} on {', '.join(row.nodes)}:"
                 yield from (f"      {line}" for line in lines)

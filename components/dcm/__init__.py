@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...config.capabilities import FEATURES_OF_0_9, PRIVATE_KEY_FILES
+from ...config.capabilities import FEATURES_OF_0_9, PRIVATE_KEY_FILES, REFERENCES
 from ...plugins.hookspecs import Component, hookimpl
 
 
@@ -15,5 +15,5 @@ def covey_component() -> Component:
         main="covey.components.daemon.dcm_service:main",
         offers={"dcm.local": (), "dcm.join": ("registry.reads",)},
         data=("registry",),
-        features=(*FEATURES_OF_0_9, PRIVATE_KEY_FILES),
+        features=(*FEATURES_OF_0_9, PRIVATE_KEY_FILES, REFERENCES),
     )

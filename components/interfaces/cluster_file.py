@@ -91,6 +91,8 @@ class NodeChange(Result, frozen=True):
     """Marks a step after which covey cannot bring some data back: its own, or that of a saved copy."""
     is_correction: Maybe[bool] = UNSET
     """Marks a step for an unchanged declaration of the file. No rollout of the apply includes it."""
+    references: Maybe[dict[str, str]] = UNSET
+    """The value of each reference of the declaration on these nodes as text, or "known after apply"."""
     halted_step: Maybe[str] = UNSET
     """The id of a deletion or a restore whose one attempt has failed."""
     next_action: Maybe[Annotated[str, one_of("define", "undefine")]] = UNSET

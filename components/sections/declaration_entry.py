@@ -73,7 +73,9 @@ class DeclarationEntry(StrictModel):
         examples=["{role: web}"],
     )
     values: dict[str, Any] = Field(
-        description="The key and the wanted values, as for `covey resource define`.", examples=["{Name: shopping}"]
+        description="The key and the wanted values, as for `covey resource define`. "
+        "`{resource: NAME, attribute: A}` refers to another declaration's resource.",
+        examples=["{Name: shopping}"],
     )
     drift: Annotated[Literal["correct", "report"], PUBLIC] = Field(
         default="correct", description="Whether a later change of the resource is undone, or only reported."

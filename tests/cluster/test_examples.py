@@ -12,7 +12,7 @@ from support.nodes.fake_packages import run_example_tests
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 PACKAGES = {path.parent.name for path in EXAMPLES.glob("*/pyproject.toml")}
-PACKAGES_WITH_LONG_TESTS = {"controller-certs", "controller-roles"}
+PACKAGES_WITH_LONG_TESTS = {"controller-backends", "controller-certs", "controller-roles"}
 
 pytestmark = pytest.mark.cluster
 
@@ -32,7 +32,7 @@ def test_an_installed_example_passes_its_tests(name: str, tmp_path: Path) -> Non
         assert "Increment the cluster-wide counter NAME" in process.stdout
 
 
-@pytest.mark.parametrize("name", ["controller-redis", "controller-roles"])
+@pytest.mark.parametrize("name", ["controller-backends", "controller-redis", "controller-roles"])
 def test_a_readme_shows_the_cluster_file_that_is_tested(name: str) -> None:
     example = EXAMPLES / name
     assert f"```yaml\n{(example / 'cluster.yaml').read_text()}```" in (example / "README.md").read_text()

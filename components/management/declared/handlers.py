@@ -28,6 +28,7 @@ from .apply.review import Review
 from .apply.section import DeclarationSection
 from .apply.validation import describe_ignored_nodes
 from .model.declaration import SECTION, Declaration
+from .model.references import Reading, Reference
 from .model.removals import Removal
 from .node.enforcement import Enforcement
 from .node.reporting.previews import preview_diffs
@@ -124,6 +125,11 @@ class DeclaredHandlers:
         With `actor`, return what it would do as the actor of that controller.
         """
         return await self._declared.as_actor(actor).preview(before, after)
+
+    @verb(Role.COMPONENT)
+    async def declared_readings(self, *, references: list[Reference], actor: str = "") -> dict[str, Reading]:
+        """Return what this node's resources, or those of the controller `actor`, have for some references."""
+        return self._declared.as_actor(actor).read_sources(references)
 
     @verb(Role.COMPONENT)
     async def declared_diffs(self, *, after: dict[str, Declaration], contents: list[bytes]) -> list[DeclaredChange]:

@@ -131,6 +131,7 @@ class Host:
         self.jobs, self.wake_at = [], math.inf
         for _ in range(3):
             is_busy = any([self._reconcile(cls, planner) for cls, planner in self.convergence.workload.classes.items()])  # noqa: C419
+            self.convergence.follow_sources(self.world.now)
             step = self.convergence.step(self.world.now)
             self.jobs += step.jobs
             if step.report:

@@ -113,7 +113,7 @@ def run_example_tests(example: Path, directory: Path) -> str:
     """Install an example package, and assert that its own tests pass. Return the environment's interpreter."""
     python = str(environment_with(example, directory / "venv"))
     shutil.copytree(example / "tests", directory / "tests")
-    for path in example.glob("*.yaml"):
+    for path in (*example.glob("*.yaml"), *example.glob("*.j2")):
         shutil.copy(path, directory)
     environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
     argv = [python, "-m", "pytest", "-q", "-p", "covey.testing", "--rootdir", ".", "tests"]

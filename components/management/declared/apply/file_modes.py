@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from ....interfaces.cluster_file import ContentSource
 from ....interfaces.declarations import PRIVATE_KEY_PATTERN, Place, list_places
-from ..model.declaration import has_reference
+from ..model.declaration import has_secret_file
 from .parsing import Entries
 
 if TYPE_CHECKING:
@@ -43,5 +43,5 @@ def _list_contents_without_mode(entries: Entries) -> Iterator[Place]:
         if place.cls != "File" or place.attribute not in ("Content", "Template") or place.value is None:
             continue
         values = entries[place.name].get("values", {}) | place.holder
-        if values.get("Mode") is None and not has_reference(values.get("Variables")):
+        if values.get("Mode") is None and not has_secret_file(values.get("Variables")):
             yield place

@@ -13,6 +13,7 @@ from ..model.declaration import Declaration
 from ..store.content_values import resolve_contents, warn_about_secrets
 from .file_modes import find_private_sources
 from .parsing import as_declarations, parse_section
+from .reference_checks import warn_of_interpolation, with_sources
 from .resource_checks import ClassVersion, find_problems
 from .validation import warn_about_octal_numbers
 from .validators import as_problems, list_candidates
@@ -31,12 +32,13 @@ def check_declarations(file: ClusterFile, contents: Mapping[str, bytes], validat
     descriptions = {cls: from_wire(planned.description) for cls, planned in file.classes.items()}
     # Without a cluster, no entries are stored, so each one counts as changed.
     resolved = resolve_contents(entries, descriptions, file.sources, stored={})
-    declarations = as_declarations(resolved.entries)
+    declarations = as_declarations({name: with_sources(entry) for name, entry in resolved.entries.items()})
     problems = [
         *resolved.problems,
         *warn_about_secrets(resolved, file.sources),
         # An apply accepts such an entry if the cluster already has it.
         *(each._replace(severity="warning") for each in find_private_sources(entries, file.sources)),
+        *warn_of_interpolation(resolved.entries, entries, {**contents, **resolved.texts}),
         *_check_against_classes(declarations, descriptions),
         *warn_about_octal_numbers(entries, {cls: [each] for cls, each in descriptions.items()}),
     ]
@@ -65,5 +67,7 @@ def _check_against_classes(
                 yield unverified(problem.path, f"the class '{declarations[name].on_change[index].cls}'")
             case (_, str(name), "after", int(index)) if declarations[name].after[index] not in declarations:
                 yield unverified(problem.path, f"the declaration '{declarations[name].after[index]}'")
+            case (_, str(name), _, _, *_, "resource") if missing := set(declarations[name].sources) - {*declarations}:
+                yield unverified(problem.path, f"the declaration '{min(missing)}'", problem.hint)
             case _:
                 yield problem

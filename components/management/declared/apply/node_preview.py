@@ -37,9 +37,11 @@ from ....resources.actors.directory import ActorDirectory
 from ....resources.change_roles import requires_admin
 from ....resources.messages import SERVICE
 from ..model.declaration import SECTION, Declaration, is_built_in_file
+from ..model.references import Reading, Reference
 from ..model.removal_table import Origin
 from ..store.content_store import ContentStore
 from .context import Apply, Classes, declared_resources
+from .reference_plan import Values, describe_values, predict_values
 from .removal_decisions import RemovalDecisions, with_decision
 from .review import MAX_WARNINGS
 
@@ -60,6 +62,7 @@ class _PeerMethods(Protocol):
     async def declared_preview(
         self, *, before: dict[str, Declaration], after: dict[str, Declaration], actor: str = ...
     ) -> list[DeclaredChange]: ...
+    async def declared_readings(self, *, references: list[Reference], actor: str = ...) -> dict[str, Reading]: ...
     async def declared_diffs(self, *, after: dict[str, Declaration], contents: list[bytes]) -> list[DeclaredChange]: ...
     async def declared_start_over(self) -> None: ...
 
@@ -82,6 +85,8 @@ class NodePreview:
         self._contents = contents
         self._directory = directory
         self._decisions = decisions
+        self._values: dict[str, Values] = {}
+        """The known values of references, by node."""
         self._data_classes = {
             cls: versions
             for cls, versions in apply.classes.items()
@@ -91,6 +96,7 @@ class NodePreview:
     async def run(self, *, is_held: bool) -> list[NodeChange]:
         """Return the rows of all nodes and actors, with equal ones merged, and fill `warnings`."""
         nodes = self._apply.nodes_and_actors
+        self._values = await predict_values(self._apply, self._read_sources)
         # A check on the nodes reads their secret files, so the caller needs the role that the changes require.
         rows_of = self._rows_of if self._file.role >= self._apply.plan.role else self._releases_of
         rows_by_node = dict(zip(nodes, await asyncio.gather(*map(rows_of, nodes)), strict=True))
@@ -105,6 +111,14 @@ class NodePreview:
         if self._file.is_rollback:
             self._warn_about_unrestored(merged)
         return merged
+
+    async def _read_sources(self, node: str, references: list[Reference]) -> dict[str, Reading]:
+        """Return the readings of a node or an actor. Raises CoveyError."""
+        number = self._apply.nodes_and_actors[node]
+        if controller := controller_of(node):
+            number = await self._directory.require(controller, ACTOR_WAIT_SECONDS)
+        peer = call_peer(self._apply.bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+        return await peer.declared_readings(references=references, actor=controller)
 
     async def _releases_of(self, node: str) -> list[DeclaredChange]:
         """Return only the `release` rows of one node, for a caller whose role is too low for the full preview.
@@ -124,7 +138,11 @@ class NodePreview:
         if self._file.role >= Role.ADMIN:
             # A node previews a class that requires an admin only with an approval, which an operator's entry lacks.
             old = {name: replace(each, approval=each.approval or "given") for name, each in old.items()}
-        rows = await self._ask(node, old, _concerning(node, self._apply.after))
+        new = _concerning(node, self._apply.after)
+        new |= {
+            name: each.for_node(node).resolve(self._values.get(node, {})) for name, each in new.items() if each.sources
+        }
+        rows = await self._ask(node, old, new)
         return [row if self._may_see_previews(row.cls) else _without_host_details(row) for row in rows]
 
     def _may_see_previews(self, cls: str) -> bool:
@@ -305,10 +323,18 @@ class NodePreview:
                 change = _as_node_change(row, node, self._decisions, is_new_data=row.name in unchecked)
                 if row.note == RETURNS_FROM_COPY and row.name in edited:  # The node's earlier turn may come first.
                     change = replace(change, note=MAY_PASS_OVER_COPY, is_irreversible=True)
+                change = self._with_values(change, node)
                 # `repr` makes the other fields hashable, and lets one that is unset be sorted with one that is set.
                 identity = (row.name, row.action, row.cls, row.key, row.note, repr(change))
                 merged.setdefault(identity, change).nodes.append(node)
         return [merged[identity] for identity in sorted(merged)]
+
+    def _with_values(self, change: NodeChange, node: str) -> NodeChange:
+        """Add the values that the references of a row's declaration have on a node."""
+        declaration = self._apply.after.get(change.name)
+        if declaration is None or not declaration.sources or change.action == "release":
+            return change
+        return replace(change, references=describe_values(declaration.for_node(node), self._values.get(node, {})))
 
     def _compare_data(self, node: str, existing: _Declarations) -> tuple[set[str], set[str]]:
         """Return the declarations that add a resource with data to a node, and those that give one other values."""
@@ -362,7 +388,7 @@ def _with_possible_diffs(
     for name in filter(declarations.__contains__, names):
         own = declarations[name].for_node(node)
         descriptions = classes.get(own.cls, ())
-        if descriptions and all(_may_have_diffs(description, own) for description in descriptions):
+        if descriptions and not own.sources and all(_may_have_diffs(description, own) for description in descriptions):
             chosen[name] = own
     return chosen
 

@@ -10,8 +10,9 @@ from .....config.utilities.suggestions import closest_match, format_some
 from .....controllers.schema.classes import ClassDescription, resource_id
 from .....controllers.schema.file_declarations import find_forbidden_overrides
 from .....errors import BadAttribute
-from ..model.declaration import Declaration, interpret, split_by_node
+from ..model.declaration import Declaration, split_by_node
 from .parsing import problem_at, warning_at
+from .reference_checks import check_references
 from .validation import find_mistakes
 
 if TYPE_CHECKING:
@@ -50,6 +51,7 @@ def find_problems(
     `known_classes` serves only to suggest a name.
     """
     descriptions = {cls: [each.description for each in versions] for cls, versions in classes.items()}
+    yield from check_references(declarations, changed, descriptions, nodes)
     yield from find_mistakes(declarations, changed, descriptions, nodes)
 
     # The unchanged declarations only fill `owners`. They go first, so that a duplicate is reported at the changed one.
@@ -129,7 +131,7 @@ def _check_values(declaration: Declaration, versions: Sequence[ClassVersion]) ->
     targets = []
     for description, nodes in in_use or versions:
         try:
-            targets.append(interpret(description, declaration.values))
+            targets.append(declaration.interpret_known(description))
         except BadAttribute as error:
             # A class that has had several versions may accept the values in another one, so the error names this.
             if nodes and (len(versions) > 1 or description.version > 1):

@@ -33,6 +33,7 @@ from ..model.selectors import LabelsByNode, bind_selectors, decode_selector
 from ..model.units import NO_UNIT, UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
 from ..store.removals import read_removals
 from .parsing import Entries, as_declarations, problem_at
+from .reference_checks import with_sources
 from .validation import needs_admin, warn_about_octal_numbers
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ def as_written(entry: Any) -> Any:
 
 
 def _without_added_keys(entry: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in entry.items() if key not in ("approval", "gives_back")}
+    return {key: value for key, value in entry.items() if key not in ("approval", "gives_back", "sources")}
 
 
 class Review:
@@ -102,6 +103,8 @@ class Review:
         """
         revised: dict[str, Any] = {}
         unapproved = []
+        # A whole version has all its sources, so a mapping that names anything else was an ordinary one in 0.9.0.
+        among = wanted.keys() if self._file.is_rollback and not self._file.owner else None
         for name, entry in wanted.items():
             explicit = self.spell_out_units(entry)
             before = self.spell_out_units(_without_added_keys(stored[name])) if name in stored else None
@@ -109,10 +112,12 @@ class Review:
                 self._warnings.append(f"resources/{name}: {problem.message}")
             self._check_units(name, entry, explicit, before)
             if explicit != before:
-                revised[name] = explicit
+                revised[name] = with_sources(explicit, among)
                 unapproved.append(name)
                 continue
             revised[name] = stored[name]
+            if "sources" not in stored[name] and "sources" in with_sources(explicit, wanted):
+                self._warnings.append(f"resources/{name} has a mapping that becomes a reference once the entry changes")
             if self._requires_admin(entry) and "approval" not in stored[name]:  # Its class has become stricter.
                 unapproved.append(name)
         await self._mark_given_back(bus, revised, stored)

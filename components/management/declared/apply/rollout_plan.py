@@ -21,7 +21,7 @@ from ....interfaces.rollouts import FAILED_STATES
 from ....resources.rpc.class_variants import ClassVariants
 from ....sections.owners import entry_path
 from ....sections.plan import ClusterFile, Plan, Stored
-from ..model.declaration import SECTION, Declaration, interpret, source_name
+from ..model.declaration import SECTION, Declaration, source_name
 from ..model.linked_secrets import with_shared_rollouts
 from ..rollouts.driver import next_rollout, read_cluster
 from ..rollouts.state import Node, Rollout
@@ -146,7 +146,7 @@ async def _make_identifier(variants: ClassVariants, classes: Collection[str]) ->
             known[digest] = None
             if description := descriptions.get(declaration.cls):
                 with suppress(BadAttribute):  # Invalid values identify nothing.
-                    key = interpret(description, declaration.values).key
+                    key = declaration.interpret_known(description).key
                     known[digest] = declaration.cls, resource_id(node=0, key=key)  # It is the same for every node.
         return known[digest]
 

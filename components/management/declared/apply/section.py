@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from .....bus.messages import Role
 from .....bus.rpc.client import Client
 from .....bus.rpc.typed.interface import OneWay
-from .....config.capabilities import PRIVATE_KEY_FILES
+from .....config.capabilities import PRIVATE_KEY_FILES, REFERENCES
 from .....errors import CoveyError, Refused
 from ....client.features import require_feature
 from ....client.registry.listing import read_prefix
@@ -63,6 +63,7 @@ from .parsing import as_declarations, parse_section, problem_at
 from .pending_plan import PendingRemovals
 from .protection import refuse_protected_dependants, refuse_protected_removals
 from .redeclarations import find_last_undeclared
+from .reference_checks import warn_of_interpolation
 from .removal_decisions import RemovalDecisions, find_failed_additions
 from .removal_plan import RemovalUpdate, bind_to_appliers, plan_removals
 from .review import Review, as_written
@@ -118,13 +119,15 @@ class DeclarationSection(SectionPlanner):
         actors = with_present_scopes(stored_actors, self._variants.table, file.classes)
         problems = self._find_disputes(changes, file.classes)
         # Unchanged entries are not checked again, so a dump still applies while a class is unavailable.
-        # But an apply that only drops entries may drop one that another entry names in its key `after`.
-        may_break_order = bool(changes) and any("after" in entry for entry in after.values())
+        # But an apply that only drops entries may drop one that another entry names in `after` or in a reference.
+        may_break_order = bool(changes) and any("after" in entry or "sources" in entry for entry in after.values())
         if changed or may_break_order:
             check = ClusterCheck(self._bus, self._variants, file, after, [*changed], actors, labels)
             problems += await check.run(nodes, former)
         wanted = assign_to_actors(as_declarations(after), actors)
         problems += warn_of_unmatched(bind_selectors(wanted, labels), revised, labels)
+        problems += await self._require_references(changed)
+        problems += warn_of_interpolation(changed, after, {**self._contents.staged, **resolved.texts})
         written = {name: entry for name, entry in entries.items() if name in changed}
         needs_mode = await self._find_missing_modes(written, file)
         problems = [*needs_mode, *resolved.problems, *review.problems, *problems]  # The first at each place counts.
@@ -203,6 +206,15 @@ class DeclarationSection(SectionPlanner):
             except Refused as error:
                 problems += [place.problem(error.message, "add Mode: '0600'") for place in keys]
         return problems
+
+    async def _require_references(self, changed: dict[str, Any]) -> list[Problem]:
+        """Return an error if an entry has a reference, and some node would take that for an ordinary value."""
+        if names := [name for name, entry in changed.items() if "sources" in entry]:
+            try:
+                await require_feature(self._bus, REFERENCES, "a reference to another resource")
+            except Refused as error:
+                return [problem_at((names[0], "values"), error.message, error.hint)]
+        return []
 
     async def _read_nodes(self) -> tuple[dict[str, int], LabelsByNode]:
         """Return the numbers and the labels of the defined nodes, both by name."""

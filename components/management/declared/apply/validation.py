@@ -18,7 +18,7 @@ from .....controllers.schema.values import octal_warnings
 from .....errors import BadAttribute, CoveyError
 from ....interfaces.declarations import list_places
 from ..model.actors import Actors
-from ..model.declaration import Declaration, Trigger, has_reference
+from ..model.declaration import Declaration, Trigger, has_secret_file
 from ..model.order import find_cycle
 from ..model.selectors import LabelsByNode
 from ..node.reporting.controller_view import parse_key
@@ -32,12 +32,12 @@ if TYPE_CHECKING:
 def needs_admin(before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> bool:
     """Return whether a change makes the nodes read a secret file, or concerns a command that they run as a check.
 
-    `before` and `after` are the entry, or None where it does not exist. `has_reference` finds `{file: PATH}`.
+    `before` and `after` are the entry, or None where it does not exist. `has_secret_file` finds `{file: PATH}`.
     """
     if any(entry and entry.get("rollout", {}).get("check") for entry in (before, after)):
         return True
     all_values = [after["values"], *after.get("per_node", {}).values()] if after else []
-    return any(has_reference(value) for values in all_values for value in values.values())
+    return any(has_secret_file(value) for values in all_values for value in values.values())
 
 
 def find_mistakes(
@@ -98,6 +98,8 @@ def _check_scopes(name: str, declarations: Mapping[str, Declaration], actors: Ac
             message = f"{declaration.cls} has `scope: cluster`, so its resources are on no particular node"
             yield problem_at((name, key), message, f"remove `{key}`")
     for index, other in enumerate(declaration.after):
+        if other in declaration.sources:
+            continue  # `reference_checks.py` has the rules for these.
         if other in declarations and actors.get(declarations[other].cls) != own_actor:
             message = f"{name} has `scope: cluster`, so it can come only after others of that scope and controller"
             yield problem_at((name, "after", index), message, f"apply {other} first, and remove it from `after`")
@@ -136,7 +138,7 @@ def _check_unit_names(name: str, declaration: Declaration) -> Iterator[Problem]:
 def _check_per_node(name: str, declaration: Declaration, nodes: Sequence[str]) -> Iterator[Problem]:
     for node in declaration.per_node:
         if node not in nodes:
-            yield problem_at((name, "per_node", node), f"there is no node named '{node}'", _suggest(node, nodes))
+            yield problem_at((name, "per_node", node), f"there is no node named '{node}'", suggest(node, nodes))
         elif not declaration.selector and not declaration.concerns(node):
             yield problem_at((name, "per_node", node), f"{node} is not among this entry's `nodes`", "add it there")
 
@@ -162,9 +164,9 @@ def _check_order(declarations: Mapping[str, Declaration], classes: Classes) -> I
     """Report the names in `after` that are not declared, and a cycle."""
     for name, declaration in declarations.items():
         for index, other in enumerate(declaration.after):
-            if other not in declarations:
+            if other not in declarations and other not in declaration.sources:
                 message = f"{name} comes after '{other}', but there would be no declaration of that name"
-                hint = _suggest(other, list(declarations)) or "declare it, or remove it from `after`"
+                hint = suggest(other, list(declarations)) or "declare it, or remove it from `after`"
                 yield problem_at((name, "after", index), message, hint)
     depends = {cls: {other for each in variants for other in each.depends} for cls, variants in classes.items()}
     if cycle := find_cycle(declarations, depends):
@@ -172,7 +174,9 @@ def _check_order(declarations: Mapping[str, Declaration], classes: Classes) -> I
         with_after = [name for name in cycle if set(declarations[name].after) & set(cycle)]
         name = with_after[0] if with_after else cycle[0]
         message = f"these declarations wait for each other: {' -> '.join([*cycle, cycle[0]])}"
-        yield problem_at((name, "after"), message, "a declaration also follows those of the classes in its `depends`")
+        hint = "a declaration also follows those that it refers to, and those of the classes in its `depends`"
+        is_by_reference = not set(cycle).isdisjoint(declarations[name].sources)
+        yield problem_at((name, "values" if is_by_reference else "after"), message, hint)
 
 
 def _check_trigger(trigger: Trigger, description: ClassDescription) -> None:
@@ -192,6 +196,7 @@ def _check_trigger(trigger: Trigger, description: ClassDescription) -> None:
         raise BadAttribute(f"'{trigger.key}' is not a key of {trigger.cls}", hint) from None
 
 
-def _suggest(word: str, known: Sequence[str]) -> str:
+def suggest(word: str, known: Sequence[str]) -> str:
+    """Return the hint for a name that may be misspelt, or ""."""
     match = closest_match(word, known)
     return f"did you mean {match}?" if match else ""

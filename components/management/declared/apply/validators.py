@@ -18,7 +18,8 @@ from .....controllers.runtime.lifecycle import VALIDATION_SECONDS, WARNING_PREFI
 from .....controllers.schema.classes import ClassDescription
 from .....controllers.schema.queries import AssignedResource
 from .....errors import CoveyError, Timeout
-from ..model.declaration import Declaration, interpret, split_by_node
+from ..model.declaration import Declaration, interpret, is_built_in_file, split_by_node
+from ..model.references import VARIABLES, find_references
 from .parsing import problem_at, warning_at
 
 if TYPE_CHECKING:
@@ -63,16 +64,25 @@ def warn_unchecked(cls: str, names: Sequence[str], reason: str) -> Problem:
 
 
 def list_candidates(description: ClassDescription, declarations: Mapping[str, Declaration]) -> list[Candidate]:
-    """Return what a validator gets for some declarations. Values that do not fit the class are left out."""
+    """Return what a validator gets for some declarations. Unknown or unfitting values are left out."""
     candidates = []
     for name, declaration in declarations.items():
         # With `per_node`, the common values alone may be incomplete. So they are checked by themselves only if `nodes`
         # lists a node without overrides, and not for the cluster's other nodes.
-        for part in split_by_node(declaration, nodes=()).values():
+        for written in split_by_node(declaration, nodes=()).values():
+            part = _with_stand_ins(written) if is_built_in_file(description) else written
+            if part.references:
+                continue
             with suppress(CoveyError):
                 target = interpret(description, part.values)
                 candidates.append(Candidate(name, AssignedResource(target.key, target.values)))
     return candidates
+
+
+def _with_stand_ins(declaration: Declaration) -> Declaration:
+    """Give a template a secret file for each reference. Its validator makes up such a value, and checks all else."""
+    variables = find_references({VARIABLES: declaration.values.get(VARIABLES)})
+    return declaration.resolve({reference: {"file": "/unknown"} for _, reference in variables})
 
 
 def as_problems(

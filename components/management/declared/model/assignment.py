@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from .declaration import Declaration
 from .halts import Verdict
+from .references import Collected, Reference
 
 NEW_AND_STAYING = "the resource was newly defined, and stays"
 """Part of a failed turn's message if the undo has not removed a new resource. The rollout's status looks for it."""
@@ -51,6 +52,10 @@ class Assignment(NamedTuple):
     """The users' decisions about halted steps, by the ids of those."""
     arriving: frozenset[str] = frozenset()
     """During a turn, the classes that the same apply adds to the node, so that it must wait for their controllers."""
+    collected: Mapping[Reference, Collected] = {}
+    """The values of the references whose sources are on other nodes."""
+    reported: frozenset[Reference] = frozenset()
+    """The references for which other nodes need this node's readings."""
 
 
 class Outcome(NamedTuple):

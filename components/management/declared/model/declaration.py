@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
@@ -19,6 +19,7 @@ from .....errors import BadAttribute, CoveyError
 from ....interfaces.declarations import ACTOR_NAME_PREFIX, DECLARATIONS_PREFIX, RESOURCES_SECTION
 from ....resources.change_roles import requires_admin
 from ....sections.plan import GUARDS
+from .references import VARIABLES, Path, Reference, find_references, parse_reference, put_at
 from .units import parse_quantities
 
 SECTION = RESOURCES_SECTION
@@ -104,6 +105,10 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     protect: bool = False
     """Whether a plan must refuse to remove the resource. The nodes do not need to know."""
     after: tuple[str, ...] = ()
+    """The declarations that go first: those that are written, and then the `sources`."""
+    sources: tuple[str, ...] = ()
+    """The declarations that its unresolved references name. An apply sets this, and no cluster file has it. Without it,
+    a mapping of the same form is an ordinary value, as in the declarations of 0.9.0."""
     on_change: tuple[Trigger, ...] = ()
     rollout: RolloutPolicy | None = None
     approval: str = ""
@@ -118,6 +123,8 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         # Up to 0.5.0, the removal of a file was stored without this mark. That form also lacks `needs_record`.
         if self.tombstone and not self.tombstone.needs_record and self.cls == FILE_CLASS:
             force_setattr(self, "tombstone", replace(self.tombstone, is_reversible=True))
+        if self.sources:
+            force_setattr(self, "after", tuple(dict.fromkeys((*self.after, *self.sources))))
 
     @property
     def group(self) -> str:
@@ -135,6 +142,40 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     def named_nodes(self) -> tuple[str, ...]:
         """`nodes` without the name that stands in for a selector."""
         return tuple(node for node in self.nodes if node != NO_NODE)
+
+    @property
+    def has_actor(self) -> bool:
+        """Whether it has been assigned to an actor, because its class is cluster-scoped."""
+        return any(node.startswith(ACTOR_NAME_PREFIX) for node in self.nodes)
+
+    @property
+    def references(self) -> list[Reference]:
+        """Its unresolved references, including those in `per_node`."""
+        all_values = (self.values, *self.per_node.values()) if self.sources else ()
+        return list(dict.fromkeys(each for values in all_values for _, each in self._find_references(values)))
+
+    def _find_references(self, values: Mapping[str, Any]) -> Iterator[tuple[Path, Reference]]:
+        return ((path, each) for path, each in find_references(values) if each.resource in self.sources)
+
+    def resolve(self, known: Mapping[Reference, Any]) -> Declaration:
+        """Return it with values in place of its references, or as it is unless all are known. It has no `per_node`."""
+        if not self.sources or not all(reference in known for reference in self.references):
+            return self
+        values = self.values
+        for path, reference in self._find_references(self.values):
+            values = put_at(values, path, known[reference])
+        return replace(self, values=values, sources=())
+
+    def interpret_known(self, description: ClassDescription, values: Mapping[str, Any] | None = None) -> Target:
+        """Like `interpret`, without the attributes that have references. `values` may be another form of its own."""
+        values = self.values if values is None else values
+        if not self.sources:
+            return interpret(description, values)
+        unknown = {path[0] for path, _ in self._find_references(values)}.difference(description.key)
+        names = {description.current_name(str(name)) for name in unknown}
+        attributes = tuple(each for each in description.attributes if each.name not in names)
+        known = {name: value for name, value in values.items() if name not in unknown}
+        return interpret(replace(description, attributes=attributes), known)
 
     @property
     def digest(self) -> str:
@@ -179,7 +220,9 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
             return self
         values = dict(self.values)
         for name, value in self.per_node.get(node_name, {}).items():
-            if isinstance(value, dict) and isinstance(values.get(name), dict):
+            both = (value, values.get(name))
+            is_reference = bool(self.sources) and name != VARIABLES and any(map(parse_reference, both))
+            if all(isinstance(each, dict) for each in both) and not is_reference:
                 values[name] = values[name] | value
             else:
                 values[name] = value
@@ -227,7 +270,7 @@ def interpret(description: ClassDescription, values: Mapping[str, Any]) -> Targe
         files.setdefault(attribute, []).append(path)
         return path
 
-    with_paths = _replace_references(description, values, note_path)
+    with_paths = _replace_secret_files(description, values, note_path)
     checked_against = description
     if files:  # Each secret is only a path here, which would not fit its attribute's real type.
         checked_against = replace(description, attributes=tuple(map(_accept_paths, description.attributes)))
@@ -249,7 +292,7 @@ def resolve(description: ClassDescription, values: Mapping[str, Any], secrets: S
         except ValueError as error:
             raise BadAttribute(f"{attribute}: {path}: {error}") from None
 
-    key, checked = checked_definition(description, _replace_references(description, values, read), as_text=True)
+    key, checked = checked_definition(description, _replace_secret_files(description, values, read), as_text=True)
     declared = {description.current_name(name) for name in values}
     # The check has filled in defaults, which are not declared and must not be enforced.
     return key | {name: value for name, value in checked.items() if name in declared}
@@ -266,30 +309,30 @@ def declared_key(description: ClassDescription, values: Mapping[str, Any]) -> di
     return key
 
 
-def has_reference(value: Any) -> bool:
+def has_secret_file(value: Any) -> bool:
     """Return whether anything in a value has the form `{file: PATH}`, which names a secret file on each node."""
-    return bool(list_references(value))
+    return bool(list_secret_files(value))
 
 
-def list_references(value: Any) -> list[str]:
+def list_secret_files(value: Any) -> list[str]:
     """Return the path of everything in a value that has the form `{file: PATH}`."""
-    if _is_reference(value):
+    if _is_secret_file(value):
         return [value["file"]]
     if isinstance(value, Mapping):
         value = list(value.values())
-    return [path for item in value for path in list_references(item)] if isinstance(value, list | tuple) else []
+    return [path for item in value for path in list_secret_files(item)] if isinstance(value, list | tuple) else []
 
 
-def _is_reference(value: Any) -> bool:
+def _is_secret_file(value: Any) -> bool:
     return isinstance(value, Mapping) and list(value) == ["file"] and isinstance(value["file"], str)
 
 
-def _replace_references(
+def _replace_secret_files(
     description: ClassDescription, values: Mapping[str, Any], substitute: Callable[[str, str, Field], Any]
 ) -> dict[str, Any]:
-    """Replace each *reference* `{file: PATH}` by `substitute(attribute, path, field)`, and parse numbers with units.
+    """Replace each `{file: PATH}` by `substitute(attribute, path, field)`, and parse numbers with units.
 
-    Raises BadAttribute unless the references are exactly the sensitive parts of the values.
+    Raises BadAttribute unless these are exactly the sensitive parts of the values.
     """
 
     def visit(attribute: str, value: Any, field: Field | None) -> Any:
@@ -298,7 +341,7 @@ def _replace_references(
         if not field.has_secrets:
             _check_public_value(description, attribute, value, field)
             return value
-        if field.sensitive and _is_reference(value):
+        if field.sensitive and _is_secret_file(value):
             path = value["file"]
             if not path.startswith("/") or not path.isprintable():
                 raise _bad_value(description, attribute, "needs an absolute path", "each node reads the file itself")
@@ -320,9 +363,9 @@ def _replace_references(
 
 
 def _check_public_value(description: ClassDescription, attribute: str, value: Any, field: Field) -> None:
-    """Raise BadAttribute if a field without secrets has a reference, or a number where it takes text."""
+    """Raise BadAttribute if a field without secrets names a secret file, or a number where it takes text."""
     # For a mapping or a structure, `{file: TEXT}` is an ordinary value with the key `file`.
-    if _is_reference(value) and not field.parts:
+    if _is_secret_file(value) and not field.parts:
         message = "is not sensitive, so the registry would show the file's contents"
         raise _bad_value(description, attribute, message, "write the value itself")
     items = value if field.many and isinstance(value, list) else [value]

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from .declaration import Declaration, has_reference
+from .declaration import Declaration, has_secret_file
 
 
 def with_shared_rollouts(declarations: Mapping[str, Declaration]) -> dict[str, Declaration]:
@@ -54,4 +54,4 @@ def _find_linked_secrets(declarations: Mapping[str, Declaration]) -> dict[str, l
 
 def _has_secrets(declaration: Declaration) -> bool:
     """Return whether a declaration takes a value from a secret file, with `{file: PATH}`, on any node."""
-    return has_reference([declaration.values, *declaration.per_node.values()])
+    return has_secret_file([declaration.values, *declaration.per_node.values()])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
 from typing import Literal
@@ -41,6 +41,14 @@ def find_cycle(declarations: Mapping[str, Declaration], depends: Depends) -> lis
         cycle = error.args[1][1:]
         return [name for kind, name in reversed(cycle) if kind == "declaration"]
     return []
+
+
+def list_successors(predecessors: Mapping[str, Collection[str]], names: Iterable[str]) -> set[str]:
+    """Return some names together with all that follow them, directly or not, given the `predecessors` of each."""
+    found = set(names)
+    while new := {name for name, earlier in predecessors.items() if name not in found and found.intersection(earlier)}:
+        found |= new
+    return found
 
 
 def _graph(declarations: Mapping[str, Declaration], depends: Depends) -> dict[_Vertex, list[_Vertex]]:

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -37,6 +37,7 @@ from ....resources.rpc.class_variants import ClassVariants
 from ..model.actors import actor_name
 from ..model.declaration import Declaration
 from ..model.halts import HaltedStep
+from ..model.references import Reading, Reference
 from ..model.removals import Removal
 from ..rollouts.driver import RolloutDriver
 from ..rollouts.mirror import MAX_EXPLAINED, MAX_MESSAGE_LENGTH, DeclarationMirror
@@ -56,7 +57,7 @@ from .reporting.backlog import BacklogBasis, find_backlog
 from .reporting.controller_view import ControllerView
 from .reporting.labels import list_selected, update_caught_up
 from .reporting.previews import NodePreview
-from .reporting.status import NodeStatus
+from .reporting.status import NodeStatus, describe_references
 from .state.declared_class import DeclaredClass
 from .state.entries import CLOCK_TICK_SECONDS
 
@@ -162,6 +163,7 @@ class DeclaredResources:
             self._start_writer(self._ask_for_turns, is_due=self._convergence.awaiting_turn)
             self._start_writer(self._store_caught_up, is_due=self._unstored_caught_up)
             self._start_writer(self._store_data_steps)
+            self._start_writer(self._store_readings, is_due=self._has_unstored_readings)
             await self.mirror.follow(self._on_registry_change)
 
     # --- requests ---
@@ -189,6 +191,7 @@ class DeclaredResources:
         status = await self._status.compare(asked_at if fresh else None, wait)
         items += status.items
         items += self.rollouts.withheld(self._node_name)
+        items += describe_references(self._convergence.sources, self.workload)
         if self.mirror.held:
             items = reports.with_hold_hint(items)
         return DeclaredStatus(status.count, items, [*status.corrected, *self._corrected])
@@ -240,6 +243,10 @@ class DeclaredResources:
             self._distribute()
         preview = NodePreview(self._surroundings, self.workload, self._new_class, self._node_name)
         return await preview.list_changes(before, after)
+
+    def read_sources(self, references: Iterable[Reference]) -> dict[str, Reading]:
+        """Return the readings that a plan can rely on, by the `text` of their references."""
+        return {each.text: reading for each in references if (reading := self._convergence.sources.read(each))}
 
     def start_over(self) -> None:
         """Compare all declarations with a new discovery, and retry failed changes now."""
@@ -306,7 +313,6 @@ class DeclaredResources:
             self._backlog_basis = BacklogBasis(revision, self.mirror.service_owners, withheld)
         if self.mirror.held:  # The time of a turn must not run while nothing may be changed.
             assignment = assignment._replace(turn=None)
-        self.view.update(assignment.declarations | self.mirror.tombstones)
         if self.mirror.has_lost_removals:
             # A restore may have deleted the pending removals. Their loss must not bring removed resources back.
             self._convergence.settle_removals(now())
@@ -317,8 +323,19 @@ class DeclaredResources:
         # The registry remembers what an earlier run has applied, which `drift: report` must not set again.
         applied = self.mirror.applied.digests if is_first else {}
         self._convergence.assign(now(), self._node_name, assignment, since, applied)
+        self._update_view()
+        self._update_readings()
         self._wake_reconcilers()
         self._progressed.set()
+
+    def _update_readings(self) -> None:
+        """Note the values that other nodes need. Each write of `Applied` stores them."""
+        stored = self.mirror.applied.readings_of(self._identity.definition_id)
+        self.mirror.readings = self._convergence.sources.list_readings(stored | self.mirror.readings)
+
+    def _update_view(self) -> None:
+        """Tell the controllers the declarations, with the values that their references have now."""
+        self.view.update(self.workload.assignment.declarations | self.mirror.tombstones)
 
     def _forget_cluster_classes(self) -> None:
         """Drop this node's records from before a class was cluster-scoped. Its actor decides from now on.
@@ -357,6 +374,9 @@ class DeclaredResources:
         """
         while True:
             self._progressed.clear()
+            if self._convergence.follow_sources(now()):
+                self._update_view()
+            self._update_readings()
             step = Step() if self.mirror.held else self._convergence.step(now())
             for reconciler in self._reconcilers.values():
                 if reconciler.declared.needs_plan:
@@ -435,6 +455,16 @@ class DeclaredResources:
         if is_assigned and (stored.halted, stored.is_copying) != (self._list_halted(), self._is_copying()):
             await RetryDelay(*RETRY_SECONDS).until_success(partial(self.mirror.save_applied, self._applied), report)
 
+    def _has_unstored_readings(self) -> bool:
+        stored = self.mirror.applied
+        is_own = not stored.readings or stored.definition_id == self._identity.definition_id
+        return self._labels is not None and not (is_own and stored.readings == self.mirror.readings)
+
+    async def _store_readings(self) -> None:
+        """Store the values that the references of other nodes need."""
+        report = partial(log.info, "cannot store the values for references yet: %s")
+        await RetryDelay(*RETRY_SECONDS).until_success(partial(self.mirror.save_applied, self._applied), report)
+
     def _list_halted(self) -> list[HaltedStep]:
         return reports.list_halted(self.workload.classes)[:MAX_STORED_HALTS]
 
@@ -485,18 +515,20 @@ class DeclaredResources:
         for declared in self.workload.classes.values():
             digests |= declared.applied_digests()
         reasons = self._convergence.given_up()
-        entries = self.workload.entries
+        assigned = self._convergence.sources.assignment.declarations
         # Every given-up declaration is listed, but the registry keeps the reasons of only the first few.
         given_up = dict.fromkeys(reasons, "see `covey cluster drift`") | _shorten(reasons)
         return Applied(
             digests=digests,
             given_up=given_up,
-            given_up_digests={name: entries[name].declaration.digest for name in reasons.keys() & entries.keys()},
+            given_up_digests={name: assigned[name].digest for name in reasons.keys() & assigned.keys()},
             failing=_shorten(self._convergence.failing(now())),
             awaiting=self._convergence.awaiting_turn(),
             selected=list_selected(self.workload, self.mirror.applied.selected),
             halted=self._list_halted(),
             is_copying=self._is_copying(),
+            readings=self.mirror.readings,
+            definition_id=self._identity.definition_id if self.mirror.readings else "",
         )
 
 

@@ -46,6 +46,7 @@ from ..store.actors import list_writes, with_actors
 from ..store.halts import read_halted
 from .blame import has_held_up_changes, needs_continuation
 from .mirror import DeclarationMirror
+from .readings import can_dequeue
 from .services import Service, read_services
 from .state import Node, Progress, Report, Rollout, RolloutState
 from .status import as_continuing, describe_rollout
@@ -340,7 +341,7 @@ class RolloutDriver:
         if progress == rollout.progress:
             self._step_due = None
             self._progress_seen = _Sighting(revision, now)
-            if needs_continuation(rollout, nodes):
+            if needs_continuation(rollout, nodes) or can_dequeue(rollout, nodes):
                 await self._continue_held_up_changes()
             return
         if self._step_due is None or self._step_due.revision != revision:
@@ -361,11 +362,12 @@ class RolloutDriver:
             await self._log_new_state(rollout, progress, members)
 
     async def _continue_held_up_changes(self) -> None:
-        """Store a successor that parks the changes of the owners that have failed, so that the others go on."""
+        """Store a successor that goes on with the queued changes, or with those of the owners that have not failed."""
         cluster = await self._fetch_cluster()
         present = self._mirror.rollout
         revision = self._mirror.revision(PROGRESS_KEY)
-        if needs_continuation(present, [member.node for member in cluster.members]):
+        nodes = [member.node for member in cluster.members]
+        if needs_continuation(present, nodes) or can_dequeue(present, nodes):
             rollout = next_rollout(present, present.wanted, cluster, listed=())
             rollout.set_progress(replace(rollout.progress, arriving=present.progress.arriving))
             await self._store_rollout(revision, rollout)

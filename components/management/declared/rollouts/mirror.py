@@ -7,7 +7,7 @@ rollout.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -31,12 +31,14 @@ from ..model.assignment import Assignment, Outcome, Turn
 from ..model.declaration import GUARD_KEY, PREFIX, Declaration
 from ..model.halts import read_verdicts
 from ..model.linked_secrets import with_shared_rollouts
+from ..model.references import Collected, Reading, Reference
 from ..model.removals import Removal, Removals
 from ..model.selectors import list_unmatched
 from ..store.leftovers import LEFTOVERS_KEY
+from .readings import collect, with_readings
 from .services import values_under
 from .state import Node, Progress, Report, Rollout
-from .stored import CHANGES_KEY, PROGRESS_KEY, Applied, decode_changes, decode_progress, read_owners
+from .stored import CHANGES_KEY, PROGRESS_KEY, Applied, decode_changes, decode_progress, read_members, read_owners
 
 FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, ACTORS_PREFIX, failover.SERVICES, failover.STATES)
 """The keys whose revisions show whether the copy is current, besides the node's definition with its labels.
@@ -68,6 +70,8 @@ class DeclarationMirror:
         self.tombstones: dict[str, Declaration] = {}
         """The pending removals of this node."""
         self.applied = Applied()
+        self.readings: dict[str, Reading] = {}
+        """The newest ones of this node, which `applied` may still lack."""
         self.rollout = Rollout({}, {}, Progress())
         self.rollout_changed = asyncio.Event()
         """Wakes the `RolloutDriver`."""
@@ -85,6 +89,8 @@ class DeclarationMirror:
         self._caught_up = RegistryMirror[CaughtUp](self._caught_up_key, CaughtUp)
         self._prerequisites = RegistryMirror[Prerequisites](PREREQUISITES_PREFIX, Prerequisites)
         self._others = RegistryMirror[Any]((OWNERS_KEY, LEFTOVERS_KEY, NODES_PREFIX))
+        self._members = RegistryMirror[Any]((NODES_PREFIX, APPLIED_PREFIX, ACTORS_PREFIX))
+        self._collected: Mapping[Reference, Collected] = {}  # At the last assignment.
         self._history = RegistryMirror[Head](HEAD_KEY, Head)
         self._unmatched: tuple[Declaration, ...] = ()  # At the last assignment.
         self.removals: dict[str, Removal] = {}
@@ -167,6 +173,8 @@ class DeclarationMirror:
         turn_id = self.rollout.progress.active_turn(self._definition_id)
         if self._report is None or self._report.turn != turn_id:
             return None
+        if self.readings != self.applied.readings:
+            return None  # The turns that follow need the new values.
         return self._report
 
     def assignment(self, node_name: str) -> Assignment:
@@ -175,6 +183,8 @@ class DeclarationMirror:
         owners = read_owners(self._others.values)
         removal_owners = {name: removal.owner for name, removal in self.removals.items()}
         assignment = self.rollout.assignment(self._assigned)
+        assignment = with_readings(assignment, self.rollout, self._assigned, self._list_reporters())
+        self._collected = assignment.collected
         token = self.revision(GUARD_KEY) if LEFTOVERS_KEY in self._others.values else None
         self._unmatched = self._list_unmatched()
         version = self._history.values.get("", Head()).newest or None
@@ -185,6 +195,18 @@ class DeclarationMirror:
             settings_version=version,
             verdicts=read_verdicts(self._fencing.values.get(VERDICTS_KEY)),
         )
+
+    def _list_reporters(self) -> list[Node]:
+        """Return all nodes and actors with their readings, or none if no reference needs those."""
+        if not self.rollout.shared_references:
+            return []
+        return [member.node for member in read_members(self._members.values, (), self.rollout.wanted)]
+
+    def _has_other_readings(self) -> bool:
+        """Return whether a value that this node takes from others has changed since its last assignment."""
+        if not self._collected:
+            return False
+        return collect(self._collected, self.rollout.wanted, self._list_reporters()) != self._collected
 
     def _list_unmatched(self) -> tuple[Declaration, ...]:
         """Return the declarations whose selectors match none of the defined nodes."""
@@ -216,9 +238,8 @@ class DeclarationMirror:
 
         `on_change` is awaited after each batch that may concern this node. Its argument is true for the first one.
         """
-        own_keys = (self._applied_key, self._caught_up_key)
-        shared_keys = (CHANGES_KEY, OWNERS_KEY, LEFTOVERS_KEY, HEAD_KEY)
-        prefixes = (PREFIX, *shared_keys, PREREQUISITES_PREFIX, *own_keys, *FENCING_PREFIXES, NODES_PREFIX)
+        shared_keys = (CHANGES_KEY, OWNERS_KEY, LEFTOVERS_KEY, HEAD_KEY, APPLIED_PREFIX)
+        prefixes = (PREFIX, *shared_keys, PREREQUISITES_PREFIX, self._caught_up_key, *FENCING_PREFIXES, NODES_PREFIX)
         is_first = True
         async for batch in RegistryWatch(self._bus, prefixes, poll=POLL_SECONDS).batches():
             self.settled = False
@@ -226,15 +247,18 @@ class DeclarationMirror:
             self._fencing.apply(batch)
             self._changes.apply(batch)
             self._others.apply(batch)
+            has_new_members = self._members.apply(batch)
             self._history.apply(batch)
             self._caught_up.apply(batch)
             self._prerequisites.apply(batch)
             written = self.applied
             if self._applied.apply(batch):
                 self.applied = self._applied.values.get("", Applied())  # The key is the whole prefix, which leaves "".
-            # A new assignment discards a running save, so a node's own note that it is copying must not cause one.
-            has_other_applied = replace(self.applied, is_copying=written.is_copying) != written
-            if self._update_rollout(batch) or has_other_applied:
+            # A new assignment discards a running save, so a node's own notes for others must not cause one.
+            has_other_applied = (
+                replace(self.applied, is_copying=written.is_copying, readings=written.readings) != written
+            )
+            if self._update_rollout(batch) or has_other_applied or (has_new_members and self._has_other_readings()):
                 await on_change(is_first)
             is_first = False
             self.settled = True
@@ -272,8 +296,8 @@ class DeclarationMirror:
         """Bring `rollout` up to date. Return False if the batch is only a step that concerns other nodes' turns."""
         self.rollout_changed.set()
         progress = decode_progress(self._fencing.values.get(PROGRESS_KEY))
-        own_keys = (self._applied_key, self._caught_up_key)
-        keys = {change.key for change in batch.changes if not change.key.startswith(own_keys)}
+        reports = (APPLIED_PREFIX, self._caught_up_key)
+        keys = {change.key for change in batch.changes if not change.key.startswith(reports)}
         has_new_declarations = any(key.startswith((PREFIX, ACTORS_PREFIX)) for key in keys)
         has_new_apply = GUARD_KEY in keys  # Each apply that changes a declaration rewrites this key.
         has_new_changes = CHANGES_KEY in keys or REMOVALS_KEY in keys

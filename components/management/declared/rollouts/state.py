@@ -12,6 +12,7 @@ The *wanted* version of a declaration is the newest one. A change is in one of t
   A change that every node has *skipped* for another reason is unchecked too, until a later turn runs its check.
 - *proved*: some node has succeeded with it. Nodes keep it after their turn.
 - *parked*: it has failed, and a later apply has left it out. No turn includes it until it is retried.
+- *queued*: it needs values from all nodes, and no turn includes it until those are known. See `readings.py`.
 
 A node's labels may change at any time. A turn uses the labels that the node had when the turn began, so that this node
 and the node that reads its report agree on which changes the turn includes.
@@ -30,6 +31,7 @@ from .....config.labels import matches
 from ....interfaces.declarations import ACTOR_NAME_PREFIX
 from ..model.assignment import Assignment, Turn
 from ..model.declaration import Declaration
+from ..model.references import Reading, Reference
 
 RolloutState = Literal["none", "running", "stuck", "halted", "waiting", "complete"]
 """A *stuck* rollout has a node that keeps retrying, and a *halted* one has a turn that has failed for good.
@@ -61,8 +63,10 @@ class Node(NamedTuple):
     given_up: Mapping[str, str] = {}
     """The reason for each declaration that has failed on the node outside a turn, and that it no longer tries."""
     awaiting: frozenset[str] = frozenset()
-    """The declarations for which it needs a turn, because their secret files have changed there."""
+    """The declarations for which it needs a turn, because their secret files or their sources have changed."""
     labels: Mapping[str, str] = {}
+    readings: Mapping[str, Reading] = {}
+    """What it has stored for the references of other nodes, by their `text`."""
 
     @property
     def is_actor(self) -> bool:
@@ -187,6 +191,7 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
     """For each unchecked change, whether the nodes go back to their earlier versions if its check fails."""
     skipped: tuple[str, ...] = ()
     """The unchecked changes that have no failover service. Each later turn includes them, and may check them."""
+    queued: tuple[str, ...] = ()
 
     @property
     def is_open(self) -> bool:
@@ -208,6 +213,8 @@ class Rollout:
         if progress.is_open:
             self.changes = {name: change for name, change in changes.items() if name in wanted}
         self.parked = {name: change.parked for name, change in self.changes.items() if change.parked}
+        self.sidelined = {*self.parked, *self.changes.keys() & progress.queued}
+        """The changes that are part of no turn."""
         self._pending_cache: dict[Hashable, frozenset[str]] = {}
         self._changes_by_node: dict[str | None, list[str]] = {}  # None stands for all nodes.
         self._changes_by_labels = [name for name in self.changes if wanted[name].selector]
@@ -230,6 +237,14 @@ class Rollout:
         """The keys that the selectors of all versions use."""
         earlier = [version for change in self.changes.values() for version in change.earlier_versions]
         return {key for version in (*self.wanted.values(), *earlier) for key in version.selector}
+
+    @cached_property
+    def shared_references(self) -> set[Reference]:
+        """The references, in any version of a declaration, whose values go through the registry."""
+        earlier = [version for change in self.changes.values() for version in change.earlier_versions]
+        references = {each for version in (*self.wanted.values(), *earlier) for each in version.references}
+        sources = {each: self.wanted[each.resource] for each in references if each.resource in self.wanted}
+        return {each for each, source in sources.items() if each.nodes or source.has_actor}
 
     def selecting_labels(self, node: Node) -> dict[str, str] | None:
         """Return those of a node's labels that matter to some selector, or None if there is no selector."""
@@ -300,7 +315,7 @@ class Rollout:
         if not all(self.has_wanted(name, node) for name in others):
             return removals
         if any(name in self.progress.unchecked for name in others):
-            return [name for name in removals if not _may_precede_check(declarations[name])]
+            return [name for name in removals if not may_precede_check(declarations[name])]
         return sorted(self.deferred_removals(node).intersection(removals))
 
     def deferred_removals(self, node: Node) -> frozenset[str]:
@@ -316,7 +331,7 @@ class Rollout:
         tombstones = {name: tombstone for name in pending if (tombstone := self.wanted[name].tombstone)}
         if tombstones.keys() == pending:
             return frozenset()  # The actor has only removals, so its single turn waits for the other nodes.
-        if self.changes.keys() <= {*self.parked, *self._changes_for(node)}:
+        if self.changes.keys() <= {*self.sidelined, *self._changes_for(node)}:
             return frozenset()  # Each change is parked or is this actor's, so no other node has a turn.
         # A removal that `makes_way` must precede a creation, so it cannot be postponed.
         postponable = {name for name, tombstone in tombstones.items() if not tombstone.makes_way}
@@ -349,7 +364,7 @@ class Rollout:
         """Return the changes that are not parked, and for which a node with exactly these labels needs a turn."""
         key = (node.id, node.name, *node.labels.items())
         if key not in self._pending_cache:
-            unparked = [name for name in self._changes_for(node) if name not in self.parked]
+            unparked = [name for name in self._changes_for(node) if name not in self.sidelined]
             self._pending_cache[key] = frozenset(name for name in unparked if self._needs_turn(name, node))
         return self._pending_cache[key]
 
@@ -414,7 +429,7 @@ class Rollout:
         change = self.changes.get(name)
         if change is None:
             return True  # It is not being rolled out, so there is only one version.
-        state = None if name in self.parked else self.turn_state(node)  # A parked change is part of no turn.
+        state = None if name in self.sidelined else self.turn_state(node)
         if state in ACTIVE:
             return True
         if node.id in change.done or name in self.last_turn(node).kept:
@@ -431,7 +446,7 @@ class Rollout:
         return record.state if record else None
 
 
-def _may_precede_check(removal: Declaration) -> bool:
+def may_precede_check(removal: Declaration) -> bool:
     """Return whether a removal may run before the other changes have passed their check.
 
     It may if it can be undone, or if a new resource cannot be created until the old one is gone.

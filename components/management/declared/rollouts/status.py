@@ -43,6 +43,8 @@ def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int)
     if failed and state not in ("running", "stuck"):
         state = "halted"
     message = _summarize(state, rows)
+    if state == "running" and (awaited := _describe_queued(rollout)):
+        message = f"{message}; {awaited}" if _name_nodes(rows, ACTIVE) else awaited
     hint = HINTS.get(state, "")
     # The failed turn has left a new resource behind, which a plain rollback would not remove.
     if any(NEW_AND_STAYING in row.message for row in failed):
@@ -69,6 +71,15 @@ def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int)
     )
 
 
+def _describe_queued(rollout: Rollout) -> str:
+    """Say what the queued changes wait for, or return "" if there are none."""
+    names = sorted(rollout.changes.keys() & rollout.progress.queued)
+    awaited = sorted({each.text for name in names for each in rollout.wanted[name].references if each.nodes})
+    if not awaited:
+        return ""
+    return f"the rollout of {format_some(_source_names(names))} waits for {format_some(awaited)} from all nodes"
+
+
 def as_continuing(status: RolloutStatus) -> RolloutStatus:
     """Return the status of a failed rollout whose held-up changes are about to go on, so that callers keep waiting."""
     message = f"the changes of other owners continue, although {status.message}"
@@ -90,10 +101,10 @@ def _list_failures(rollout: Rollout, nodes: Sequence[Node]) -> list[OwnerFailure
 def unfinished_changes(rollout: Rollout, nodes: Iterable[Node]) -> set[str]:
     """Return the declarations that the rollout has not finished.
 
-    These are the parked and the given-up ones, those of a halting turn, those that an online node has yet to apply, and
-    the unproved ones that are not unchecked.
+    These are the parked, queued and given-up ones, those of a halting turn, those that an online node has yet to apply,
+    and the unproved ones that are not unchecked.
     """
-    names = set(rollout.parked)
+    names = set(rollout.sidelined)
     for node in nodes:
         names.update(node.given_up)
         state = rollout.turn_state(node)

@@ -15,6 +15,7 @@ from ....sections.owners import OWNERS_KEY, split_path
 from ..model.actors import ACTORS_PREFIX, actor_definitions, read_actors
 from ..model.declaration import SECTION, Declaration
 from ..model.halts import HaltedStep
+from ..model.references import Reading
 from .services import SERVICE_PREFIXES, values_under
 from .state import Change, Node, Progress, Rollout
 
@@ -46,12 +47,20 @@ class Applied(msgspec.Struct, frozen=True):
     failing: dict[str, str] = {}
     """Why it keeps retrying some declarations."""
     awaiting: list[str] = []
-    """The declarations for which it needs a turn, because their secret files have changed."""
+    """The declarations for which it needs a turn, because their secret files or their sources have changed."""
     selected: list[str] = []
     """The declarations with selectors whose resources it has begun to change, or has found as declared."""
     halted: list[HaltedStep] = []
     is_copying: bool = False
     """Whether it is waiting for a call that saves, deletes or restores data, which has a time limit of its own."""
+    readings: dict[str, Reading] = {}
+    """The values that the references of other nodes need, by their `text`."""
+    definition_id: str = ""
+    """Whose `readings` these are, if there are any. A former node with the same number may have left them."""
+
+    def readings_of(self, definition_id: str) -> dict[str, Reading]:
+        """Return the readings, unless they are another node's."""
+        return self.readings if definition_id == self.definition_id else {}
 
 
 class Member(NamedTuple):
@@ -79,7 +88,7 @@ def read_members(
             labels=definition.get("labels", {}),
         )
         applied = msgspec.convert(stored_work.get(number, {}), Applied)
-        node = node._replace(given_up=_still_given_up(applied, node, wanted))
+        node = node._replace(given_up=_still_given_up(applied, node, wanted), readings=applied.readings_of(node.id))
         if node.is_online:
             node = node._replace(awaiting=frozenset(name for name in applied.awaiting if name in wanted))
         members.append(Member(number, node, applied.failing, applied.is_copying))

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from ..model.declaration import Declaration, source_name
 from .blame import find_failed_changes, find_stopped_changes
+from .readings import find_queued, list_unfinished
 from .services import Service, services_of
 from .state import ACTIVE, HALTING, Change, Failure, Node, Progress, Received, Rollout, concerns, own_version
 from .turns import advance
@@ -78,7 +79,9 @@ def successor(
         start.id, start.started, "running", tuple(unproved), ranks=succession.ranks(), unchecked=unchecked
     )
     skipped = tuple(name for name in present.progress.skipped if name in unchecked)
-    rollout = Rollout(wanted, changes, replace(progress, skipped=skipped))
+    unfinished = changes.keys() & (succession.changed | list_unfinished(present, succession.nodes))
+    queued = tuple(sorted(find_queued(wanted, changes, unfinished, succession.nodes)))
+    rollout = Rollout(wanted, changes, replace(progress, skipped=skipped, queued=queued))
     rollout.set_progress(advance(rollout, succession.nodes, services=services))
     return rollout
 
@@ -118,12 +121,12 @@ class _Succession:
         self._wanted = wanted
         self._owners = {name: change.owner for name, change in present.changes.items()} | dict(owners)
         all_names = wanted.keys() | present.wanted.keys()
-        self._changed = {name for name in all_names if wanted.get(name) != present.wanted.get(name)}
-        self._changed_declarations = {name for name in self._changed & wanted.keys() if not wanted[name].tombstone}
+        self.changed = {name for name in all_names if wanted.get(name) != present.wanted.get(name)}
+        self._changed_declarations = {name for name in self.changed & wanted.keys() if not wanted[name].tombstone}
 
         self._parked: dict[str, Failure] = {}
         if listed is not None:
-            retried = self._changed | {name for name in wanted if source_name(name) in listed}
+            retried = self.changed | {name for name in wanted if source_name(name) in listed}
             self._parked = _park(present, nodes, retried, {self._owners.get(name) for name in retried})
             # What a node has given up and is not retried must give it no turn.
             nodes = [each._replace(given_up=dict.fromkeys(retried & {*each.given_up}, _NO_REASON)) for each in nodes]
@@ -132,7 +135,7 @@ class _Succession:
 
         given_up = {name for node in self.nodes for name in node.given_up}
         awaiting = {name for node in self.nodes for name in node.awaiting}
-        self.candidates = wanted.keys() & (self._changed | present.changes.keys() | given_up | awaiting)
+        self.candidates = wanted.keys() & (self.changed | present.changes.keys() | given_up | awaiting)
         """The declarations for which some node may need a turn."""
 
         self._inherited = {
@@ -146,7 +149,7 @@ class _Succession:
 
         It says which version each node has, whether the change is parked, and which nodes need a turn in any case.
         """
-        is_interrupted = name in self._changed or name in self._parked
+        is_interrupted = name in self.changed or name in self._parked
         doubtful = _doubtful(self._present, name, self.nodes, is_interrupted)
         # A node with a changed secret also needs a turn for the version that it has already.
         awaiting = [node.id for node in self.nodes if name in node.awaiting and node.id not in doubtful]
@@ -163,7 +166,7 @@ class _Succession:
         """
         if self._wanted[name] in change.earlier_versions:
             return True
-        return name not in self._changed and name not in self._present.unproved
+        return name not in self.changed and name not in self._present.unproved
 
     def must_try_secret(self, name: str, services: Sequence[Service]) -> bool:
         """Return whether a declaration has a changed secret that must succeed on one node before the others get it.
@@ -183,7 +186,7 @@ class _Succession:
         """
         if name not in self._present.progress.unchecked:
             return False
-        if name not in self._changed:
+        if name not in self.changed:
             return True
         own_services = services_of(self._wanted[name], services)
         return bool(own_services) and all(service.state != "running" for service in own_services)
@@ -245,7 +248,7 @@ class _Succession:
             return _Position(None)  # Its version has failed there, so it must not try that outside its next turn.
         # This is what the node falls back on: a proved version, or else the one from before a rename.
         version = _proved_version(present, name, node) or self._inherited[node.id].get(name)
-        is_unchanged = name not in self._changed
+        is_unchanged = name not in self.changed
         if is_unchanged and name in present.progress.unchecked:
             # A node keeps an unchecked change, but is not done with it until the check has run.
             return _Position(version, "begun" if present.has_wanted(name, node) else "nothing")
@@ -256,7 +259,7 @@ class _Succession:
         has_wanted = is_unchanged and version is present.wanted[name]
         if not has_wanted or name in node.awaiting:
             return _Position(version)  # It has yet to get the wanted version, or to apply a changed secret.
-        has_passed_turn = present.turn_state(node) == "done" and not old.parked
+        has_passed_turn = present.turn_state(node) == "done" and name not in present.sidelined
         # It has succeeded in its last turn, in an earlier rollout, or in a turn that a service's check has reopened.
         if has_passed_turn or node.id in old.done or name in present.last_turn(node).kept:
             return _Position(version, "done")

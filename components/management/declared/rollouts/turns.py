@@ -84,7 +84,7 @@ class _Step:
         self.services: dict[str, list[Service]] = {}
         """The failover services of each change that has some and is not parked."""
         if services:
-            for name in rollout.changes.keys() - rollout.parked.keys():
+            for name in rollout.changes.keys() - rollout.sidelined:
                 if found := services_of(rollout.wanted[name], services):
                     self.services[name] = found
 
@@ -360,7 +360,7 @@ class _Step:
         """
         max_trying = math.inf
         max_active = math.inf
-        for name in self.rollout.changes.keys() - self.rollout.parked.keys() - self.unchecked.keys():
+        for name in self.rollout.changes.keys() - self.rollout.sidelined - self.unchecked.keys():
             policy = self.rollout.wanted[name].rollout
             if policy is None or policy.at_once is None:
                 max_trying = 1
@@ -472,6 +472,8 @@ class _Step:
             return self.progress("waiting")
         if self.rollout.parked:
             return self.progress("halted")
+        if self.rollout.sidelined:
+            return self.progress("running")  # A successor takes the queued changes over.
         return Progress(
             id=self.rollout.progress.id,
             started=self.rollout.progress.started,
@@ -505,7 +507,7 @@ class _Step:
         A removal that only offline nodes need does not, since it stays among the pending removals in any case.
         """
         needed_online = {name for node in self.nodes if node.is_online for name in self.rollout.pending(node)}
-        unproved = self.unproved - self.rollout.parked.keys()
+        unproved = self.unproved - self.rollout.sidelined
         return {name for name in unproved if name in needed_online or not self.rollout.is_removal(name)}
 
     def _possible_provers(self, awaited: set[str], unfinished: Sequence[Node]) -> list[Node]:

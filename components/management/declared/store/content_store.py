@@ -82,6 +82,11 @@ class ContentStore:
         self._prefetched: dict[str, bytes] = {}
         self._expiry: asyncio.TimerHandle | None = None
 
+    @property
+    def staged(self) -> Mapping[str, bytes]:
+        """The contents that are staged on this node, by reference."""
+        return self._staged
+
     def stage(self, contents: Collection[bytes]) -> None:
         """Keep contents for a plan or an apply, in place of the oldest ones if necessary. Raises TooLarge."""
         for data in contents:

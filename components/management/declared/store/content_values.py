@@ -23,7 +23,8 @@ from ....interfaces.declarations import (
     attributes_by_node,
     list_places,
 )
-from ..model.declaration import has_reference
+from ..model.declaration import has_secret_file
+from ..model.references import parse_reference
 
 if TYPE_CHECKING:
     from .....config.loading.error_locator import Problem
@@ -81,6 +82,8 @@ def _read_value(place: Place, sources: Mapping[str, ContentSource]) -> ContentSo
     """Return the reference of the content at a place, or the problem with it."""
     if place.source is not None:
         return sources.get(place.source, ContentSource(problem="only `covey cluster apply` reads a source"))
+    if parse_reference(place.value):
+        return ContentSource(problem="a content cannot be a reference; put that in the Variables of a Template")
     if not isinstance(place.value, str):
         return ContentSource(problem="write text, in quotes if it looks like a number, or {source: PATH}")
     if is_content_reference(place.value):
@@ -105,7 +108,7 @@ def warn_about_secrets(resolved: Resolved, sources: Mapping[str, ContentSource])
         # `repr` lets one search cover the values beside the content, at any depth, such as a template's variables.
         if place.value in with_key or PRIVATE_KEY_PATTERN.search(repr(place.holder).encode()):
             reason = "it holds a private key"
-        elif any(has_reference(list(holder.values())) for holder in holders):
+        elif any(has_secret_file(list(holder.values())) for holder in holders):
             continue  # The entry takes its secrets from files on the nodes, which explains a strict mode.
         elif any(map(_is_private_mode, modes)):
             reason = "its Mode suggests a secret"

@@ -68,7 +68,7 @@ class PlannedChange:
     @property
     def may_be_made(self) -> bool:
         """Whether the declaration waits for no other, and no earlier change of the resource has failed."""
-        return not self.entry.wait and not self._declared.record_of(self.entry).has_failed
+        return not (self.entry.wait or self.entry.awaited) and not self._declared.record_of(self.entry).has_failed
 
     @property
     def needs_journal(self) -> bool:

@@ -66,10 +66,18 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
     actual = observation.attributes(entry.id)
     if entry.declaration.tombstone:
         return _assess_removal(declared, entry, actual)
+    # Whether data return from a copy depends on the declared values.
+    if entry.awaited and (actual is not None or declared.restores_deleted):
+        return Assessment("unknown", entry.describe_awaited())
     if declared.record_of(entry).is_restoring:
         return _assess_restoration(declared, entry, is_missing=actual is None)
     if actual is not None:
         return _assess_values(declared, entry, actual, observation)
+    return _assess_absence(declared, entry, observation)
+
+
+def _assess_absence(declared: DeclaredClass, entry: Entry, observation: Observation) -> Assessment:
+    """Assess a declared resource that does not exist."""
     # An earlier `define` has created the resource under another key than the declared one.
     if key_change := declared.record_of(entry).key_change:
         return Assessment("missing", f"does not exist ({key_change})", obstacle=KEY_CHANGES)

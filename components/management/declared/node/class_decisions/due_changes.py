@@ -75,6 +75,9 @@ class _Planner:
         self._note_adoption(entry)
         if record.has_failed:
             return self._leave_failed(entry, record)
+        if entry.awaited and not (self._observation.problem or entry.invalid):
+            is_stuck = entry.awaited.is_stuck and entry.wait is None  # Otherwise a predecessor explains it better.
+            return ("unknown", f"it {entry.describe_awaited()}") if is_stuck else ("busy", "")
         self._declared.recall_applied(entry)  # A failure has made the entry forget that.
         if waiting := self._wait_for_calls(entry, record):
             return waiting

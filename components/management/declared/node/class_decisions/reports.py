@@ -48,6 +48,7 @@ HINTS = {
 }
 """The hints for the states in which a resource cannot be compared, and so is not corrected."""
 
+AWAITED_HINT = "it is applied once the resource that it refers to has a value"
 GIVEN_UP_HINT = "it is tried again when the declaration or the resource changes, or after `covey cluster apply`"
 KEEPS_CHANGING = "it was corrected three times in five minutes, so something else keeps changing it"
 
@@ -112,6 +113,10 @@ def _explain_difference(now: float, entry: Entry, record: Record, found: Assessm
     if entry.rival:
         return found.state, found.message, "change this node's labels, or the `nodes` of one declaration"
     hint = HINTS.get(found.state, CORRECTING_HINT)
+    if entry.awaited and found.state == "missing":
+        return found.state, f"{found.message}, and {entry.describe_awaited()}", AWAITED_HINT
+    if entry.awaited and found.state == "unknown":
+        return found.state, found.message, AWAITED_HINT
     if found.action and entry.wait:
         return found.state, found.message, f"it {entry.wait}"
     if found.obstacle:
@@ -234,7 +239,7 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
             note = RETURNS_FROM_COPY
         elif action == "define" and passes_over_copy:
             note = PASSES_OVER_COPY
-        if found.action and (problem := secret_problem(declared, entry, observation.secrets)):
+        if found.action and not entry.awaited and (problem := secret_problem(declared, entry, observation.secrets)):
             note = f"will fail: {problem.message}"
         diffs = _text_diffs(entry, observation) if action in ("set", "skip") else {}
         row = DeclaredChange(name, entry.declaration.cls, entry.key, action, note, diffs or UNSET)

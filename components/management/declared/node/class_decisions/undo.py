@@ -471,6 +471,8 @@ class _Review:
         observation = self._observation
         actual = observation.attributes(self._id)
         is_partly_unreadable = actual is not None and not entry.target.values.keys() <= actual.keys()
+        if entry.awaited or observation.listed_at < entry.declared_at:
+            return None
         if observation.problem or is_partly_unreadable or self._awaits_discovery(self._record.attempts.since):
             return None
         # For a resource that does not exist, `actual` is None, and the digest identifies that.

@@ -7,6 +7,7 @@ to it, and then runs once on behalf of all their records.
 from __future__ import annotations
 
 import math
+from collections.abc import Container
 from typing import NamedTuple
 
 from ......controllers.schema.key_notation import to_key_text
@@ -72,19 +73,30 @@ class JobScheduler:
         self._workload = workload
         self._running: list[Job] = []
 
-    def start_due(self, now: float, turn: LocalTurn | None) -> tuple[list[Job], float]:
-        """Return the jobs to start now, which then count as running, and when another may become due."""
+    def start_due(self, now: float, turn: LocalTurn | None, sources: Container[str]) -> tuple[list[Job], float]:
+        """Return the jobs to start now, which then count as running, and when another may become due.
+
+        `sources` are the declarations to which others refer.
+        """
         taken = {id(record) for job in self._running for record in job.current}
         waiting = [record for record in self._workload.active_records() if _needs_job(record)]
         waiting = [record for record in waiting if id(record) not in taken]
         if not waiting:
             return [], math.inf
         changing = self._describe_unfinished(self._changing_names(), turn)
+        # A dependant waits for the actions of its source, which therefore must not wait for it.
+        entries = self._workload.entries
+        unhindered = {
+            name for name in changing.names & entries.keys() if not (entries[name].wait or entries[name].awaited)
+        }
+        before_sources = self._describe_unfinished(unhindered | (changing.names - entries.keys()), turn)
         acting = self._describe_unfinished(self._acting_names(), turn)
         ready, next_at = [], math.inf
         for record in waiting:
             # An action waits for changes. A check, which is next if no action is left, also waits for actions.
             earlier_steps = [changing] if record.actions else [changing, acting]
+            if record.actions and record.name in sources:
+                earlier_steps = [before_sources]
             not_before = self._earliest_start(record, earlier_steps, turn)
             if not_before > now:
                 next_at = min(next_at, not_before)

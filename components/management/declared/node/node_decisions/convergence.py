@@ -27,6 +27,7 @@ from ..state.states import Applying, Changing, Failure, Ineffective, Passed, Res
 from ..state.transitions import UndoReplaced, is_undo_unverified
 from ..state.workload import Workload
 from .actions_and_checks import CHECK_INTERVAL_SECONDS, Job, JobScheduler
+from .sources import Sources
 from .turn_outcome import LocalTurn, blame
 from .waits import find_unsettled_changes, update_waits
 
@@ -48,6 +49,7 @@ class Convergence:
     ) -> None:
         self.workload = Workload(records, new_class, observe)
         self.jobs = JobScheduler(self.workload)
+        self.sources = Sources(self.workload)
         self._turn: LocalTurn | None = None
 
     @property
@@ -63,6 +65,8 @@ class Convergence:
 
         `applied` has the digests of the declarations that an earlier run has applied, by name.
         """
+        self.sources.assign(assignment)
+        assignment = self.sources.resolve()
         is_other_turn = assignment.turn != self.workload.assignment.turn
         self.workload.add_classes(assignment)
         self._close_reported_changes(now, assignment, is_other_turn)
@@ -79,6 +83,20 @@ class Convergence:
             guarded = dict.fromkeys(self._turn.names, self._turn.turn.id)
         for declared in self.workload.classes.values():
             declared.guarded = guarded
+        self.follow_sources(now)
+
+    def follow_sources(self, now: float) -> bool:
+        """Give the references their present values. Return whether that has changed the workload's declarations.
+
+        This must precede each `step`. Afterwards, each class with `needs_plan` must be planned.
+        """
+        has_changed = self.sources.update_values(now)
+        if has_changed:
+            self.workload.assign(self.workload.node_name, self.sources.resolve(), now + CLOCK_TICK_SECONDS, {})
+            for declared in self.workload.classes.values():
+                declared.needs_plan = True
+        self.sources.update_waits()
+        return has_changed
 
     def _close_reported_changes(self, now: float, assignment: Assignment, is_other_turn: bool) -> None:
         """Close the changes of a successful turn if the next assignment shows that the rollout has not taken them back.
@@ -130,6 +148,8 @@ class Convergence:
                 if description := self.workload.observe(other).description:
                     self.workload.learn_dependencies(other, description.depends)
         work = due_changes.plan(now, declared, observation)
+        for name in self.sources.names & declared.entries.keys():
+            work.await_discovery(now, observation, self.sources.readable_from(name))
         update_waits(self.workload, self._turn)
         # The new waits may hold a due change up, or require a newer discovery for it.
         due = ((name, declared.entries[name]) for name in work.due)
@@ -172,7 +192,7 @@ class Convergence:
             turn.advance(now)
         self._undo_removals_outside_turn(now)
         update_waits(self.workload, self._turn)
-        step.jobs, step.next_at = self.jobs.start_due(now, self._turn)
+        step.jobs, step.next_at = self.jobs.start_due(now, self._turn, self.sources.names)
         self._request_verifications(now)
         self._request_verifications_of_undos(now)
         if turn:
@@ -287,8 +307,9 @@ class Convergence:
         return {name: reason for name, reason in reasons.items() if name not in self._names_in_turn}
 
     def awaiting_turn(self) -> list[str]:
-        """Return the declarations for which this node needs a turn, because their secret files have changed."""
-        return sorted(name for name, entry in self.workload.entries.items() if entry.awaits_turn)
+        """Return the declarations for which this node needs a turn, because their secrets or sources have changed."""
+        with_new_secrets = {name for name, entry in self.workload.entries.items() if entry.awaits_turn}
+        return sorted(with_new_secrets | self.sources.awaiting_turn())
 
     def finished_removals(self) -> list[str]:
         """Return the tombstones that are carried out for good: closed, and not part of the present turn.

@@ -23,7 +23,7 @@ from ......controllers.schema.queries import AssignedResource, AssignedResources
 from ......controllers.schema.values import from_text
 from ......errors import CoveyError, Retry
 from .....resources.change_roles import requires_admin
-from ...model.declaration import Declaration, interpret
+from ...model.declaration import Declaration
 from ...model.units import Units, with_units
 from ...store.unit_record import UnitRecord
 
@@ -124,7 +124,7 @@ def _list_resources(description: ClassDescription, inputs: _Inputs, units: Units
         if declaration.lacks_approval(description):
             continue
         with suppress(CoveyError):
-            target = interpret(description, with_units(description, declaration.values, units))
+            target = declaration.interpret_known(description, with_units(description, declaration.values, units))
             by_key.setdefault(msgspec.json.encode(target.key), AssignedResource(target.key, target.values))
     # A resource that is only named is listed without values. A declaration of the same key goes first.
     for text in inputs.trigger_keys:

@@ -8,6 +8,7 @@ from dataclasses import replace
 import msgspec
 
 from ......bus.rpc.timing.wakeups import Signal
+from ......config.utilities.suggestions import format_some
 from ......controllers.schema.key_notation import key_text
 from .....client.registry.listing import read_prefix
 from .....interfaces.hold import HELD
@@ -18,6 +19,7 @@ from ...model.declaration import source_name
 from ...rollouts.blame import is_held_up
 from ..class_decisions import reports
 from ..execution.surroundings import Surroundings, now
+from ..node_decisions.sources import Sources
 from ..state.declared_class import DeclaredClass
 from ..state.entries import Entry
 from ..state.states import Passed, Settled
@@ -199,6 +201,24 @@ class NodeStatus:
         if depends_on_rollout and state in (*FAILED_STATES, "waiting"):
             return f"the rollout is {state}"
         return ""
+
+
+def describe_references(sources: Sources, workload: Workload) -> Iterator[DeclaredDifference]:
+    """Yield an item for each declaration whose references lack their newest values, or those of some nodes."""
+    for name in sorted(sources.awaiting_turn()):
+        message = "waits for its turn, because a value that it refers to has changed"
+        yield reports.status_item(
+            name, workload.entries[name], "pending", message, "see `covey cluster rollout status`"
+        )
+    assignment = sources.assignment
+    hint = "a node is added once its resource has a value"
+    for name, declaration in assignment.declarations.items():
+        entry = workload.entries[name]
+        for reference in declaration.references if entry.standing != "absent" else ():
+            if (collected := assignment.collected.get(reference)) and collected.left_out:
+                message = f"lacks {reference.text} of {format_some(collected.left_out)}, which has not been reported"
+                item = reports.status_item(name, entry, "different", message, hint)
+                yield msgspec.structs.replace(item, is_left=True)
 
 
 def find_exempt(surroundings: Surroundings, cls: str, declared: DeclaredClass) -> set[str]:

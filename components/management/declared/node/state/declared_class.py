@@ -11,7 +11,7 @@ from ......controllers.schema.file_declarations import is_absence
 from ......controllers.schema.key_notation import key_text
 from ......errors import BadAttribute
 from ...model.assignment import Assignment
-from ...model.declaration import Declaration, Target, declared_key, interpret, is_built_in_file
+from ...model.declaration import Declaration, Target, declared_key, is_built_in_file
 from ...model.halts import Verdict
 from ...model.units import Units, parse_quantities, with_units
 from .entries import Entry, ExpectedResult, Wait, is_comparable
@@ -164,7 +164,7 @@ class DeclaredClass:
         if entry.declaration.tombstone:
             entry.target = Target(entry.declaration.values, {}, {})  # A tombstone's values are only the key.
         else:
-            entry.target = interpret(description, self.declared_values(entry))
+            entry.target = entry.declaration.interpret_known(description, self.declared_values(entry))
         entry.id = description.id_of(self._node, entry.target.key)
 
     def identify(self, entry: Entry) -> Identity | None:
@@ -198,7 +198,8 @@ class DeclaredClass:
             if entry.declaration.tombstone:
                 continue
             try:
-                interpret(description, with_units(description, entry.declaration.values, self.units))
+                values = with_units(description, entry.declaration.values, self.units)
+                entry.declaration.interpret_known(description, values)
             except BadAttribute as error:
                 yield f"resources/{name} is not enforced, because it {_describe_misfit(description, error)}"
 
@@ -441,6 +442,8 @@ class DeclaredClass:
         """Return whether a record is about something other than the present declaration of its resource."""
         entry = self.entry_of(resource_id)
         change = self.records[resource_id].change
+        if entry and entry.declaration.sources and change and change.version:
+            return False  # Only the values of its references can tell, and a restart has forgotten them.
         return entry is None or change is None or change.version != entry.version
 
     def new_record(self, name: str) -> Record:

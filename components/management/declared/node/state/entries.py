@@ -16,7 +16,7 @@ from ......controllers.schema.file_declarations import is_absence
 from ......controllers.schema.key_notation import key_text
 from ......errors import CoveyError
 from .....resources.rpc.failover_rules import ManagedResource
-from ...model.declaration import Declaration, Secrets, Target, list_references
+from ...model.declaration import Declaration, Secrets, Target, list_secret_files
 
 ATTEMPT_MEMORY_SECONDS = 300.0
 """The back-off starts over after this long without an attempt. A success does not reset it, so that covey does not
@@ -174,6 +174,8 @@ class Entry:
     """The change that the resource needs, as in `Assessment`."""
     wait: Wait | None = None
     """The predecessor that holds the declaration up, if there is one."""
+    awaited: Wait | None = None
+    """A reference whose value is not known. The resource is left alone meanwhile."""
     had_obstacle: bool = False
     """Whether the last plan has found an obstacle. Once that is gone, a change needs a new discovery."""
     awaits_turn: bool = False
@@ -212,6 +214,10 @@ class Entry:
     _version: tuple[Declaration, str] | None = None
     """Caches `version`, together with the declaration for which it was computed."""
 
+    def __post_init__(self) -> None:
+        if references := self.declaration.references:
+            self.awaited = Wait(references[0].text, "busy")
+
     @property
     def version(self) -> str:
         """A digest of the whole declaration, by which a record says what it is about.
@@ -226,6 +232,11 @@ class Entry:
         version = digest(tombstone.identity if tombstone else self.declaration)
         self._version = self.declaration, version
         return version
+
+    def describe_awaited(self) -> str:
+        """Say which value the declaration waits for. The caller supplies the subject."""
+        assert self.awaited is not None
+        return f"waits for the value of {self.awaited.name}{', which is unknown' if self.awaited.is_stuck else ''}"
 
     @property
     def is_postponed(self) -> bool:
@@ -257,7 +268,7 @@ class Entry:
         """
         if self.declaration.policy is None or self.target is None:
             return self.secret_files
-        return self.secret_files + [path for path in list_references(self.target.values) if path.startswith("/")]
+        return self.secret_files + [path for path in list_secret_files(self.target.values) if path.startswith("/")]
 
     def stamp(self, observation: Observation) -> str:
         """Return a text that changes whenever a watched file does. It has no secrets, so the journal can store it."""

@@ -1,0 +1,177 @@
+"""Checks the references of declarations. It needs no cluster. `model/references.py` defines the terms."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from .....config.utilities.suggestions import format_some
+from .....controllers.schema.classes import NUMERIC, ClassDescription, Field
+from .....errors import BadAttribute
+from ....interfaces.declarations import attributes_by_node, list_places
+from ..model.declaration import Declaration
+from ..model.references import ALL_NODES, Path, Reference, find_references
+from .context import Classes
+from .parsing import Entries, problem_at
+from .validation import suggest
+
+if TYPE_CHECKING:
+    from .....config.loading.error_locator import Problem
+
+MAX_REFERRED_ATTRIBUTES = 200
+"""The attributes that have references with `nodes: all` or to a cluster-scoped class. A node stores them together."""
+
+_INTERPOLATION = re.compile(r"\$\{([\w.-]+)\.(\w+)\}")
+
+
+def with_sources(entry: dict[str, Any], among: Collection[str] | None = None) -> dict[str, Any]:
+    """Return an entry with its `sources`, which turn its mappings into references. `among` may limit their names."""
+    names = {each.resource for values in attributes_by_node(entry).values() for _, each in find_references(values)}
+    sources = sorted(names if among is None else names.intersection(among))
+    return entry | {"sources": sources} if sources else entry
+
+
+def warn_of_interpolation(entries: Entries, names: Collection[str], contents: Mapping[str, bytes]) -> Iterator[Problem]:
+    """Warn of each `${NAME.Attribute}` that has one of these `names`. `contents` has the bytes for `sha256:HEX`."""
+    for place in list_places(entries):
+        text = str(place.value)
+        for match in _INTERPOLATION.finditer(contents[text].decode(errors="replace") if text in contents else text):
+            if match[1] in names:
+                hint = f"write {{resource: {match[1]}, attribute: {match[2]}}} as a value, or in a Template's Variables"
+                yield place.problem(f"{match[0]} is not replaced, and is used as it stands", hint, "warning")
+
+
+def check_references(
+    declarations: Mapping[str, Declaration], changed: Collection[str], classes: Classes, nodes: Sequence[str]
+) -> Iterator[Problem]:
+    """Report the invalid references of the `changed` declarations, and those to changed or dropped sources."""
+    unchanged = declarations.keys() - changed
+    for name, declaration in declarations.items():
+        if not declaration.sources or unchanged.issuperset((name, *declaration.sources)):
+            continue
+        for node, values in {"": declaration.values, **declaration.per_node}.items():
+            parent = (name, "per_node", node) if node else (name, "values")
+            for path, reference in find_references(values):
+                if reference.resource not in declaration.sources:
+                    continue
+                if source := declarations.get(reference.resource):
+                    place = (*parent, *path)
+                    yield from _check_placement(place, reference, declaration, source, classes, nodes)
+                    yield from _check_fields(place, path, reference, classes, declaration.cls, source.cls)
+                else:
+                    message = f"{name} refers to '{reference.resource}', but there would be no declaration of that name"
+                    hint = suggest(reference.resource, list(declarations)) or "declare it, or change the reference"
+                    yield problem_at((*parent, *path, "resource"), message, hint)
+    references = [reference for each in declarations.values() for reference in each.references]
+    scoped = {name for name, each in declarations.items() if _find_actor(each, classes)}
+    if len({each.text for each in references if each.nodes or each.resource in scoped}) > MAX_REFERRED_ATTRIBUTES:
+        yield problem_at((), f"more than {MAX_REFERRED_ATTRIBUTES} attributes would be referred to across nodes")
+
+
+def _find_actor(declaration: Declaration, classes: Classes) -> str:
+    """Return the controller of a declaration's class if that is cluster-scoped, and otherwise ""."""
+    return next((each.controller for each in classes.get(declaration.cls, ()) if each.cluster_scoped), "")
+
+
+def _check_placement(
+    place: Path,
+    reference: Reference,
+    dependant: Declaration,
+    source: Declaration,
+    classes: Classes,
+    nodes: Sequence[str],
+) -> Iterator[Problem]:
+    """Report a reference whose source is not where it looks."""
+    name = reference.resource
+    own_actor = _find_actor(dependant, classes)
+    source_actor = _find_actor(source, classes)
+    if reference.nodes not in ("", ALL_NODES):
+        yield problem_at((*place, "nodes"), "`nodes` of a reference can only be all", "omit it to mean the same node")
+    elif reference.nodes and source_actor:
+        yield problem_at((*place, "nodes"), f"{name} has `scope: cluster`, so it has only one value", "remove `nodes`")
+    elif reference.nodes or not classes.get(source.cls):
+        return
+    elif own_actor and source_actor != own_actor:
+        message = f"{dependant.cls} has `scope: cluster`, so it is not on the same node as {name}"
+        yield problem_at(place, message, "declare the value itself" if source_actor else "add `nodes: all`")
+    elif not source_actor:
+        users = [
+            node for node in nodes if dependant.concerns(node) and reference in dependant.for_node(node).references
+        ]
+        if lacking := [node for node in users if not source.concerns(node)]:
+            message = f"{name} is not declared for {format_some(lacking)}, so {reference.text} has no value there"
+            problem = problem_at(place, message, "give both the same `nodes`, or add `nodes: all` to the reference")
+            yield problem._replace(severity="warning") if source.selector else problem  # Labels may yet be given.
+
+
+def _check_fields(
+    place: Path, path: Path, reference: Reference, classes: Classes, target_cls: str, source_cls: str
+) -> Iterator[Problem]:
+    """Report a reference unless, in all versions of both classes, it leads from a public value to a fitting place."""
+    try:
+        targets = [_find_target(each, path) for each in classes.get(target_cls, ())]
+        sources = [_find_source(each, reference) for each in classes.get(source_cls, ())]
+    except BadAttribute as error:
+        yield problem_at(place, error.message, error.hint)
+        return
+    for source, target in ((source, target) for source in sources for target in targets):
+        if not _fits(source, target):
+            yield problem_at(place, f"{reference.text} is {_describe(source)}, but {path[0]} takes {_describe(target)}")
+
+
+def _find_target(description: ClassDescription, path: Path) -> Field:
+    """Return the type of the place that has a reference. Raises BadAttribute."""
+    name = description.current_name(str(path[0]))
+    attribute = description.attribute(name)
+    if name in description.key:
+        raise BadAttribute(f"{name} is part of the key, which cannot be a reference", "declare the value itself")
+    if attribute is None or not attribute.is_definable:
+        names = [each.name for each in description.attributes if each.is_definable]
+        raise BadAttribute(f"{description.name} has no attribute {name!r} that can be declared", suggest(name, names))
+    if attribute.has_secrets:
+        raise BadAttribute(f"{name} is sensitive, so it cannot be a reference", "write {file: PATH}")
+    field: Field = attribute
+    for step in path[1:]:
+        if field.many and isinstance(step, int):
+            field = replace(field, many=False)
+        elif not field.many and isinstance(step, str) and (part := field.field(step)):
+            field = part
+        elif field.many or field.type != "any":
+            raise BadAttribute(f"{name} takes {_describe(attribute)}, which has no part {step!r}")
+    return field
+
+
+def _find_source(description: ClassDescription, reference: Reference) -> Field:
+    """Return the type of a reference's value. Raises BadAttribute."""
+    attribute = description.attribute(description.current_name(reference.attribute))
+    if attribute is None:
+        names = [each.name for each in description.attributes if each.kind == "persistent"]
+        hint = suggest(reference.attribute, names) or f"its persistent attributes are {', '.join(names)}"
+        raise BadAttribute(f"{description.name} has no attribute {reference.attribute!r}", hint)
+    if attribute.has_secrets:
+        raise BadAttribute(f"{reference.text} is sensitive", "keep the secret in a file, and write {file: PATH}")
+    if attribute.kind != "persistent":
+        raise BadAttribute(f"{reference.text} is dynamic, and only a persistent attribute can be referred to")
+    if attribute.type == "content":
+        raise BadAttribute(f"{reference.text} is a content, which cannot be referred to", "use one {source: PATH}")
+    return Field(name=attribute.name, type="map", values=attribute) if reference.nodes else attribute
+
+
+def _fits(source: Field, target: Field) -> bool:
+    """Return whether the values of one field have the type of another. The node checks their range."""
+    if target.type == "any":
+        return source.many or not target.many
+    if source.many != target.many or (source.unit and target.unit and source.unit != target.unit):
+        return False
+    if source.type in NUMERIC and target.type in NUMERIC:
+        return target.type.startswith("float") or not source.type.startswith("float")
+    if source.type != target.type:
+        return False
+    return all((part := target.field(each.name)) is not None and _fits(each, part) for each in source.parts)
+
+
+def _describe(field: Field) -> str:
+    return f"{field.type_text} in {field.unit}" if field.unit else field.type_text

@@ -1,0 +1,79 @@
+"""References from one declaration to an attribute of another's resource. Pure: no I/O.
+
+A *reference* is a mapping `{resource: NAME, attribute: A}` among a declaration's values. The declaration `NAME` is its
+*source*. Each node *resolves* its declarations: it replaces their references by the values that it knows. A changed
+source thus becomes a changed declaration, to which actions, checks and undos apply as to any other.
+
+A node reads the sources that it enforces itself. For the others, it *collects* the *readings* that their nodes or their
+actor have stored in the registry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+ALL_NODES = "all"
+
+VARIABLES = "Variables"
+"""The keys of this attribute are the names of variables, so it is never a reference itself."""
+
+Path = tuple[str | int, ...]
+"""An attribute's name, and then the keys and indexes that lead to a part of its value."""
+
+
+class Reference(NamedTuple):
+    """`nodes` is `ALL_NODES` for a mapping from node names to values, and otherwise empty."""
+
+    resource: str
+    attribute: str
+    nodes: str = ""
+
+    @property
+    def text(self) -> str:
+        """Names the attribute in messages, and among a node's readings."""
+        return f"{self.resource}.{self.attribute}"
+
+
+class Reading(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a node has found for a reference. A `value` of None is unknown."""
+
+    value: Any = None
+    is_exempt: bool = False
+    """Whether the node lacks the source's class, and so is not expected to have a value."""
+
+
+class Collected(NamedTuple):
+    """The value that the stored readings give a reference, or None, and the nodes that have yet to contribute."""
+
+    value: Any = None
+    left_out: tuple[str, ...] = ()
+
+
+def parse_reference(value: Any) -> Reference | None:
+    """Return the reference that a value has the form of, or None. A plan checks whether it is valid."""
+    if not isinstance(value, Mapping) or value.keys() - {"nodes"} != {"resource", "attribute"}:
+        return None
+    if not all(isinstance(value[key], str | int) for key in ("resource", "attribute")):
+        return None
+    return Reference(str(value["resource"]), str(value["attribute"]), str(value.get("nodes", "")))
+
+
+def find_references(value: Any, path: Path = ()) -> Iterator[tuple[Path, Reference]]:
+    """Yield each part of a declaration's values that has the form of a reference."""
+    if path not in ((), (VARIABLES,)) and (reference := parse_reference(value)):
+        yield path, reference
+    elif isinstance(value, Mapping | list):
+        for key, item in value.items() if isinstance(value, Mapping) else enumerate(value):
+            yield from find_references(item, (*path, key))
+
+
+def put_at(value: Any, path: Path, part: Any) -> Any:
+    """Return a copy of a value that has `part` at a path."""
+    if not path:
+        return part
+    result = value.copy()
+    result[path[0]] = put_at(value[path[0]], path[1:], part)
+    return result

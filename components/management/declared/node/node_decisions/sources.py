@@ -1,0 +1,175 @@
+"""Reads the sources of references on this node, and resolves its declarations. Pure: no I/O.
+
+While a value is unknown, as during a change of its source or after a restart, the declarations that refer to it are
+left alone. They keep the last known value meanwhile, so that an unchanged value makes no new version of them.
+`model/references.py` defines the terms.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from ...model.assignment import Assignment
+from ...model.declaration import Declaration, has_secret_file
+from ...model.order import list_successors
+from ...model.references import Reading, Reference
+from ..state.entries import CLOCK_TICK_SECONDS, Wait
+from ..state.states import Changing
+from ..state.workload import Workload
+
+MAX_STORED_VALUE_BYTES = 4096
+"""The size of a value as JSON that other nodes can get. All readings of a node share one registry value."""
+
+
+class Sources:
+    """What this node knows about the values of references. `assignment` is its own, with the references in it."""
+
+    def __init__(self, workload: Workload) -> None:
+        self.assignment = Assignment({})
+        self.names: set[str] = set()
+        """The sources that this node's declarations, or those of other nodes, refer to."""
+        self._workload = workload
+        self._references: dict[str, list[Reference]] = {}
+        """Those of each declaration that has some."""
+        self._values: dict[Reference, Any] = {}
+        self._paced: dict[str, dict[Reference, Any]] = {}
+        """The collected values in use by each declaration that limits `at_once`. Only a turn replaces them."""
+        self._acted_at: dict[str, float] = {}
+        """When the last action or undo of each source has ended. It is infinite until then."""
+
+    def assign(self, assignment: Assignment) -> None:
+        """Replace the assignment. A turn also gets the dependants of its changes, so that their checks judge it."""
+        declarations = assignment.declarations
+        self._references = {name: each.references for name, each in declarations.items() if each.sources}
+        used = {reference for references in self._references.values() for reference in references}
+        self.names = {reference.resource for reference in used | assignment.reported}
+        self._values = {reference: value for reference, value in self._values.items() if reference in used}
+        self._acted_at = {name: at for name, at in self._acted_at.items() if name in self.names}
+        if (turn := assignment.turn) and used:
+            local = {
+                name: [each.resource for each in references if each not in assignment.collected]
+                for name, references in self._references.items()
+                if name not in assignment.outdated
+            }
+            assignment = assignment._replace(turn=turn._replace(names=frozenset(list_successors(local, turn.names))))
+        self.assignment = assignment
+
+    def resolve(self) -> Assignment:
+        """Return the assignment with the last known values."""
+        declarations = self.assignment.declarations
+        self._paced = {name: self._keep_paced(name) for name in self._references if _has_pace(declarations[name])}
+        resolved = {
+            name: declarations[name].resolve(self._values | self._paced.get(name, {})) for name in self._references
+        }
+        return self.assignment._replace(declarations=declarations | resolved)
+
+    def _keep_paced(self, name: str) -> dict[Reference, Any]:
+        turn = self.assignment.turn
+        kept = {} if turn and name in turn.names else self._paced.get(name, {})
+        known = self.assignment.collected.keys() & self._values.keys() & {*self._references[name]}
+        return {reference: kept.get(reference, self._values[reference]) for reference in known}
+
+    def awaiting_turn(self) -> set[str]:
+        """Return the declarations that need a turn to get a new value."""
+        return {name for name, kept in self._paced.items() if any(self._values[each] != kept[each] for each in kept)}
+
+    def update_values(self, now: float) -> bool:
+        """Read all values again, and return whether one has changed."""
+        for name in self.names:
+            if self._is_acting(name):
+                self._acted_at[name] = math.inf
+            elif self._acted_at.get(name) == math.inf:
+                self._acted_at[name] = now
+                self._request_plan(name)
+        before = dict(self._values)
+        for references in self._references.values():
+            for reference in references:
+                if (reading := self._look_up(reference)) and reading.value is not None:
+                    self._values[reference] = reading.value
+        return self._values != before
+
+    def update_waits(self) -> None:
+        """Note in each entry which value it lacks. Sources go first, since they may lack one themselves."""
+        for name in filter(self._references.__contains__, self._workload.linked):
+            entry = self._workload.entries[name]
+            waits = filter(None, map(self._wait_for, self._references[name]))
+            awaited = max(waits, key=lambda wait: wait.is_stuck, default=None)
+            if awaited != entry.awaited:
+                entry.awaited = awaited
+                entry.standing = "busy"
+                self._request_plan(name)
+
+    def _wait_for(self, reference: Reference) -> Wait | None:
+        reading = self._look_up(reference)
+        if reading is None:
+            return Wait(reference.text, "busy")
+        return Wait(reference.text, "unknown") if reading.value is None else None
+
+    def _request_plan(self, name: str) -> None:
+        if name in self._workload.entries:
+            self._workload.class_of(name).needs_plan = True
+
+    def _is_acting(self, name: str) -> bool:
+        """Return whether a source has actions or an undo to come, either of which may change its attributes."""
+        if name not in self._workload.entries:
+            return False
+        record = self._workload.record_of(name)
+        return bool(record.actions) or record.is_about_to_be_undone
+
+    def readable_from(self, name: str) -> float:
+        """Return the earliest start of a discovery that shows a source as it is after its last change."""
+        entry = self._workload.entries[name]
+        changed_at = max(entry.changed_at, self._acted_at.get(name, -math.inf))
+        return max(entry.declared_at, changed_at + CLOCK_TICK_SECONDS)
+
+    def _look_up(self, reference: Reference) -> Reading | None:
+        if collected := self.assignment.collected.get(reference):
+            reading: Reading | None = Reading(collected.value)
+        else:
+            reading = self.read(reference)
+        # Whoever can change the source must not be able to make this node read a secret file.
+        return Reading() if reading and has_secret_file(reading.value) else reading
+
+    def read(self, reference: Reference) -> Reading | None:
+        """Return what this node's own resource has, or None if a change or a discovery is about to tell."""
+        name = reference.resource
+        entry = self._workload.entries.get(name)
+        if entry is None or entry.standing == "absent":
+            return Reading(is_exempt=entry is not None)
+        if entry.standing == "busy":
+            return None if entry.is_busy else Reading()
+        record = self._workload.record_of(name)
+        observation = self._workload.observe(entry.declaration.cls)
+        description = observation.description
+        if description is None or observation.problem or entry.standing == "unknown" or entry.invalid:
+            return Reading()
+        if record.error or isinstance(record.state, Changing):
+            return Reading()
+        if self._is_acting(name) or observation.listed_at < self.readable_from(name):
+            return None
+        # This node may have another version of the class than the plan has seen.
+        attribute = description.attribute(description.current_name(reference.attribute))
+        if attribute is None or attribute.kind != "persistent" or attribute.has_secrets:
+            return Reading()
+        return Reading((observation.attributes(entry.id) or {}).get(attribute.name))
+
+    def list_readings(self, stored: Mapping[str, Reading]) -> dict[str, Reading]:
+        """Return what other nodes need to know. A `stored` value stays until another one is known."""
+        readings = {}
+        for reference in self.assignment.reported:
+            reading = self.read(reference)
+            if reading and len(msgspec.json.encode(reading.value)) > MAX_STORED_VALUE_BYTES:
+                reading = Reading()
+            elif reading is None or reading == Reading():
+                reading = stored.get(reference.text, reading)
+            if reading:
+                readings[reference.text] = reading
+        return readings
+
+
+def _has_pace(declaration: Declaration) -> bool:
+    return declaration.rollout is not None and isinstance(declaration.rollout.at_once, int)

@@ -1,0 +1,86 @@
+"""The values that references take from other nodes, and the changes that must wait for those. Pure: no I/O.
+
+A turn applies all changes of its node, so no turn can wait for the turn of another node. A change that needs values
+from all nodes is therefore *queued*: no turn includes it. Once its sources are rolled out and their nodes have stored
+their readings, a successor takes over the queued changes. `model/references.py` defines the other terms.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+from ..model.assignment import Assignment
+from ..model.declaration import Declaration
+from ..model.order import list_successors
+from ..model.references import Collected, Reading, Reference
+from .state import ACTIVE, HALTING, Node, Rollout, concerns, may_precede_check
+
+
+def collect(
+    references: Iterable[Reference], wanted: Mapping[str, Declaration], nodes: Sequence[Node]
+) -> dict[Reference, Collected]:
+    """Return what the readings of all nodes and actors give the references that have `nodes` or an actor's source."""
+    collected = {}
+    for reference in references:
+        source = wanted.get(reference.resource)
+        if source is None or not (reference.nodes or source.has_actor):
+            continue
+        readings = {node.name: node.readings.get(reference.text, Reading()) for node in nodes if concerns(source, node)}
+        values = {name: each.value for name, each in sorted(readings.items()) if each.value is not None}
+        left_out = tuple(name for name, each in readings.items() if name not in values and not each.is_exempt)
+        if not reference.nodes:
+            collected[reference] = Collected(next(iter(values.values()), None))
+        elif values or not left_out:
+            collected[reference] = Collected(values, left_out)
+        else:
+            collected[reference] = Collected(None, left_out)
+    return collected
+
+
+def with_readings(assignment: Assignment, rollout: Rollout, node: Node, nodes: Sequence[Node]) -> Assignment:
+    """Return the assignment of a node with what it gets from the readings of all `nodes`, and what it must add."""
+    shared = rollout.shared_references
+    reported = frozenset(each for each in shared if concerns(rollout.wanted[each.resource], node))
+    used = {reference for each in assignment.declarations.values() for reference in each.references} & shared
+    remote = [each for each in used if each.nodes or each not in reported]  # An actor reads its own sources itself.
+    return assignment._replace(collected=collect(remote, rollout.wanted, nodes), reported=reported)
+
+
+def list_unfinished(rollout: Rollout, nodes: Sequence[Node]) -> set[str]:
+    """Return the changes that a turn has yet to apply. A proved change does not wait for an offline node."""
+    names = set(rollout.sidelined)
+    for node in nodes:
+        if rollout.turn_state(node) != "done":
+            names |= rollout.pending(node) if node.is_online else rollout.pending(node) & rollout.unproved
+    return names
+
+
+def find_queued(
+    wanted: Mapping[str, Declaration], changes: Collection[str], unfinished: Collection[str], nodes: Sequence[Node]
+) -> set[str]:
+    """Return those of the `changes` that wait for the `unfinished` ones or for readings, and all that follow them."""
+
+    def is_awaited(reference: Reference) -> bool:
+        if reference.resource in unfinished:
+            return True
+        source = wanted[reference.resource]
+        return any(node.is_online and concerns(source, node) and reference.text not in node.readings for node in nodes)
+
+    waiting = {name for name in changes if any(is_awaited(each) for each in wanted[name].references if each.nodes)}
+    if not waiting:
+        return set()
+    after = {name: each.after for name, each in wanted.items() if each.after}
+    # A queued change may replace a removed resource, or may be what ends its use.
+    classes = {wanted[name].cls for name in list_successors(after, waiting).intersection(changes)}
+    for name in changes:
+        if wanted[name].tombstone and (wanted[name].cls in classes or not may_precede_check(wanted[name])):
+            waiting.add(name)
+    return list_successors(after, waiting).intersection(changes)
+
+
+def can_dequeue(rollout: Rollout, nodes: Sequence[Node]) -> bool:
+    """Return whether to start a successor, because no turn is in progress and a queued change need wait no longer."""
+    queued = rollout.progress.queued
+    if not queued or any(record.state in (*ACTIVE, *HALTING) for record in rollout.progress.turns.values()):
+        return False
+    return not find_queued(rollout.wanted, rollout.changes, list_unfinished(rollout, nodes), nodes).issuperset(queued)

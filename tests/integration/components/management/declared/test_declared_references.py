@@ -1,0 +1,356 @@
+"""References between declarations on in-process nodes, judged by what the controllers receive."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from typing import Any
+
+import pytest
+import yaml
+from covey.components.management.declared.apply import review, section
+from covey.errors import InvalidFile
+from covey.testing import clock, cluster
+from support.nodes.fake_packages import put_package
+
+__all__ = ["clock", "cluster"]  # fixtures
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
+
+CODE = """\
+import itertools
+
+import covey
+
+resources, calls, silent, rejected = {}, [], set(), set()
+ports = itertools.count(7001)
+
+
+class Ports(covey.Controller):
+    description = "ports.yaml"
+
+    def _place(self, cls):
+        return "cluster" if cls in ("Address", "Balancer") else self.node.name
+
+    async def discover(self):
+        for (place, cls, name), values in list(resources.items()):
+            if place == self._place(cls):
+                hidden = {"Port": None} if cls == "Server" and place in silent else {}
+                yield covey.Found(cls, key={"Name": name}, **values | hidden)
+
+    async def read(self, resource):
+        return {"Load": 0} if resource.class_name == "Server" else {}
+
+    async def define(self, resource, values):
+        await self.set(resource, values)
+
+    async def set(self, resource, values):
+        cls, place = resource.class_name, self._place(resource.class_name)
+        values = {name: value for name, value in values.items() if name not in ("Name", "Password")}
+        if cls in ("Server", "Address"):
+            values["Port"] = next(ports)  # Only a discovery shows it.
+        resources.setdefault((place, cls, resource.key["Name"]), {}).update(values)
+        calls.append((place, cls, values.get("Ports") or values.get("Port")))
+
+    async def undefine(self, resource):
+        del resources[self._place(resource.class_name), resource.class_name, resource.key["Name"]]
+        calls.append((self.node.name, "undefine", resource.key["Name"]))
+
+    @covey.action("Server", "Restart")
+    async def restart(self, resource):
+        resources[self.node.name, "Server", resource.key["Name"]]["Port"] = next(ports)
+
+    @covey.action("Probe", "Reload")
+    async def reload(self, resource):
+        port = resources[self.node.name, "Probe", resource.key["Name"]].get("Port")
+        calls.append((self.node.name, "reload", port))
+        if port in rejected:
+            raise covey.Failed("bad port")
+"""
+
+DESCRIPTION = """\
+covey: 5
+controller: ports
+classes:
+  Server:
+    version: 1
+    key: [Name]
+    attributes:
+      Name: {type: string, kind: persistent}
+      Text: {type: string, kind: persistent, writable: true, optional: true}
+      Port: {type: uint32, kind: persistent, optional: true}
+      Delay: {type: uint32, unit: ms, kind: persistent, optional: true}
+      Extra: {type: any, kind: persistent, writable: true, optional: true}
+      Load: {type: uint32, kind: dynamic}
+      Password: {type: string, kind: persistent, writable: true, optional: true, sensitive: true}
+    actions: {Restart: {}}
+    discover: {every: 10s}
+  Probe:
+    version: 1
+    key: [Name]
+    attributes:
+      Name: {type: string, kind: persistent}
+      Port: {type: uint32, kind: persistent, writable: true, default: 80}
+      Timeout: {type: uint32, unit: s, kind: persistent, writable: true, optional: true}
+      Ports: {type: map, values: uint32, kind: persistent, writable: true, optional: true}
+      Extra: {type: any, kind: persistent, writable: true, optional: true}
+    actions: {Reload: {}}
+  Address:
+    version: 1
+    scope: cluster
+    key: [Name]
+    attributes:
+      Name: {type: string, kind: persistent}
+      Text: {type: string, kind: persistent, writable: true, optional: true}
+      Port: {type: uint32, kind: persistent}
+  Balancer:
+    version: 1
+    scope: cluster
+    key: [Name]
+    attributes:
+      Name: {type: string, kind: persistent}
+      Port: {type: uint32, kind: persistent, writable: true, optional: true}
+      Ports: {type: map, values: uint32, kind: persistent, writable: true, optional: true}
+"""
+
+PORT = {"resource": "web", "attribute": "Port"}
+PORTS = PORT | {"nodes": "all"}
+RELOAD = [{"class": "Probe", "key": "probe", "action": "Reload"}]
+
+
+@pytest.fixture
+def world(tmp_path, monkeypatch):
+    files = {"ports/__init__.py": CODE, "ports/ports.yaml": DESCRIPTION}
+    put_package(tmp_path, "covey-ports", files, {"ports": "ports:Ports"})
+    sys.modules.pop("ports", None)
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module("ports")
+    del sys.modules["ports"]
+
+
+@pytest.fixture
+def start(world, cluster):
+    def start(count=1, **controllers):
+        nodes = list(cluster(count, controllers={"ports": {}, **controllers}))
+        nodes[0].clock.advance("3s")
+        return nodes
+
+    return start
+
+
+def web(text="a", cls="Server", **entry):
+    return {"web": {"class": cls, "values": {"Name": "web", "Text": text}, **entry}}
+
+
+def probe(cls="Probe", entry=None, **values):
+    return {"probe": {"class": cls, "values": {"Name": "probe", **values}, **(entry or {})}}
+
+
+def apply(node, entries, seconds=4, **options) -> dict[str, Any]:
+    result = node.call("dcm", "cluster_apply", text=yaml.safe_dump({"covey": 1, "resources": entries}), **options)
+    node.clock.advance(f"{seconds}s")
+    return result
+
+
+def plan(node, entries):
+    rows = apply(node, entries, 0, plan=True)["node_changes"]
+    return [(row["action"], row["nodes"], row["references"]) for row in rows if "references" in row]
+
+
+def drift(node):
+    return [item["message"] for item in node.call("resources", "declared", fresh=True)["items"]]
+
+
+def rollout(node):
+    return node.call("resources", "rollout_status")
+
+
+def ports_of(world, cls="Server"):
+    return {place: values["Port"] for (place, each, _), values in world.resources.items() if each == cls}
+
+
+def test_a_dependant_follows_its_source_through_an_apply_a_discovery_and_a_rollback(world, start):
+    (node,) = start()
+    dependant = probe(Port=PORT, entry={"on_change": RELOAD})
+    assert plan(node, web() | dependant) == [("define", ["n1"], {"web.Port": "known after apply"})]
+    version = apply(node, web() | dependant)["current_version"]
+    assert world.calls == [("n1", "Server", 7001), ("n1", "Probe", 7001), ("n1", "reload", 7001)]
+    assert plan(node, web("b") | dependant) == [("unknown", ["n1"], {"web.Port": "known after apply"})]
+    apply(node, web("b") | dependant)
+    assert world.calls[3:] == [("n1", "Server", 7002), ("n1", "Probe", 7002), ("n1", "reload", 7002)]
+    world.resources["n1", "Server", "web"]["Port"] = 9
+    node.clock.advance("15s")
+    assert world.calls[6:] == [("n1", "Probe", 9), ("n1", "reload", 9)]
+    node.call("dcm", "cluster_rollback", version=version)
+    node.clock.advance("4s")
+    assert world.calls[8:] == [("n1", "Server", 7003), ("n1", "Probe", 7003), ("n1", "reload", 7003)]
+    dump = node.call("dcm", "cluster_dump")
+    assert dump["resources"] == web() | dependant and not apply(node, dump["resources"])["changed"]
+    node.call("dcm", "node_offline")
+    node.call("dcm", "node_online")
+    node.clock.advance("6s")
+    assert (world.calls[11:], drift(node), rollout(node)["state"]) == ([], [], "complete")
+
+
+def test_a_value_is_read_after_the_actions_of_its_source(world, start):
+    (node,) = start()
+    apply(node, web(on_change=[{"class": "Server", "key": "web", "action": "Restart"}]) | probe(Port=PORT))
+    assert (world.calls[1:], rollout(node)["state"]) == ([("n1", "Probe", 7002)], "complete")
+
+
+def test_a_failing_dependant_undoes_the_change_of_its_source_and_halts_the_rollout(world, start):
+    first, _ = start(2)
+    dependant = probe(Port=PORT, entry={"on_change": RELOAD})
+    apply(first, web() | dependant, 8)
+    world.rejected.add(7003)
+    apply(first, web("b") | dependant, 12)
+    assert rollout(first)["state"] == "halted" and "resources/probe: on_change failed" in rollout(first)["message"]
+    assert [world.resources[name, "Server", "web"]["Text"] for name in ("n1", "n2")] == ["a", "a"]
+    assert ports_of(world, "Probe") == ports_of(world) == {"n1": 7004, "n2": 7002}
+
+
+def test_an_unknown_value_is_awaited_and_never_replaced_by_a_default(world, start):
+    (node,) = start()
+    world.silent.add("n1")
+    apply(node, web() | probe(Port=PORT), 15)
+    reason = "waits for the value of web.Port, which is unknown"
+    assert drift(node) == [f"Probe 'probe' does not exist, and {reason}"] and reason in rollout(node)["message"]
+    world.silent.clear()
+    node.clock.advance("12s")
+    assert (world.calls[1:], rollout(node)["state"]) == ([("n1", "Probe", 7001)], "complete")
+
+
+@pytest.mark.parametrize("cls", ["Probe", "Balancer"])
+def test_all_nodes_are_collected_after_their_turns_and_one_without_a_value_is_named(world, start, cls):
+    nodes = start(3)
+    world.silent.add("n3")
+    entries = web() | probe(cls, Ports=PORTS, entry={"nodes": ["n1"]} if cls == "Probe" else {})
+    apply(nodes[0], entries, 0)
+    assert "the rollout of probe waits for web.Port from all nodes" in rollout(nodes[0])["message"]
+    nodes[0].clock.advance("9s")
+    ports = ports_of(world)
+    assert [value for _, each, value in world.calls if each == cls] == [{"n1": ports["n1"], "n2": ports["n2"]}]
+    assert rollout(nodes[0])["state"] == "complete"
+    assert [each for node in nodes for each in drift(node)] == [
+        f"{cls} 'probe' lacks web.Port of n3, which has not been reported"
+    ]
+    world.silent.clear()
+    nodes[0].clock.advance("12s")
+    assert world.calls[-1][1:] == (cls, ports)
+
+
+def test_a_new_dependant_gets_all_existing_values_at_once_and_the_plan_shows_them(world, start):
+    first, _ = start(2)
+    apply(first, web())
+    entries = web() | probe(Port=PORT, Ports=PORTS)
+    shown = {"web.Port on all nodes": '{"n1": 7001, "n2": 7002}'}
+    assert plan(first, entries) == [
+        ("define", ["n1"], {"web.Port": "7001", **shown}),
+        ("define", ["n2"], {"web.Port": "7002", **shown}),
+    ]
+    apply(first, entries, 8)
+    assert world.calls[2:] == [("n1", "Probe", ports_of(world)), ("n2", "Probe", ports_of(world))]
+    assert ports_of(world, "Probe") == ports_of(world)
+
+
+def test_a_replaced_source_is_removed_only_after_its_dependant_has_changed(world, start):
+    first, _ = start(2)
+    old = {"old": {"class": "Server", "values": {"Name": "old"}}}
+    apply(first, old | probe(Ports=PORTS | {"resource": "old"}, entry={"nodes": ["n2"]}), 8)
+    world.calls.clear()
+    removals = [("Server", "old", "n1"), ("Server", "old", "n2")]
+    entries = web() | probe(Ports=PORTS, entry={"nodes": ["n2"]})
+    apply(first, entries, 15, prune=True, undefine=removals, if_reversible=False)
+    assert [call[1] for call in world.calls] == ["Server", "Server", "Probe", "undefine", "undefine"]
+
+
+def test_each_node_gets_the_newest_value_of_a_cluster_scoped_source(world, start):
+    first, _ = start(2)
+    apply(first, web(cls="Address") | probe(Port=PORT), 8)
+    apply(first, web("b", "Address"), 8)
+    assert [port for _, cls, port in world.calls if cls == "Probe"] == [7001, 7001, 7002, 7002]
+    assert rollout(first)["state"] == "complete"
+
+
+def test_a_dependant_with_a_pace_takes_turns_for_a_value_from_elsewhere(world, start):
+    first, second = start(2)
+    apply(first, web(cls="Address") | probe(Port=PORT, entry={"on_change": RELOAD, "rollout": {"at_once": 1}}), 8)
+    world.rejected.add(7002)
+    apply(first, web("b", "Address"), 2)
+    assert drift(second) == ["Probe 'probe' waits for its turn, because a value that it refers to has changed"]
+    first.clock.advance("15s")
+    assert rollout(first)["state"] == "halted" and ("n2", "Probe", 7002) not in world.calls
+    world.rejected.clear()
+    first.call("resources", "rollout_retry")
+    first.clock.advance("8s")
+    assert (ports_of(world, "Probe"), rollout(first)["state"]) == ({"n1": 7002, "n2": 7002}, "complete")
+
+
+def test_a_template_gets_a_value_but_a_source_cannot_make_it_read_a_secret_file(world, start, tmp_path):
+    (node,) = start(file={})
+    (tmp_path / "secret").touch(0o600)
+    (tmp_path / "secret").write_text("hunter22")
+
+    def entries(extra, template="{{ server.port }} {{ extra }}"):
+        variables = {"server": {"port": PORT}, "extra": PORT | {"attribute": "Extra"}}
+        values = {"Path": f"{tmp_path}/conf", "Template": template, "Variables": variables}
+        source = {"class": "Server", "values": {"Name": "web", "Extra": extra}, "drift": "report"}
+        return {"web": source, "conf": {"class": "File", "values": values}}
+
+    with pytest.raises(InvalidFile, match="'prot' is undefined"):
+        apply(node, entries("x", "{{ prot }}"))
+    apply(node, entries("x"))
+    assert (tmp_path / "conf").read_text() == "7001 x"
+    (row,) = apply(node, entries("x", "{{ server.port }}"), plan=True)["node_changes"]
+    assert "+7001" in row["diffs"]["Template"]
+    world.resources["n1", "Server", "web"]["Extra"] = {"file": f"{tmp_path}/secret"}
+    node.clock.advance("15s")
+    assert (tmp_path / "conf").read_text() == "7001 x" and "the value of web.Extra" in str(drift(node))
+
+
+def test_a_plan_refuses_invalid_references_and_warns_of_interpolation(world, start, monkeypatch):
+    node, _ = start(2)
+    cycle = {"web": {"class": "Server", "values": {"Name": "web", "Extra": PORT | {"resource": "probe"}}}}
+    secret = {"other": {"class": "Server", "values": {"Name": "other", "Password": PORT | {"attribute": "Text"}}}}
+    for entries, message in [
+        (cycle | probe(Port=PORT), "wait for each other"),
+        (probe(Port=PORT | {"attribute": "Text"}), "web.Text is string, but Port takes uint32"),
+        (probe(Port=PORTS), "web.Port is map of uint32, but Port takes uint32"),
+        (probe(Timeout=PORT | {"attribute": "Delay"}), "is uint32 in ms, but Timeout takes uint32 in s"),
+        (probe(Port=PORT | {"resource": "wep"}), "no declaration of that name"),
+        (probe(Port=PORT | {"attribute": "Prot"}), "Server has no attribute 'Prot'"),
+        (probe(Prot=PORT), "Probe has no attribute 'Prot'"),
+        (probe(Port=[PORT]), "has no part 0"),
+        (probe(Name=PORT | {"attribute": "Text"}), "part of the key"),
+        (probe(Extra=PORT | {"attribute": "Password"}), "web.Password is sensitive"),
+        (secret, "Password is sensitive"),
+        (probe(Port=PORT | {"attribute": "Load"}), "web.Load is dynamic"),
+        (probe(Ports=PORT | {"nodes": ["n1"]}), "can only be all"),
+        (web(nodes=["n1"]) | probe(Port=PORT), "web is not declared for n2"),
+        (web(cls="Address") | probe(Ports=PORTS), "has only one value"),
+        (probe("Balancer", Port=PORT), "not on the same node"),
+    ]:
+        with pytest.raises(InvalidFile, match=message):
+            apply(node, web() | entries, plan=True)
+    assert "${web.Port} is not replaced" in str(apply(node, web() | probe(Extra="${web.Port} ${a.b}"), 0, plan=True))
+    apply(node, web() | probe(Port=PORT), 0)
+    with pytest.raises(InvalidFile, match="probe refers to 'web'"):
+        apply(node, probe(Port=PORT), prune=True)
+    with pytest.raises(InvalidFile, match="web is not declared for n2"):
+        apply(node, web(nodes=["n1"]))
+    monkeypatch.setattr(section, "REFERENCES", "unannounced")
+    with pytest.raises(InvalidFile, match="needs all nodes upgraded"):
+        apply(node, probe(Ports=PORTS))
+
+
+def test_a_mapping_that_was_stored_as_a_value_stays_one(world, start, monkeypatch):
+    (node,) = start()
+    entries = probe(Extra=PORT | {"resource": "elsewhere"})
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(review, "with_sources", lambda entry, _: entry)
+        version = apply(node, entries)["current_version"]
+    assert not apply(node, entries)["changed"]
+    apply(node, probe(Extra=1))
+    node.call("dcm", "cluster_rollback", version=version)
+    node.clock.advance("4s")
+    assert world.resources["n1", "Probe", "probe"]["Extra"] == PORT | {"resource": "elsewhere"}
