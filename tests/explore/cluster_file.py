@@ -20,7 +20,7 @@ Document = dict[str, Any]
 Edit = Callable[[Document, Document], object]
 
 EDITS: dict[str, tuple[str, Edit]] = {}
-"""The section and the function of each edit. `site` and `files` stand for those optional declarations."""
+"""The section and the function of each edit. `site`, `files` and `references` stand for those optional declarations."""
 
 BUILT_IN_CONDITIONS = ("node-down", "service-down", "service-blocked", "registry-at-risk", "rollout-failed")
 
@@ -237,6 +237,19 @@ def make_declaration(options: Document, file: Document, initial: Document) -> No
 @_edit("resources")
 def add_declaration(file: Document, initial: Document) -> None:
     file["resources"]["extra"] = _setting("extra")
+
+
+@_edit("references", local="follower", all="values")
+def toggle_dependant(name: str, file: Document, initial: Document) -> None:
+    if file["resources"].pop(name, None) is None:
+        file["resources"][name] = initial["resources"][name]
+
+
+@_edit("references")
+def change_source(file: Document, initial: Document) -> None:
+    file["resources"]["limits"]["values"]["Value"] += 1
+    for name in ("follower", "values"):
+        _declared(name, file, initial)
 
 
 # --- a site with a check, and files ---

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -53,6 +54,8 @@ class Wanted(NamedTuple):
         text = host.read(self.key)
         if text is None:
             matches = False
+        elif "by_node" in self.values.get("Variables", ()):
+            matches = json.loads(text) == self.values["Variables"]["by_node"] if text.endswith("}") else False
         elif "Template" in self.values:
             # The nodes are listed by number, which depends on the order in which they have enrolled.
             matches = sorted(text.splitlines()) == sorted(self._render().splitlines())
@@ -74,6 +77,21 @@ class Wanted(NamedTuple):
 
 
 def wanted_by(settings: Mapping[str, Any]) -> Iterator[Wanted]:
+    """Yield each declaration on each of its nodes. A reference has the value that its source declares."""
+    written = list(_list_written(settings))
+
+    def resolve(value: Any, node: str) -> Any:
+        if not isinstance(value, dict):
+            return value
+        if "resource" not in value:
+            return {name: resolve(item, node) for name, item in value.items()}
+        by_node = {each.node: each.values[value["attribute"]] for each in written if each.name == value["resource"]}
+        return by_node if "nodes" in value else by_node.get(node)
+
+    return (each._replace(values=resolve(each.values, each.node)) for each in written)
+
+
+def _list_written(settings: Mapping[str, Any]) -> Iterator[Wanted]:
     for name, declaration in settings.get("resources", {}).items():
         nodes = declaration.get("nodes") or NODES
         if isinstance(nodes, dict):
@@ -99,7 +117,10 @@ def optional_declarations(site: Site) -> dict[str, Any]:
 
     validate = ["sh", "-c", f'! grep -q {BROKEN} "$0"', "{path}"]
     variables = {"port": 8000, "password": {"file": str(site.password)}}
+    limit = {"resource": "limits", "attribute": "Value"}
     return {
+        "follower": {"class": "Setting", "values": {"Name": "follower", "Value": limit}, "on_change": reload},
+        "values": file("values", Template="{{ by_node | tojson }}", Variables={"by_node": limit | {"nodes": "all"}}),
         "workers": {"class": "Setting", "values": {"Name": "workers", "Value": 1}, "on_change": reload},
         "site": {
             "class": "Setting",

@@ -9,13 +9,14 @@ import pytest
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.node.class_decisions import comparison, due_changes, undo
 from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
-from covey.components.management.declared.node.node_decisions import waits
+from covey.components.management.declared.node.node_decisions import sources, waits
 from covey.components.management.declared.node.reporting import labels
 from covey.components.management.declared.node.state.declared_class import DeclaredClass
 from covey.components.management.declared.node.state.transitions import UndoEnded
 from covey.components.management.declared.rollouts import blame, succession, turns
 from covey.components.management.declared.rollouts.state import Rollout
 from support.declared.labels import LABEL_OPERATIONS, LabelledWorld
+from support.declared.references import REFERENCE_OPERATIONS, ReferringWorld
 from support.declared.world import OPERATIONS, PACKAGED, SETTLE_SECONDS, OwnedWorld, World, generate, play, shrink
 
 EPISODES = int(os.environ.get("COVEY_EPISODES", "24"))
@@ -47,6 +48,31 @@ def test_each_promise_holds_with_two_owners(block):
         if play(seed % 6, episode := generate(seed, OPERATIONS | {"other_team": 10}), OwnedWorld):
             episode = shrink(seed % 6, episode, OwnedWorld)
             pytest.fail(f"play({seed % 6}, {episode}, OwnedWorld) breaks {play(seed % 6, episode, OwnedWorld)}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("block", range(BLOCKS))
+def test_each_promise_holds_with_references(block):
+    for seed in range(block, EPISODES, BLOCKS):
+        if play(seed % 6, episode := generate(seed, REFERENCE_OPERATIONS), ReferringWorld):
+            episode = shrink(seed % 6, episode, ReferringWorld)
+            pytest.fail(f"play({seed % 6}, {episode}, ReferringWorld) breaks {play(seed % 6, episode, ReferringWorld)}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("target", "name", "mutant", "promise"),
+    [
+        (sources.Sources, "readable_from", lambda *_: 0.0, "stale"),
+        (sources.Sources, "_is_acting", lambda *_: False, "stale"),
+        (sources, "list_successors", lambda _, names: names, "protect"),
+        (succession, "find_queued", lambda *_: (), "partial"),
+    ],
+)
+def test_an_episode_with_references_breaks_without_a_rule(monkeypatch, target, name, mutant, promise):
+    episode = [("retry", 0, 60), ("edit_backend", 0, 60)]
+    monkeypatch.setattr(target, name, mutant)
+    assert play(1, episode, ReferringWorld).args[0] == promise
 
 
 def test_an_episode_with_two_owners_breaks_without_a_continuation(monkeypatch):

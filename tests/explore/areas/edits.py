@@ -69,6 +69,11 @@ class Edits(Area):
     async def edit_declarations(self, edit: str, undefine: bool) -> None:
         await self._apply(edit, "--prune --undefine" if undefine else "--prune")
 
+    @step("declared", weight=4, commands=_APPLY, edit=_edits_of("references"), undefine=(False, True))
+    async def edit_references(self, edit: str, undefine: bool) -> None:
+        """`wanted_by` gives each reference the declared value of its source, which the hosts must come to have."""
+        await self._apply(edit, "--prune --undefine" if undefine else "--prune")
+
     @step("rollouts", weight=8, commands=_APPLY, edit=_SITE_EDITS, wait=(False, True))
     async def edit_site(self, edit: str, wait: bool) -> None:
         await self._declare_site()

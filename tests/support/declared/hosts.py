@@ -30,7 +30,7 @@ class Text:
     """`set` returns, and the file stays as it was."""
 
 
-def _describe(name, controller, *more, **abilities):
+def describe_class(name, controller, *more, **abilities):
     key = Attribute(name="Path", type="string", kind="persistent")
     fields = [Attribute(name=each, type=kind, kind="persistent", writable=True, optional=True) for each, kind in more]
     fields = [replace(field, sensitive=field.name == "Password") for field in fields]
@@ -40,12 +40,12 @@ def _describe(name, controller, *more, **abilities):
 
 
 CLASSES = {
-    "File": _describe(
+    "File": describe_class(
         "File", "file", ("Type", "string"), ("Content", "string"), ("Template", "content"), is_restorable=True
     ),
-    "Database": _describe("Database", "database", ("Content", "string")),
-    "Page": _describe("Page", "plugin", ("Content", "string"), ("Mode", "string"), is_restorable=True),
-    "Login": _describe("Login", "plugin", ("Password", "string")),
+    "Database": describe_class("Database", "database", ("Content", "string")),
+    "Page": describe_class("Page", "plugin", ("Content", "string"), ("Mode", "string"), is_restorable=True),
+    "Login": describe_class("Login", "plugin", ("Password", "string")),
 }
 """`File` keeps its originals by itself. `Page` is a plugin's class, which keeps only what it is told to save."""
 
@@ -58,6 +58,8 @@ def kind(text):
 
 class Host:
     """`live` has the sites of the running server, or is None. `resources` is by class and path."""
+
+    classes = CLASSES
 
     def __init__(self, world, number, resources):
         self.world, self.number, self.name = world, number, f"n{number}"
@@ -89,7 +91,7 @@ class Host:
     def boot(self):
         self.records = decode_records(self.disk)
         self.seen, self.listed_at, self.paths, self.plan_at = {}, {}, {}, {}
-        for cls in CLASSES:
+        for cls in self.classes:
             self.discover(cls)
         self.convergence = Convergence(self.records, lambda: DeclaredClass(1, self.name, lambda n: n * 2), self.observe)
         self.assignment, self.wake_at, self.jobs = None, -math.inf, []
@@ -113,10 +115,10 @@ class Host:
         self.seen[cls][identity] = None if text is None else attributes
 
     def observe(self, cls):
-        if cls not in CLASSES:
+        if cls not in self.classes:
             return Observation(None, managed=self.world.failover.managed)
         secrets = {SECRET_FILE: self.secret}
-        return Observation(CLASSES[cls], "", self.listed_at[cls], self.seen[cls].get, secrets, stamps=secrets)
+        return Observation(self.classes[cls], "", self.listed_at[cls], self.seen[cls].get, secrets, stamps=secrets)
 
     def assign(self, assignment: Assignment):
         if assignment != self.assignment:
@@ -149,7 +151,7 @@ class Host:
             self.wake_at = min(self.wake_at, self.plan_at[cls])
             return False
         self.world.now += 1e-4
-        planner.describe(CLASSES[cls])
+        planner.describe(self.classes[cls])
         now, observation = self.world.now, self.observe(cls)
         work = self.convergence.plan(now, cls, observation)
         self.wake_at = min(self.wake_at, work.next_at or math.inf)

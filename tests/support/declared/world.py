@@ -49,6 +49,7 @@ class Broken(Exception):
 
 class World:
     owners: ClassVar = {}
+    host_type = Host
 
     def __init__(self, variant):
         self.now, self.serial, self.ids = 0.0, 0, {}
@@ -68,7 +69,7 @@ class World:
         self.rollout = Rollout(self.declarations, {}, Progress())
         found = {"File": {"site0": "good 0", "config": PACKAGED}, "Database": {"data": "good 0"}}
         found |= {"Page": {"index": PACKAGED}, "Login": {"login": "good 0"}}
-        self.hosts = [Host(self, number, copy.deepcopy(found)) for number in (1, 2, 3)]
+        self.hosts = [self.host_type(self, number, copy.deepcopy(found)) for number in (1, 2, 3)]
         for host in [] if self.failover.is_used else self.hosts:
             host.load()
         self.first_seen = {}
@@ -150,9 +151,12 @@ class World:
         nodes = [host.node for host in self.hosts]
         return [each if each.is_online else each._replace(given_up={}, awaiting=frozenset()) for each in nodes]
 
+    def _assignment(self, host):
+        return self.rollout.assignment(host.node)
+
     def _distribute(self):
         for host in (host for host in self.hosts if host.is_online):
-            assignment = self.rollout.assignment(host.node)
+            assignment = self._assignment(host)
             host.assign(assignment._replace(turn=None) if self.is_held else assignment)
 
     def _drop_removals(self, host):

@@ -152,7 +152,7 @@ class Convergence:
             work.await_discovery(now, observation, self.sources.readable_from(name))
         update_waits(self.workload, self._turn)
         # The new waits may hold a due change up, or require a newer discovery for it.
-        due = ((name, declared.entries[name]) for name in work.due)
+        due = ((name, declared.entries[name]) for name in work.due if self.sources.is_current(name))
         work.due = [name for name, entry in due if not entry.wait and entry.declared_at <= observation.listed_at]
         if work.undos:
             self._delay_undos(now, cls, work)

@@ -103,6 +103,10 @@ class Sources:
                 entry.standing = "busy"
                 self._request_plan(name)
 
+    def is_current(self, name: str) -> bool:
+        """Return whether no discovery has changed a value of a declaration since `update_values`."""
+        return all(self._look_up(each) == Reading(self._values.get(each)) for each in self._references.get(name, ()))
+
     def _wait_for(self, reference: Reference) -> Wait | None:
         reading = self._look_up(reference)
         if reading is None:
