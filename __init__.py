@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from .components.client.blocking.queues import SyncJob as SyncJob
     from .components.client.blocking.queues import SyncQueue as SyncQueue
     from .components.client.blocking.streams import SyncStream as SyncStream
+    from .components.client.code_watch import CodeWatch as CodeWatch
     from .components.client.connection import Connection as Connection
     from .components.client.connection import connect as connect
     from .components.client.context import ComponentContext as ComponentContext
@@ -249,6 +250,7 @@ _HOMES: dict[str, str] = {
     "Reporter": "controllers.api.reporter",
     "Secret": "config.fields.field_types",
     **dict.fromkeys(("Controller", "Found", "Member", "Node", "Resource", "action"), "controllers.api.base"),
+    "CodeWatch": "components.client.code_watch",
     **dict.fromkeys(("Component", "IdentitySource", "hookimpl"), "plugins.hookspecs"),
 }
 """The module of each name. All other exported names are classes in `errors`."""

@@ -17,7 +17,7 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import filterfalse
@@ -101,7 +101,10 @@ class Copy:
         self._stack.callback(copies.remove, self)
         try:
             try:
-                await self._start(state, cluster)
+                watch = covey.CodeWatch(f"the app '{self.name}'", self._list_modules())
+                self._stack.push_async_callback(_cancel, self._spawn(_watch_code(watch)))
+                with watch.adopting():
+                    await self._start(state, cluster)
                 if self._failure:
                     raise self._failure
                 log.info("the app '%s' is ready", self.name)
@@ -265,6 +268,12 @@ class Copy:
 
     # --- watching -------------------------------------------------------------------------------------------
 
+    def _list_modules(self) -> list[str]:
+        """Return the modules of the app's functions."""
+        functions = [self._lifespan, *self.handlers.functions()]
+        unbound = [each.func if isinstance(each, partial) else each for each in functions if each is not nullcontext]
+        return [getattr(function, "__module__", None) or "__main__" for function in unbound]
+
     def _spawn(self, coroutine: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         """Start a task without which the app cannot work."""
 
@@ -336,6 +345,13 @@ class Copy:
             if not limit.expired():
                 raise
             raise covey.Timeout(f"the lifespan of '{self.name}' did not end within {STOP_SECONDS:g} s") from None
+
+
+async def _watch_code(watch: covey.CodeWatch) -> None:
+    try:
+        await watch.run()
+    except Exception as error:
+        raise covey.Failed(f"a task of its lifespan has died: {error!r}", dead_task=True) from error
 
 
 async def _cancel(task: asyncio.Task[object]) -> None:

@@ -61,27 +61,33 @@ def _exit_at_once() -> None:
 
 async def _run(running: Running) -> None:
     loop = asyncio.get_running_loop()
-    stop: asyncio.Future[None] = loop.create_future()
+    stop = asyncio.Event()
     is_ready = False
 
     async def serve() -> None:
         nonlocal is_ready
-        async with running():
-            is_ready = True
-            covey.notify_systemd("READY=1")
+        while not stop.is_set():
             try:
-                await stop
-            finally:
-                covey.notify_systemd("STOPPING=1")
+                async with running():
+                    is_ready = True
+                    covey.notify_systemd("READY=1")
+                    await stop.wait()
+            except covey.Failed as error:
+                # A new lifespan starts the task again. Hung threads, in contrast, end only with the process.
+                if not error.details.get("dead_task"):
+                    raise
+                log.info("restarting the app")
+                is_ready = False
 
     def hurry() -> None:
         if app.cancel():
             loop.call_later(HURRIED_STEP_SECONDS, hurry)
 
     def on_signal(number: signal.Signals) -> None:
-        if is_ready and not stop.done():
+        covey.notify_systemd("STOPPING=1")
+        if is_ready and not stop.is_set():
             log.info("stopping on %s; another signal cancels the running handlers", number.name)
-            stop.set_result(None)
+            stop.set()
         else:
             hurry()
 

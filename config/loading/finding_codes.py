@@ -234,7 +234,8 @@ FINDINGS: dict[str, str] = {
     "five minutes ago. See the log and `core/` for the cause.",
     "doctor.declaration": "A node has failed to make a resource match its declaration, or the declaration does not fit "
     "the node's class. `covey cluster drift` says whether it will be retried.",
-    "doctor.plugin": "A plugin is not running on a node. Run `covey plugin why NAME` on that node for details.",
+    "doctor.plugin": "A plugin is not running on a node, has blocked its event loop, or has lost a task. Run "
+    "`covey plugin why NAME` on that node for details.",
     "doctor.condition": "A condition cannot be evaluated, so it would not fire. `covey condition show NAME` says why.",
     "doctor.delivery": "A response fails or lacks a file, so alerts may reach nobody. See `covey response show`.",
     "doctor.gone": "A resource disappeared while its alert was active. See `covey condition clear --help`.",

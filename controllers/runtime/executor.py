@@ -29,6 +29,7 @@ from types import FrameType
 from typing import Any
 
 from ...bus.rpc.timing.wakeups import wait_for_event
+from ...bus.stacks import frame_of_awaitable, lines_of_awaitable
 from ...bus.threads import thread_policy
 from ...errors import Cancelled, CoveyError, Failed, Gone, PluginError, Retry, Timeout, Unsupported
 from ...plugins import debugger, log_handlers
@@ -389,7 +390,7 @@ class Executor:
         if not coroutines:
             return True
         # The coroutine's own frame cannot tell: on Python 3.12, it may still name a caller while it is suspended.
-        return _is_on_stack(_frame_of_thread(self._thread), _frame_of_awaitable(coroutines[0]))
+        return _is_on_stack(_frame_of_thread(self._thread), frame_of_awaitable(coroutines[0]))
 
 
 async def first_result(*awaitables: Awaitable[str]) -> str:
@@ -481,19 +482,8 @@ def _is_on_stack(frame: FrameType | None, target: FrameType | None) -> bool:
 
 def _find_suspended_frame(awaitable: Any, root: PluginRoot) -> FrameType | None:
     """Follow what a coroutine awaits and return the innermost frame of the plugin's own code."""
-    innermost = None
-    while awaitable is not None:
-        frame = _frame_of_awaitable(awaitable)
-        if frame is not None and root.locate(frame.f_code.co_filename, frame.f_lineno):
-            innermost = frame
-        links = (getattr(awaitable, name, None) for name in ("cr_await", "ag_await", "gi_yieldfrom"))
-        awaitable = next((link for link in links if link is not None), None)
-    return innermost
-
-
-def _frame_of_awaitable(awaitable: Any) -> FrameType | None:
-    frames = (getattr(awaitable, name, None) for name in ("cr_frame", "ag_frame", "gi_frame"))
-    return next((frame for frame in frames if frame is not None), None)
+    lines = lines_of_awaitable(awaitable)
+    return next((frame for frame, number in lines if root.locate(frame.f_code.co_filename, number)), None)
 
 
 def _materialize(result: Any) -> Any:

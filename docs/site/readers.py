@@ -70,7 +70,8 @@ READERS = (
         first="Component hookimpl ComponentContext RegistryMirror TrustedClock Section SectionDraft Finding",
         modules="""
             bus.backoff bus.lease_clock bus.rpc.component_context bus.rpc.timing.* bus.server.* bus.wall_clock
-            components.client.features components.interfaces.limits components.sections.* config.fields.*
+            components.client.code_watch components.client.features components.interfaces.limits
+            components.sections.* config.fields.*
             config.loading.* controllers.runtime.standalone_resources plugins.*
         """,
     ),

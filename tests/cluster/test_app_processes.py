@@ -423,3 +423,37 @@ def test_the_app_stops_when_its_reloader_is_killed(node: Node, program: Program)
     program.wait_for_log("is ready")
     process.kill()
     assert block_until(lambda: program.notes("closing"))
+
+
+def test_a_hung_method_and_a_dead_task_are_located_and_the_app_restarts(node: Node, program: Program) -> None:
+    program.write("""
+from covey.components.client import code_watch
+code_watch.GIVE_UP_SECONDS = 0
+
+async def poll():
+    while not os.path.exists("die"):
+        await asyncio.sleep(0.01)
+    os.remove("die")
+    raise ValueError("planted")
+
+@asynccontextmanager
+async def polling(app):
+    yield asyncio.create_task(poll())
+
+app = covey.App("shop", lifespan=polling)
+
+@app.method
+async def hang():
+    while not os.path.exists("finish"): await asyncio.sleep(0.01)
+""")
+    process = program.start(node)
+    program.wait_for_log("is ready")
+    with covey.connect_sync(node.state) as bus, pytest.raises(covey.Timeout):
+        bus.call("shop", "hang", timeout=1)
+    program.wait_for_log("it still waits (at shop.py:")
+    (program.directory / "finish").touch()
+    (program.directory / "die").touch()
+    program.wait_for_log("a task has died: ValueError: planted (at shop.py:")
+    program.wait_for_log("is ready", 2)
+    process.terminate()
+    assert process.wait(TIMEOUT_SECONDS) == 0

@@ -82,7 +82,11 @@ def test_components_that_block_or_die_leave_the_node_online(
     put_component(
         tmp_path, "blocker", source("blocker", "time.sleep(600)", declare="start_timeout=2, stop_timeout=0.2")
     )
+    release = tmp_path / "release"
+    stall = f"await context.ready('staller')\nwhile not os.path.exists('{release}'): time.sleep(0.05)\n{SERVE}"
+    put_component(tmp_path, "staller", source("staller", stall))
     expected = {"fine": "running", "blocker": "failed: it did not report 'blocker' ready"}
+    expected["staller"] = " s (at covey_staller/__init__.py:13)"
     if isolation == "process":
         put_component(tmp_path, "bomb", source("bomb", before="os._exit(7)"))
         put_component(tmp_path, "dier", source("dier", "os.kill(os.getpid(), 9)"))
@@ -91,6 +95,7 @@ def test_components_that_block_or_die_leave_the_node_online(
         expected["blocker"] = "still blocks its thread"
     node = started(nodes, tmp_path, isolation)
     wait_for(node, **expected)
+    release.touch()
     assert node.covey("plugin", "block", "blocker", "--reason", "hangs", "-o", "json").data["state"] == "blocked"
     restarted = node.covey("plugin", "restart", "fine")
     assert restarted.code == 0

@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from ....errors import Timeout
+from ...stacks import format_location, lines_of_awaitable, lines_of_thread
 from ..timing.wakeups import wait_for_event
 from .control import Control
 
@@ -39,6 +40,13 @@ class Execution(msgspec.Struct):
     waits_for_slot: bool = False
     is_method: bool = False
     control: Control | None = None
+    awaitable: object = None
+    """What an async handler has returned."""
+
+    def locate(self) -> str:
+        """Return the handler's source line, as a suffix for a message."""
+        thread = thread_ids.get(self.thread_job)
+        return format_location(lines_of_thread(thread) if thread else lines_of_awaitable(self.awaitable))
 
     @property
     def outlives_caller(self) -> bool:
@@ -58,6 +66,9 @@ class Execution(msgspec.Struct):
 
 executions: dict[asyncio.Future[Any] | None, Execution] = {}
 """The execution of each task that runs a handler, or a call of a blocking one."""
+
+thread_ids: dict[Future[Any] | None, int] = {}
+"""The thread of each blocking function that is running."""
 
 thread_execution: ContextVar[Execution | None] = ContextVar("thread_execution", default=None)
 """Set on the thread of a blocking handler."""

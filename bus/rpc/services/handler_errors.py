@@ -25,6 +25,7 @@ from ....errors import (
     from_wire,
 )
 from ...messages import Envelope
+from ...stacks import format_location, lines_of_error
 from ...transport.priorities import without_user_label
 from ..calls.summed_log import SummedLog
 from .service import Verb
@@ -161,7 +162,8 @@ class TimeoutLog(SummedLog):
     def add_if_expired(self, envelope: Envelope, cancellation: asyncio.CancelledError) -> None:
         """Record a handler's cancellation if its cause is that the handler was too slow."""
         if cancellation.args == (EXPIRED,):
-            self.add(1, envelope.topic, f"it did not finish within {envelope.budget:.3g} s")
+            location = format_location(lines_of_error(cancellation))
+            self.add(1, envelope.topic, f"it did not finish within {envelope.budget:.3g} s{location}")
 
     def add_failure(self, envelope: Envelope, error: Timeout) -> None:
         """Record a handler that has failed, because something that it needed had no time left."""

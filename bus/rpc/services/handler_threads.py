@@ -16,11 +16,16 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ....errors import CoveyError, Timeout
+from ...stacks import format_location, lines_of_thread
+from ..calls.summed_log import SummedLog
 from ..contexts import adopt_context
-from .execution import executions, thread_execution
+from .execution import executions, thread_execution, thread_ids
 from .forked_children import call_ending_children
 
 log = logging.getLogger(__name__)
+
+HUNG_SECONDS = 2.0
+"""How long a handler may run on after its caller has given up, before its source line is logged."""
 
 
 class _Job(NamedTuple):
@@ -42,6 +47,7 @@ class HandlerThreads:
         self._name = name
         self._count = count
         self._cancelled_at: dict[Future[Any], float] = {}  # For each function that runs on after its cancellation.
+        self._hung = SummedLog(log, "handlers that run on after their cancellation")
         for _ in range(count):
             threading.Thread(target=self._main, name=f"covey-{name}", daemon=True).start()
 
@@ -55,10 +61,12 @@ class HandlerThreads:
         while job := self._jobs.get():
             function, outcome, wake = job
             if outcome.set_running_or_notify_cancel():
+                thread_ids[outcome] = threading.get_ident()
                 try:
                     outcome.set_result(call_ending_children(function))
                 except BaseException as error:
                     outcome.set_exception(make_harmless(error))
+                del thread_ids[outcome]
                 with suppress(RuntimeError):  # The loop is closed.
                     wake()
 
@@ -81,6 +89,7 @@ class HandlerThreads:
             self._cancelled_at[outcome] = time.monotonic()
             outcome.add_done_callback(self._cancelled_at.pop)
             outcome.add_done_callback(partial(self._log_late_failure, context))
+            loop.call_later(HUNG_SECONDS, self._log_if_hung, outcome)
             raise
         adopt_context(context)  # The task logs any failure, which must show the variables that the function has set.
         if (error := outcome.exception()) is not None:
@@ -93,6 +102,10 @@ class HandlerThreads:
         if execution:
             execution.thread_job = None
         return await result
+
+    def _log_if_hung(self, outcome: Future[Any]) -> None:
+        if thread := thread_ids.get(outcome):
+            self._hung.add(1, self._name, f"it still runs{format_location(lines_of_thread(thread))}")
 
     def _log_late_failure(self, context: contextvars.Context, future: Future[Any]) -> None:
         """Log the exception of a function for which nobody waits. A CoveyError is how it learns of its cancellation."""

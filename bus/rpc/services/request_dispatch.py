@@ -35,6 +35,7 @@ from ...transport.priorities import is_for_user, serves_cluster, without_user_la
 from ..calls.batching import Outbox
 from ..calls.long_polls import LongPolls
 from ..calls.lost_sends import LostSends
+from ..calls.summed_log import SummedLog
 from ..header_context import NO_HEADERS, current_headers
 from ..middleware import Message, Wrapping
 from ..timing.deadlines import Deadlines
@@ -55,11 +56,13 @@ from .handler_errors import (
     result_or_error,
     split_results,
 )
-from .handler_threads import result_after
+from .handler_threads import HUNG_SECONDS, result_after
 from .progress import Progress
 from .service import Request, Requests, Service, Verb, current_cause, find_verb, request_factory, role_of
 from .waiting_requests import Position, Waiting, WaitingRequests, count_requests
 from .wrapped_handler import NotStarted, WrappedHandler
+
+log = logging.getLogger(__name__)
 
 MAX_READ_ONLY_REQUEST_BYTES = 1024 * 1024
 """Maximum request size for the read-only role. Decoding millions of small values would stall a service."""
@@ -110,6 +113,7 @@ class RequestDispatcher:
         self._lost_sends = LostSends()
         self._timeouts = TimeoutLog("handlers that ran out of time")
         self._cut_short = TimeoutLog("methods that a timeout has ended with their work incomplete", logging.ERROR)
+        self._hung = SummedLog(log, "methods that run on after their callers have given up")
         self._deadlines = Deadlines(self._loop, self._running, self._on_expired)
         self._abandoned = AbandonedMethods(self._loop, self._interrupt)
 
@@ -228,6 +232,7 @@ class RequestDispatcher:
         await asyncio.gather(*futures, return_exceptions=True)
         self._timeouts.close()
         self._cut_short.close()
+        self._hung.close()
 
     # --- waiting requests -----------------------------------------------------------------------------------
 
@@ -363,7 +368,7 @@ class RequestDispatcher:
         verb.is_async = True
         number = next(self._numbers)
         deadline = self._loop.time() + envelope.budget if envelope.budget > 0 else math.inf
-        execution = Execution(deadline, is_method=True)
+        execution = Execution(deadline, is_method=True, awaitable=result)
         if verb.runs_to_end:
             execution.control = Control()
             current_control.set(execution.control)
@@ -496,8 +501,13 @@ class RequestDispatcher:
         execution = executions.get(self._running[number].future)
         if execution and execution.control and not (execution.thread_job or execution.waits_for_slot):
             self._abandoned.add(number, execution)  # It responds at its end, which frees its slot in the broker.
+            self._loop.call_later(HUNG_SECONDS, self._log_if_hung, number, execution)
         else:
             self._interrupt(number, error)
+
+    def _log_if_hung(self, number: int, execution: Execution) -> None:
+        if running := self._running.get(number):
+            self._hung.add(1, running.envelope.topic, f"it still waits{execution.locate()}")
 
     def _interrupt(self, number: int, error: CoveyError) -> None:
         """Cancel a running handler, and respond with an error."""
@@ -505,7 +515,7 @@ class RequestDispatcher:
         future, envelope, position = running.future, running.envelope, running.position
         execution = executions.get(future)
         self._stop_tracking(number)
-        is_too_slow = isinstance(error, Timeout) and not (self._is_component or running.is_long_poll)
+        is_too_slow = isinstance(error, Timeout) and not (self.relays_errors or running.is_long_poll)
         future.cancel(EXPIRED if is_too_slow else None)
         if execution and (job := execution.thread_job):
             execution.deadline = CANCELLED_DEADLINE

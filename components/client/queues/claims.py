@@ -25,6 +25,9 @@ from .stages import Stage, stage_listener
 
 log = logging.getLogger(f"{__package__}.worker")  # Programs configure their logging by this name.
 
+LONG_JOB_SECONDS = 30.0
+"""After this time, the source line of a job without a timeout is logged once, since nothing else shows a hang."""
+
 AFTER_STALL_SECONDS = 1.0
 """How long a timeout that fires late waits for an outcome. An isolated attempt's processes must end within it."""
 
@@ -127,7 +130,9 @@ class Claims:
         if assignment.timeout is not None:
             due_at = self._loop.time() + assignment.timeout
             timer = self._loop.call_at(due_at, self._time_out, claim, attempt, assignment.timeout, due_at)
-            attempt.task.add_done_callback(lambda _: timer.cancel())
+        else:
+            timer = self._loop.call_later(LONG_JOB_SECONDS, _log_long_job, attempt)
+        attempt.task.add_done_callback(lambda _: timer.cancel())
 
     def may_report_late(self, claim: Claim) -> bool:
         """Return whether a lost claim has or may soon have an outcome, which counts while nobody else has the job."""
@@ -174,7 +179,7 @@ class Claims:
             self._loop.call_later(AFTER_STALL_SECONDS, self._time_out, claim, attempt, seconds, due_at)
         elif self.states.get(claim) is attempt and not attempt.task.done():
             attempt.cancel()
-            attempt.timeout_error = Timeout(f"the job exceeded its timeout of {seconds:g} s")
+            attempt.timeout_error = Timeout(f"the job exceeded its timeout of {seconds:g} s{attempt.locate()}")
             if self._handler.is_isolated:  # Its process soon ends, and tells where it hung.
                 self._loop.call_later(STOP_SECONDS, self._report_timeout, claim, attempt)
             else:
@@ -189,3 +194,8 @@ class Claims:
         if isinstance(self.states.get(claim), Parked):
             error = Timeout(f"the job exceeded its timeout of {seconds:g} s, because an earlier attempt still runs")
             self._keep_outcome(claim, self._handler.context.copy().run(failure_outcome, claim, job, error))
+
+
+def _log_long_job(attempt: Attempt) -> None:
+    message = "the job %s of '%s' has no timeout, and has run for %g s%s"
+    log.info(message, attempt.job.id, attempt.job.queue, LONG_JOB_SECONDS, attempt.locate())

@@ -66,14 +66,16 @@ class JobHandler:
         if self._isolation:
             self._isolation.close()
 
-    async def call(self, job: RunningJob, encoded_body: bytes) -> msgspec.Raw | None:
+    async def call(self, job: RunningJob, encoded_body: bytes, execution: Execution) -> msgspec.Raw | None:
         """Call the function for a job, and return its encoded result."""
         if self._isolation:
             return await self._isolation.run(job, encoded_body)
         call = self._function.bind(job, encoded_body)
         try:
-            running = self._threads.run(call) if self._threads else await_ending_children(call())
-            return encode_result(await running)
+            if self._threads:
+                return encode_result(await self._threads.run(call))
+            execution.awaitable = awaitable = call()
+            return encode_result(await await_ending_children(awaitable))
         except (SystemExit, KeyboardInterrupt) as error:
             if is_from_signal(error):
                 raise
@@ -100,6 +102,10 @@ class Attempt:
         """The context variables of the handler, in which its failure is logged."""
         self.context.run(current_cause.set, job_trace_id(job.queue, job.id))
         self.task = asyncio.create_task(run(job, assignment), name=f"job of {job.queue}", context=self.context)
+
+    def locate(self) -> str:
+        """Return the handler's source line, as a suffix for a message."""
+        return self._execution.locate()
 
     def cancel(self) -> None:
         """Cancel an async handler. In a plain one, `covey.cancelled` becomes true and further calls raise Timeout.
@@ -129,7 +135,8 @@ class Attempt:
         task = asyncio.current_task()
         executions[task] = self._execution
         try:
-            return await self._handler.call(job, assignment.encoded_body or encode_item(assignment.body))
+            body = assignment.encoded_body or encode_item(assignment.body)
+            return await self._handler.call(job, body, self._execution)
         except asyncio.CancelledError as cancellation:
             self.interruption = cancellation.__cause__
             raise

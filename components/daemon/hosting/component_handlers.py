@@ -108,6 +108,11 @@ class ComponentHandlers:
         self._host.raised(component, reason, detail)
 
     @verb(Role.COMPONENT)
+    def component_troubled(self, *, component: str, reason: str) -> None:
+        """Record that a plugin component has blocked its event loop, or that one of its tasks has died."""
+        self._host.troubled(component, reason)
+
+    @verb(Role.COMPONENT)
     def extend_stop(self, *, component: str, seconds: float) -> None:
         """Give a plugin component that is stopping at least `seconds` from now."""
         self._host.extend_stop(component, seconds)

@@ -36,6 +36,9 @@ PLUGIN_TOPIC = "dcm.plugin"
 MAX_CONCURRENT_INSPECTIONS = 4
 """Plugins that are inspected at the same time."""
 
+TROUBLE_SECONDS = 30.0
+"""How long a blocked event loop or a dead task is shown after its last report."""
+
 
 class ComponentHost:
     """Runs the plugin components of a node."""
@@ -53,6 +56,7 @@ class ComponentHost:
         # Effects run concurrently, and the lock keeps a component's stop from overtaking its start.
         self._process_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._raised: dict[str, tuple[str, str]] = {}  # by component: the reason and traceback that it reported
+        self._troubles: dict[str, tuple[str, asyncio.TimerHandle]] = {}  # by component: the reason and its expiry
         self._offered: set[str] = set()
         self._reported: dict[str, PluginReport] = {}
         self._timer = Timer(self._advance)
@@ -199,6 +203,25 @@ class ComponentHost:
         if self.runs(name):
             self._raised[name] = reason, detail
 
+    def troubled(self, name: str, reason: str) -> None:
+        """Show a problem that a running component has reported, for `TROUBLE_SECONDS`."""
+        if self.runs(name):
+            self._take_trouble(name)
+            self._troubles[name] = reason, asyncio.get_running_loop().call_later(TROUBLE_SECONDS, self._expire, name)
+            self._advance()
+
+    def _expire(self, name: str) -> None:
+        self._take_trouble(name)
+        self._publish_reports()
+
+    def _take_trouble(self, name: str) -> str:
+        """Forget a component's problem, and return it."""
+        if name not in self._troubles:
+            return ""
+        reason, expiry = self._troubles.pop(name)
+        expiry.cancel()
+        return reason
+
     def extend_stop(self, name: str, seconds: float) -> None:
         """Give a component at least `seconds` from now, if it is stopping."""
         hosted = self.machine.active(name)
@@ -215,6 +238,8 @@ class ComponentHost:
         """Handle the unexpected exit of a process; return False unless it is a plugin component's."""
         if not self.runs(name):
             return False
+        if trouble := self._take_trouble(name):
+            reason = f"{reason}; {trouble}"
         # The exception that the component reported says more than the way in which its process ended.
         self.machine.exited(self._now(), name, status, *self._raised.pop(name, (reason, "")))
         self._advance()
@@ -301,6 +326,7 @@ class ComponentHost:
                 self.machine.inspected(self._now(), plugin, inspection)
             case Start(name):
                 self._raised.pop(name, None)
+                self._take_trouble(name)
                 async with self._process_locks[name]:
                     try:
                         await self._local_node.broker.reserve_names([name])
@@ -325,7 +351,9 @@ class ComponentHost:
         for plugin, hosted in self.machine.plugins.items():
             state, reason = self.machine.status(plugin)
             detail = (hosted.inspection.detail or hosted.detail) if state == "failed" else ""
-            reports[plugin] = PluginReport(state, reason, detail=detail)
+            trouble = self._troubles.get(hosted.declared.name) if hosted.active and state != "failed" else None
+            reason = trouble[0] if trouble else reason
+            reports[plugin] = PluginReport(state, reason, detail=detail, has_trouble=bool(trouble))
             before = self._reported.get(plugin, PluginReport("found"))
             if before.state != state or (state == "failed" and before.reason != reason):
                 level = logging.ERROR if state in ("failed", "incompatible") else logging.INFO

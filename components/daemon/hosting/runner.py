@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from pkgutil import resolve_name
 from typing import Any, Protocol
 
 from ....bus.rpc import component_context
+from ....bus.rpc.client import connect
 from ....bus.rpc.typed.interface import Interface
 from ....bus.rpc.typed.results import Result
+from ....bus.threads import run_on_daemon_thread
 from ....errors import CoveyError, PluginError
 from ....plugins import log_handlers
 from ....plugins.tracebacks import find_plugin_root, format_failure, format_traceback_tail
+from ...client.code_watch import CodeWatch
 from ...client.connection import Connection
 from ...client.context import ComponentContext
 from ...dcm.plugins.declaration import Declaration
@@ -33,6 +37,7 @@ class _HostMethods(Protocol):
     async def component_assignment(self, *, component: str) -> Assignment: ...
     async def component_started(self, *, component: str) -> None: ...
     async def component_raised(self, *, component: str, reason: str, detail: str) -> None: ...
+    async def component_troubled(self, *, component: str, reason: str) -> None: ...
 
 
 _call_host = Interface("dcm", _HostMethods)
@@ -54,7 +59,8 @@ async def run_plugin(base: component_context.ComponentContext) -> None:
         log_handlers.restore()
         step = "main"
         await _call_host(bus).component_started(component=name)
-        await main(ComponentContext(name, bus, base.local, base.kept, options))
+        context = ComponentContext(name, bus, base.local, base.kept, options)
+        await (main(context) if declaration.is_built_in else _run_watched(main, context, declaration))
         raise PluginError("it returned, but must run until it is cancelled")
     except BaseException as error:
         log_handlers.restore()
@@ -75,3 +81,26 @@ async def run_plugin(base: component_context.ComponentContext) -> None:
             raise
         # SystemExit, for example, would end an inline node.
         raise PluginError(message) from error
+
+
+async def _run_watched(
+    main: Callable[[ComponentContext], Coroutine[Any, Any, None]], context: ComponentContext, declaration: Declaration
+) -> None:
+    """Run a third party's `main`, and end it with the exception of a vital task that has died."""
+
+    async def send(reason: str) -> None:
+        with suppress(CoveyError):  # The log has the problem already.
+            async with connect(context.local.state_dir, component=True) as bus:
+                await _call_host(bus).component_troubled(component=context.name, reason=reason)
+
+    def report(reason: str) -> None:
+        # The component's own loop and connection may be blocked.
+        run_on_daemon_thread(lambda: asyncio.run(send(reason)), "covey-report")
+
+    watch = CodeWatch(f"component {context.name}", [declaration.main.partition(":")[0]], report)
+    async with asyncio.TaskGroup() as tasks:
+        watching = tasks.create_task(watch.run())
+        await asyncio.sleep(0)  # The watch must start before `main` can block the loop.
+        with watch.adopting():
+            await main(context)
+        watching.cancel()

@@ -38,6 +38,8 @@ class PluginReport(msgspec.Struct, frozen=True):
     detail: str = ""
     exited: bool = False
     """Whether a controller has failed only because its process exited a moment ago."""
+    has_trouble: bool = False
+    """Whether a component runs, but has lately blocked its event loop or lost a task."""
 
 
 class PluginList:
@@ -166,7 +168,8 @@ class PluginList:
 
     def list_problems(self, crashed: dict[str, str], running: list[str]) -> tuple[tuple[str, str], ...]:
         """Return the name and the reason of each plugin that needs attention."""
-        return tuple((row.name, row.reason) for row in self.list_rows(crashed, running) if row.state == "failed")
+        failed = [(row.name, row.reason) for row in self.list_rows(crashed, running) if row.state == "failed"]
+        return (*failed, *((name, report.reason) for name, report in self.hosted.items() if report.has_trouble))
 
     def _list_missing(self) -> list[PluginRow]:
         installed = {(plugin.group, plugin.name) for plugin in self.installed()}

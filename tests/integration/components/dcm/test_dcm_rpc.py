@@ -35,7 +35,7 @@ ROLES = {
         daemon_id restart_begin restart_check
     """,
     "component": """
-        cluster_erase network_try node_other_cluster doctor_report health_brief
+        cluster_erase network_try node_other_cluster doctor_report health_brief component_troubled
         audit controllers_start define_message function_wait health life plugin_state ready registry_begin renew
         is_rejoining
         locate step extend_stop component_assignment component_raised component_started drift_report settings_commit
