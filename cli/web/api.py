@@ -21,11 +21,15 @@ from .paging import browse, whole_number
 from .queries import COMMANDS, run_command
 from .responses import Slots, event_stream, json_response
 from .status import STATUS_INTERVAL_SECONDS, Status
+from .tap_views import BatchView
 
 MAX_QUERIES = 32
 MAX_PAGES = 64
-MAX_TAPS = 4
-"""Concurrent taps and trace searches."""
+MAX_TAPS = 8
+"""Concurrent live taps. A page that attaches anew has two for a moment."""
+
+MAX_SEARCHES = 4
+"""Concurrent searches of the flight recorders, or of a recording."""
 
 
 class LiveApi:
@@ -38,6 +42,7 @@ class LiveApi:
         self._queries = Slots("requests", MAX_QUERIES)
         self._pages = Slots("pages", MAX_PAGES)
         self._tap_slots = Slots("taps", MAX_TAPS)
+        self._searches = Slots("searches", MAX_SEARCHES)
 
     def routes(self) -> list[web.RouteDef]:
         return [
@@ -100,12 +105,17 @@ class LiveApi:
 
     async def _trace(self, request: web.Request) -> web.Response:
         cause = _cause(request)
-        return await self._run(self._tap_slots, 60.0, lambda session: traffic.live_trace(session, cause))
+        return await self._run(self._searches, 60.0, lambda session: traffic.live_trace(session, cause))
 
     async def _recent(self, request: web.Request) -> web.Response:
-        search = _search(request)
+        view, arguments = self._prepare_tap(request)
         node = request.query.get("node")
-        return await self._run(self._tap_slots, 60.0, lambda session: traffic.recent(session, search, node))
+        return await self._run(self._searches, 60.0, lambda session: traffic.recent(session, view, arguments, node))
+
+    def _prepare_tap(self, request: web.Request) -> tuple[BatchView, dict[str, Any]]:
+        view, arguments = _search(request).prepare()
+        view.is_hidden_trace = self._connection.is_own_trace
+        return view, arguments
 
     async def _run(self, slots: Slots, timeout: float, work: Callable[[Session], Awaitable[Any]]) -> web.Response:
         with slots.take():
@@ -121,12 +131,18 @@ class LiveApi:
             return await event_stream(request, produce)
 
     async def _tap(self, request: web.Request) -> web.StreamResponse:
-        view, arguments = _search(request).prepare()
-        view.is_hidden_trace = self._connection.is_own_trace
-        node = request.query.get("node")
-        with self._tap_slots.take():
+        """Stream a live tap. Each batch also has the status, so that a page needs no second stream."""
+        view, arguments = self._prepare_tap(request)
+
+        async def produce(send: traffic.Send) -> None:
+            async def send_with_status(event: str, batch: dict[str, Any]) -> None:
+                await send(event, batch | await self._status.current())
+
             session = await self._connection.session(10.0)
-            return await event_stream(request, lambda send: traffic.follow(session, view, arguments, node, send))
+            await traffic.follow(session, view, arguments, request.query.get("node"), send_with_status)
+
+        with self._tap_slots.take():
+            return await event_stream(request, produce)
 
 
 class RecordingApi:
@@ -134,7 +150,7 @@ class RecordingApi:
 
     def __init__(self, recording: traffic.Recording) -> None:
         self._recording = recording
-        self._readers = Slots("searches", MAX_TAPS)
+        self._readers = Slots("searches", MAX_SEARCHES)
 
     def routes(self) -> list[web.RouteDef]:
         return [

@@ -7,10 +7,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from ...components.interfaces.registry import Consistency
+from ...config.utilities.trace_ids import short_trace_id
 from ...errors import UsageError
 from ..core.output import truncate
 from ..core.session import Session
 from ..registry.commands import value_text
+from .words import contains_words
 
 PAGE_ENTRIES = 100
 """Keys and folders per page of the registry browser."""
@@ -31,19 +33,28 @@ def whole_number(parameters: Mapping[str, str], name: str, default: int) -> int:
 
 @dataclass(frozen=True)
 class Paging:
-    """A slice of a list. `sort` names a field or a resource attribute, with `-` in front for descending order."""
+    """A slice of the rows that contain the words `search`.
+
+    `sort` names a field or a resource attribute, with `-` in front for descending order.
+    """
 
     offset: int
     limit: int
     sort: str
+    search: str = ""
 
     @classmethod
     def take(cls, parameters: MutableMapping[str, str]) -> Paging | None:
         """Remove the paging parameters, and return None if there are none."""
-        given = {name: parameters.pop(name) for name in ("offset", "limit", "sort") if name in parameters}
+        given = {name: parameters.pop(name) for name in ("offset", "limit", "sort", "search") if name in parameters}
         if not given:
             return None
-        return cls(whole_number(given, "offset", 0), whole_number(given, "limit", 100), given.get("sort", ""))
+        offset = whole_number(given, "offset", 0)
+        return cls(offset, whole_number(given, "limit", 100), given.get("sort", ""), given.get("search", ""))
+
+    def select(self, rows: list[Any]) -> list[Any]:
+        """Return the rows of all pages."""
+        return [row for row in rows if not self.search or contains_words(_searched_values(row), self.search)]
 
     def apply(self, rows: list[Any]) -> list[Any]:
         """Return the slice. Rows without a value sort last in both directions."""
@@ -60,6 +71,11 @@ class Paging:
     def _order(self, row: Any) -> tuple[bool, Any]:
         value = self._value(row)
         return (False, value) if isinstance(value, int | float) else (True, str(value))
+
+
+def _searched_values(row: Any) -> list[Any]:
+    """Return a row with the short form of its trace id, and without its own id, which has many words by chance."""
+    return [{**row, "id": None}, short_trace_id(row.get("cause") or "")]
 
 
 async def browse(session: Session, prefix: str, after: str, consistency: Consistency) -> dict[str, Any]:

@@ -80,9 +80,8 @@ async def run_command(
         envelope = session.envelope(path.replace("/", "."))
         if paging is None or not isinstance(data, list):
             return envelope.wrap(data)
-        return envelope.wrap(paging.apply([fields_of(row) if isinstance(row, Struct) else row for row in data])) | {
-            "total": len(data)
-        }
+        rows = paging.select([fields_of(row) if isinstance(row, Struct) else row for row in data])
+        return envelope.wrap(paging.apply(rows)) | {"total": len(rows)}
 
     return await connection.run(min(query.timeout, MAX_TIMEOUT_SECONDS), work)
 

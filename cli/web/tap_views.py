@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from ...bus.capture.record import Record
 from ...bus.codec import unpack_body
+from ...config.utilities.trace_ids import short_trace_id
 from ...errors import Malformed
 from ..core.options import Settings
 from ..core.output import Stream, to_json, truncate
@@ -20,6 +21,7 @@ from ..tap.model.work import trace_arguments
 from ..tap.views.brief import BriefView
 from ..tap.views.trace import Span, TraceView
 from .call_map import CallMap
+from .words import contains_words
 
 MAX_BATCH_MESSAGES = 200
 """Messages or entries per batch of a live tap, and per page of a recording."""
@@ -58,6 +60,8 @@ class BatchView(BriefView):
     def __init__(self, filter: str, offset: int | None = None, payload: bool = False) -> None:
         super().__init__(_Collector(), payload, filter=filter)
         self.is_hidden_trace: Callable[[str], bool] = lambda cause: False
+        self.words = ""
+        """Only the rows that show these words are kept."""
         self._offset = offset
         self._map = CallMap(self.processes, RATE_WINDOW_SECONDS if offset is None else None)
         self._rows: deque[tuple[int, Any]] = deque(maxlen=MAX_BATCH_MESSAGES)
@@ -73,8 +77,15 @@ class BatchView(BriefView):
             super().take(record if self.prefers_bodies else _without_body(record))
 
     def show(self, entry: Entry) -> None:
+        if self.words and not self._shows_words(entry):
+            return
         self._map.take(entry)
         self._keep(entry)
+
+    def _shows_words(self, entry: Entry) -> bool:
+        route = [self.node_names.address(name) for name in (entry.sender, entry.recipient)]
+        subject = [entry.subject, entry.call.request.topic, entry.job and entry.job.id]
+        return contains_words([route, subject, entry.outcome, entry.error, _trace_names(entry.cause)], self.words)
 
     def _keep(self, row: Any) -> None:
         self._seen += 1
@@ -120,9 +131,17 @@ class MessagesView(BatchView):
     def take(self, record: Record) -> None:
         request = self._open_requests.take(record)
         super().take(record)
-        if not (self.is_hidden_trace(record.cause) or self.hide(record)):
-            keeps_body = self.payloads is not None and len(record.body or b"") <= MAX_BODY_BYTES
-            self._keep((record if keeps_body else _without_body(record), request and latency_ms(request, record)))
+        if self.is_hidden_trace(record.cause) or self.hide(record):
+            return
+        if self.words and not contains_words(self._list_shown_values(record), self.words):
+            return
+        keeps_body = self.payloads is not None and len(record.body or b"") <= MAX_BODY_BYTES
+        self._keep((record if keeps_body else _without_body(record), request and latency_ms(request, record)))
+
+    def _list_shown_values(self, record: Record) -> list[Any]:
+        route = [self.node_names.address(self.processes.label(name)) for name in (record.source, record.destination)]
+        outcome = [record.kind, record.undelivered, record.read_error()]
+        return [self.node_names.node(record.node), route, record.topic, outcome, _trace_names(record.cause)]
 
     def show(self, entry: Entry) -> None:
         self._map.take(entry)
@@ -144,6 +163,10 @@ class MessagesView(BatchView):
         elif len(to_json(line["body"])) > MAX_BODY_CHARACTERS:
             line = {name: value for name, value in line.items() if name not in ("body", "binary")}
         return {**line, "number": number, "text": truncate(text.strip(), MAX_BODY_CHARACTERS)}
+
+
+def _trace_names(cause: str) -> str:
+    return cause and f"trace {short_trace_id(cause)} {cause}"
 
 
 def _without_body(record: Record) -> Record:

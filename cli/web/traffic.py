@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ...config.utilities.routine import BUILT_IN
 from ...errors import CoveyError
 from ..core.session import Session
 from ..tap.commands import WHOLE_HISTORY_SECONDS
@@ -16,6 +17,7 @@ from ..tap.sources import recordings
 from ..tap.sources.capture import Capture
 from ..tap.views.view import View
 from .tap_views import BatchView, MessagesView, StepsView
+from .words import is_words
 
 FLUSH_SECONDS = 0.5
 """Interval between the batches of a live tap."""
@@ -34,10 +36,14 @@ class Search:
 
     def prepare(self, offset: int | None = None) -> tuple[BatchView, dict[str, Any]]:
         """Return a view and the tap arguments for it; raises BadExpression."""
-        expression = filters.to_expression(self.filter)
+        words = self.filter if is_words(self.filter) else ""
+        selection = "" if words else self.filter
+        expression = filters.to_expression(selection)
         view = BatchView(expression, offset) if self.brief else MessagesView(self.payload, offset)
-        view.hides_routine = self.hides_routine and not filters.names_traffic(expression)
-        for hint in filters.filter_hints(self.filter):
+        view.words = words
+        names_traffic = words.startswith((*BUILT_IN, "controller")) or filters.names_traffic(expression)
+        view.hides_routine = self.hides_routine and not names_traffic
+        for hint in filters.filter_hints(selection):
             view.warn(f"hint: {hint}")
         return view, {"filter": expression, "payload": view.payloads is not None}
 
@@ -65,9 +71,8 @@ async def live_trace(session: Session, cause: str) -> dict[str, Any]:
     return view.trace()
 
 
-async def recent(session: Session, search: Search, node: str | None) -> dict[str, Any]:
+async def recent(session: Session, view: BatchView, arguments: dict[str, Any], node: str | None) -> dict[str, Any]:
     """Return the newest matches in the flight recorders as `data`, and `warnings`."""
-    view, arguments = search.prepare()
     await _read_recorders(session, view, arguments, node)
     batch = view.batch()
     return {"data": batch, "warnings": batch.pop("warnings")}

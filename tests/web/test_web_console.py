@@ -22,7 +22,7 @@ from covey.cli.web.api import MAX_TAPS, LiveApi
 from covey.cli.web.tap_views import MAX_BATCH_MESSAGES, BatchView
 from covey.errors import NotFound
 from covey.testing import Cluster, Node
-from playwright.sync_api import Locator, Page, Route, expect
+from playwright.sync_api import Locator, Page, Request, Route, expect
 from support.bus.fake_tap import record
 from support.nodes.output_schema import check
 from support.queue_samples import failed_job, queue_stats
@@ -44,6 +44,11 @@ def run_in_thread(function: Any, *arguments: Any, **keywords: Any) -> Any:
 
 def panel(page: Page, name: str) -> Locator:
     return page.get_by_role("region", name=name, exact=True)
+
+
+def search(page: Page, text: str) -> None:
+    page.get_by_role("searchbox").fill(text)
+    page.keyboard.press("Enter")
 
 
 def flood(node: Node, count: int) -> None:
@@ -118,6 +123,7 @@ def test_taps_are_limited(console: Console) -> None:
         for _ in range(MAX_TAPS):
             occupy_tap(stack)
         assert console.get("/api/tap").json["error"]["code"] == "bus.overloaded"
+        assert console.get("/api/trace", cause="none").status == 200
     with ExitStack() as stack:
         occupy_tap(stack)
 
@@ -138,6 +144,9 @@ def test_node_page_opens_on_health_and_shows_the_log(page: Page, console: Consol
     expect(panel(page, "Boot")).to_contain_text("joined the membership view")
     expect(panel(page, "Identity check")).to_contain_text("all three ids agree")
     expect(panel(page, "Plugins").get_by_role("listitem").first).to_contain_text(MARKUP)
+    expect(panel(page, "Log")).to_contain_text(MARKUP)
+    search(page, "ONERROR")
+    expect(panel(page, "Log").locator("tbody tr", has_not_text=MARKUP)).to_have_count(0)
     expect(panel(page, "Log")).to_contain_text(MARKUP)
     assert "token" not in page.url
     expect(page.locator("main script, main img")).to_have_count(0)
@@ -167,6 +176,9 @@ def test_a_third_party_class_gets_its_pages(lab: Cluster, page: Page, console: C
     page.get_by_label("Selection").fill("Power > 57")
     page.keyboard.press("Enter")
     expect(lamps).to_contain_text("6 of 6")
+    search(page, "N2 lamp-5")
+    expect(lamps).to_contain_text("10 of 10")
+    search(page, "Power > 57")
     page.get_by_role("link", name="Power").click()
     page.get_by_role("link", name="Power ↑").click()
     expect(lamps.locator("tbody tr").first).to_contain_text("lamp-59")
@@ -185,6 +197,8 @@ def test_registry_keys_and_values_stay_text(lab: Cluster, page: Page, console: C
     key = "/app/<script>alert(3)"
     run_in_thread(lab[1].call, "registry", "put", key=key, value={"text": MARKUP + "\u202e", "large": 2**63 - 1})
     page.goto(f"{console.url}#/registry")
+    search(page, "app")
+    expect(panel(page, "Keys").get_by_role("link", name="nodes/")).to_have_count(0)
     page.get_by_role("link", name="app/").click()
     page.get_by_role("link", name="<script>alert(3)").click()
     expect(panel(page, "Value")).to_contain_text(MARKUP + "\\u202e")
@@ -278,12 +292,18 @@ def test_the_queues_page_starts_nothing_and_shows_jobs_as_text(page: Page, conso
     assert "covey-queue" not in {row["service"] for row in console.get("/api/bus/services").json["data"]}
 
     jobs = {"jobs": [failed_job(MARKUP, MARKUP)], "total": 1}
-    page.route("**/api/queue/ls", lambda route: route.fulfill(json={"data": [queue_stats("mail")], "warnings": []}))
-    page.route("**/api/queue/ls?*failed=true", lambda route: route.fulfill(json={"data": jobs, "warnings": []}))
+    jobs["jobs"][:0] = [failed_job(str(number)) | {"state": "delayed"} for number in range(100)]
+    jobs["total"] = 101
+    queues = [queue_stats("mail", failing=5)]
+    page.route("**/api/queue/ls", lambda route: route.fulfill(json={"data": queues, "warnings": []}))
+    page.route("**/api/queue/ls?*", lambda route: route.fulfill(json={"data": jobs, "warnings": []}))
     page.reload()
-    expect(page.get_by_role("cell")).to_have_text(["mail", "7", "0", "2", "1", "4", "1 min 30 s", "3", "500 B"])
-    page.get_by_role("link", name="1", exact=True).click()
-    expect(panel(page, "Jobs")).to_contain_text(f"app.error: {MARKUP}")
+    counts = ["7", "0", "2", "5", "1", "4"]
+    expect(page.get_by_role("cell")).to_have_text(["mail failed failing", *counts, "1 min 30 s", "3", "500 B"])
+    page.get_by_role("link", name="5", exact=True).click()
+    expect(panel(page, "Jobs").locator(".badge", has_text="failing")).to_have_count(100)
+    page.get_by_role("button", name="Next").click()
+    expect(panel(page, "Jobs").locator("tbody tr")).to_contain_text([f"app.error: {MARKUP}"])
     expect(page.locator("main script, main img")).to_have_count(0)
 
 
@@ -336,6 +356,7 @@ def test_networks_page_shows_paths_and_traffic(page: Page, console: Console) -> 
 
 
 def open_tap(page: Page, console: Console, expression: str) -> Locator:
+    """Open the live messages, which begin with those that earlier tests have left in the recorder."""
     page.goto(f"{console.url}#/bus?view=messages&payload=true&filter=size<0")
     with page.expect_response(lambda response: "api/tap" in response.url and "size" not in response.url):
         page.get_by_label("Filter").fill(expression)
@@ -358,8 +379,9 @@ def test_tap_can_be_filtered_and_opens_a_trace(lab: Cluster, page: Page, console
     messages = open_tap(page, console, 'topic == "resources.ls" || topic =~ "app.*"')
     assert lab[2].covey("publish", "app.<script>alert(4)</script>", json.dumps(MARKUP)).code == 0
     assert lab[2].covey("resource", "ls", "Host").code == 0
-    expect(messages.locator(".topic")).to_have_text(["resources.ls", "resources.ls", "app.<script>alert(4)</script>"])
-    expect(messages.locator(".preview").last).to_contain_text(MARKUP)
+    newest = messages.locator(".message:nth-child(-n+3)")
+    expect(newest.locator(".topic")).to_have_text(["resources.ls", "resources.ls", "app.<script>alert(4)</script>"])
+    expect(newest.locator(".preview").last).to_contain_text(MARKUP)
     expect(page.locator("main script, main img")).to_have_count(0)
 
     messages.locator("summary").first.click()
@@ -398,7 +420,7 @@ def shop(lab: Cluster) -> Iterator[None]:
 
 @pytest.mark.usefixtures("shop")
 def test_nested_calls_are_mapped_traced_and_counted_once(lab: Cluster, page: Page, console: Console) -> None:
-    page.goto(f"{console.url}#/bus?node=all&filter=*.get")
+    page.goto(f'{console.url}#/bus?node=all&filter=topic in ["shop.get", "stock.get", "price.get"]')
     activity = panel(page, "Activity")
     expect(activity.locator(".badge").first).to_have_text("live")
     assert [lab[2].covey("call", "shop", "get", f"item={item}").code for item in ("tea", MARKUP)] == [0, 4]
@@ -426,8 +448,7 @@ def test_nested_calls_are_mapped_traced_and_counted_once(lab: Cluster, page: Pag
     plugins = [re.compile(f"^controller.{name}") for name in ("broken", "lamps")]
     expect(panel(page, "Programs").locator("tbody tr")).to_have_text(plugins + programs)
     expect(panel(page, "Subscriptions")).to_contain_text("No program has a subscription")
-    page.get_by_label("Topic").fill("liveness.view")
-    page.get_by_label("Topic").press("Enter")
+    search(page, "liveness.view")
     expect(panel(page, "Subscriptions").locator("tbody tr").first).to_contain_text("liveness.")
     rows = json.loads(lab[2].covey("tap", "hist", "--node", "all", "-o", "json").out)["data"]
     counts = {row["topic"]: (row["count"], row["errors"]) for row in rows}
@@ -447,10 +468,10 @@ def test_a_failed_job_is_shown_and_leads_to_its_call(lab: Cluster, page: Page, c
         app = stack.enter_context(subprocess.Popen(words, cwd=SUPPORT, stderr=subprocess.PIPE, text=True))
         stack.callback(app.terminate)
         assert any("is ready" in line for line in app.stderr or ())
-        page.goto(f"{console.url}#/bus?filter=orders")
+        page.goto(f'{console.url}#/bus?filter=source == "orders" || destination == "orders"')
         activity = panel(page, "Activity")
-        expect(activity).to_contain_text(re.compile(r"\d routine hidden"))  # The idle app has renewed its subscription.
-        expect(activity.locator(".entry")).to_have_count(0)
+        # The idle app has renewed its subscription.
+        expect(activity).to_contain_text(re.compile(r": 0 matched · \d+ routine hidden"))
 
         assert lab[2].covey("call", "orders", "order", f"item={MARKUP}").code == 0
         failed = activity.locator(".entry", has=page.locator(".outcome", has_text="failed"))
@@ -465,7 +486,65 @@ def test_a_failed_job_is_shown_and_leads_to_its_call(lab: Cluster, page: Page, c
         expect(page.locator(".arrow.error")).to_contain_text(re.compile(r"job \w+ failed"))
         steps.first.get_by_role("link", name="trace").click()
         expect(steps.first.locator("pre").first).to_contain_text(MARKUP)
+
+    page.goto(console.url)
+    panel(page, "Doctor findings").get_by_role("link", name="jobs have failed: 1 in parcels").click()
+    panel(page, "Jobs").get_by_role("cell").get_by_role("link").click()
+    expect(panel(page, "Body")).to_contain_text(MARKUP)
+    expect(panel(page, "Last error")).to_contain_text(re.compile(r'parcels\.py", line \d+, in ship'))
+    expect(page.locator("main script, main img")).to_have_count(0)
+    trace = panel(page, "Job").get_by_role("link").inner_text()
+    panel(page, "Job").get_by_role("link").click()
+    expect(outcomes).to_have_text(["added", "started", "failed"])
+    page.get_by_role("link", name="Bus").first.click()
+    search(page, trace)
+    expect(activity.locator(".outcome .badge")).to_have_text(["failed", "started"])
     assert lab[2].covey("queue", "rm", "parcels", "--failed", "--yes").code == 0  # Its alert would disturb others.
+
+
+def test_the_alert_of_failed_jobs_leads_to_them(page: Page, console: Console) -> None:
+    alert = {"key": {"Name": "doctor.jobs_failed/mail"}, "node": 1, "since": "2026-01-01T00:00:00Z"}
+    conditions = [{"name": "jobs-failed", "class": "Finding", "fired": [alert], "evaluable": True}]
+    page.route("**/api/condition/ls?*", lambda route: route.fulfill(json={"data": conditions, "warnings": []}))
+    page.goto(console.url)
+    expect(panel(page, "Alerts").get_by_role("link")).to_have_attribute("href", "#/queues?queue=mail&state=failed")
+
+
+def test_the_bus_page_loses_no_rows_and_has_one_stream(lab: Cluster, page: Page, console: Console) -> None:
+    def publish(topic: str) -> None:
+        assert lab[2].covey("publish", topic).code == 0
+
+    streams: set[Request] = set()
+
+    def note_start(request: Request) -> None:
+        if re.search("api/(tap|events)", request.url):
+            streams.add(request)
+
+    def note_end(request: Request) -> None:
+        streams.discard(request)
+
+    page.on("request", note_start)
+    page.on("requestfailed", note_end)
+    publish("kept.before")
+    page.goto(f"{console.url}#/bus?filter=kept")
+    activity = panel(page, "Activity")
+    topics = activity.locator(".topic")
+    topics.click()
+    publish("kept.while_open")
+    expect(activity).to_contain_text("1 matched")
+    expect(topics).to_have_text(["kept.before"])
+    assert len(streams) == 1
+    page.remove_listener("request", note_start)
+    page.remove_listener("requestfailed", note_end)
+
+    topics.click()
+    expect(topics).to_have_text(["kept.while_open", "kept.before"])
+    page.get_by_role("link", name="Queues").click()
+    publish("kept.while_away")
+    page.go_back()  # Only the recorder has the new row, and it has the others again.
+    expect(topics).to_have_text(["kept.while_away", "kept.while_open", "kept.before"])
+    search(page, "n2 KEPT.while")
+    expect(topics).to_have_text(["kept.while_away", "kept.while_open"])
 
 
 def test_a_calls_outcome_replaces_the_row_that_was_waiting(page: Page, console: Console) -> None:
@@ -599,6 +678,20 @@ def test_a_lost_node_quorum_or_daemon_never_looks_healthy(lab: Cluster, page: Pa
     expect(health).to_contain_text("3 of 3")
     expect(banner).to_be_empty()
     assert console.get("/healthz").status == 200
+
+
+def test_the_bus_page_follows_a_node_that_returns(lab: Cluster, page: Page, console: Console) -> None:
+    assert lab[3].covey("publish", "returned.before").code == 0
+    page.goto(f"{console.url}#/bus?node=all&filter=returned.*")
+    activity = panel(page, "Activity")
+    expect(activity.locator(".topic")).to_have_text(["returned.before"])
+    lab[3].kill()
+    expect(activity).to_contain_text("offline: n3")
+    lab[3].start()
+    run_in_thread(lab.wait_ready, allow_failed=True)
+    assert lab[3].covey("publish", "returned.after").code == 0
+    expect(activity.locator(".topic")).to_have_text(["returned.after", "returned.before"])
+    expect(activity.locator(".notice")).to_have_count(0)
 
 
 def test_a_restarted_console_is_found_again(lab: Cluster, page: Page) -> None:

@@ -5,68 +5,115 @@ import { follow, withQuery } from "./client.js";
 import { h } from "./dom.js";
 import { clock, count, some } from "./format.js";
 import { entryRow, messageRow } from "./rows.js";
-import { app, changed, nodeName, query, recordedNames, use } from "./state.js";
-import { badge, choice, empty, failure, filters, heading, loaded, muted, nodeOptions, pager, panel, searchField, tabs, warnings } from "./widgets.js";
+import { app, changed, nodeName, Query, query, recordedNames, use } from "./state.js";
+import { badge, choice, empty, failure, filters, heading, loaded, nodeOptions, pager, panel, searchField, tabs, warnings } from "./widgets.js";
 
 const MOST_ROWS = 200;
+const MOST_LISTS = 20;
+const SAME_TIME_MS = 50; // Each capture corrects the nodes' clocks by a measurement of its own.
 const TITLES = { activity: "Activity", messages: "Messages", map: "Call map" };
 
-/** The newest rows of a live tap. While it is paused, they are only counted. */
+/** The rows of the latest taps by their parameters. They outlast a page, because a recorder ends with its node. */
+const lists = new Map();
+let batches = 0;
+
+/** A live tap, whose list is completed from the flight recorders after each connection. */
 class LiveTap {
-  rows = [];
   warnings = [];
   map = { edges: [], unmapped: 0 };
   lostNodes = [];
-  paused = false;
   error = null;
-  #connection = 0;
-  #heardAt = 0;
-  #unshown = 0;
-  #earlier = { seen: 0, skipped: 0, dropped: 0, routine: 0 };
-  #counts = this.#earlier;
+  pause = null; // `{rows, map, byRow}`: what stays on the screen meanwhile
+  past = null; // the query of the recorders; null until the tap is attached
+  since = Date.now();
+  counts = { seen: 0, skipped: 0, dropped: 0, routine: 0 };
+  #earlier = this.counts;
+  #parameters;
+  #version = app.version;
+  #disconnect = null;
 
-  constructor(path) {
-    this.stop = follow(path, (batch) => this.#take(batch), (error) => this.#fail(error));
+  constructor(parameters) {
+    this.#parameters = withQuery("", parameters);
   }
 
-  get counts() {
-    return { ...this.#counts, skipped: this.#counts.skipped + this.#unshown };
+  get rows() {
+    return lists.get(this.#parameters) ?? [];
   }
 
-  #take({ entries, messages = entries, counts, map, warnings, lost_nodes }) {
-    this.#counts = Object.fromEntries(Object.entries(counts).map(([name, value]) => [name, value + (this.#earlier[name] ?? 0)]));
-    this.warnings = [...new Set([...this.warnings, ...warnings])].slice(-3);
-    this.lostNodes = lost_nodes;
-    if (this.error && this.rows.length) this.#add([{ interrupted: [this.#heardAt, Date.now()], number: 0 }]);
-    this.#heardAt = Date.now();
+  /** Attach while the page is visible, and again when the nodes have changed. Also add what the recorders have returned. */
+  update() {
+    this.#version ||= app.version; // it began before the first status
+    if (document.hidden || this.#version !== app.version) this.stop();
+    this.#version = app.version;
+    if (!document.hidden) this.#disconnect ??= follow(`tap${this.#parameters}`, (batch) => this.#take(batch), (error) => this.#fail(error));
+    if (this.past?.error?.status === 504) this.past.stop(); // A search that has timed out is too costly to repeat.
+    if (!this.past?.data) return;
+    const waiting = this.rows.filter((row) => row.outcome === "waiting");
+    const known = this.rows.filter((row) => row.outcome !== "waiting");
+    const missed = keyed(this.past.data, ++batches).filter((row) => !known.some((other) => isSame(row, other)));
+    this.#keep([...waiting, ...missed, ...known]);
+    this.past.data = null;
+  }
+
+  stop() {
+    this.#disconnect?.();
+    this.#disconnect = null;
+    this.#detach();
+  }
+
+  #detach() {
+    this.past?.stop();
+    this.past = null;
+    this.#earlier = this.counts;
+    this.warnings = [];
+    this.lostNodes = [];
+  }
+
+  #take(batch) {
+    const hasNodeReturned = this.lostNodes.some((node) => !batch.lost_nodes.includes(node));
+    for (const [name, value] of Object.entries(batch.counts)) this.counts = { ...this.counts, [name]: value + this.#earlier[name] };
+    this.warnings = [...new Set([...this.warnings, ...batch.warnings])].slice(-3);
+    this.lostNodes = batch.lost_nodes;
+    this.map = batch.map;
     this.error = null;
-    this.attached = true;
-    if (this.paused) {
-      this.#unshown += messages.length;
-    } else {
-      this.#add(messages);
-      this.map = map;
-    }
-    app.redraw();
+    this.#keep([...this.rows, ...keyed(batch, ++batches)]);
+    this.past ??= new Query(`recent${this.#parameters}`, 0);
+    app.takeStatus(batch);
+    if (hasNodeReturned) this.stop(); // The next drawing attaches again, and so reads its recorder.
   }
 
-  #add(rows) {
-    this.rows = [...this.rows, ...keyed(rows, this.#connection)].slice(-MOST_ROWS);
+  #keep(rows) {
+    lists.delete(this.#parameters); // A Map is ordered by insertion, so the first list is the least recently used.
+    lists.set(this.#parameters, distinct(rows).sort((a, b) => (a.at > b.at) - (a.at < b.at)).slice(-MOST_ROWS));
+    if (lists.size > MOST_LISTS) lists.delete(lists.keys().next().value);
   }
 
   #fail(error) {
     this.error = error;
-    this.#earlier = this.#counts;
-    this.#connection += 1;
+    this.#detach();
     app.redraw();
   }
 }
+
+/** Return the rows of a batch. A call has one key, so that its outcome replaces the entry that said that it was waiting. */
+const keyed = ({ entries, messages = entries }, batch) =>
+  messages.map((row) => ({ ...row, key: row.type === "call" && row.id ? `${row.source} ${row.id} ${row.cause}` : `${batch}.${row.number}` }));
+
+/** Whether two captures show the same thing. An event has no id, so its time counts too. */
+function isSame(one, other) {
+  const fields = one.type ? ["source", "id", "topic", "cause", "job", "outcome"] : ["source", "id", "topic", "cause", "kind", "node", "direction"];
+  const isClose = () => Math.abs(Date.parse(one.at) - Date.parse(other.at)) < SAME_TIME_MS;
+  return one.key === other.key || (fields.every((name) => one[name] === other[name]) && (one.id > 0 || isClose()));
+}
+
+/** Return the last row of each key. */
+const distinct = (rows) => [...new Map(rows.map((row) => [row.key, row])).values()];
 
 export function bus({ filter, node, payload, routine, period, view = payload ? "messages" : "activity", offset }) {
   const { recording } = app.about;
   const brief = view !== "messages";
   const form = filters([
-    searchField("filter", filter, "Filter", 'order.*   or   kind == "error" && source == "shop"'),
+    searchField("filter", filter, "Filter", 'words   or   order.*   or   kind == "error" && source == "shop"'),
     !recording && choice("node", node, "Node", [["", "This node"], ["all", "All nodes"], ...nodeOptions()]),
     !recording && choice("period", period, "Period", [["", "Live"], ["recent", "Recent"]]),
     !brief && h("label", h("input", { type: "checkbox", name: "payload", checked: Boolean(payload) }), "Bodies"),
@@ -84,18 +131,28 @@ export function bus({ filter, node, payload, routine, period, view = payload ? "
 }
 
 function live(parameters, view) {
-  const path = withQuery("tap", parameters);
-  const tap = use(path, () => new LiveTap(path));
-  const pause = (paused) => ((tap.paused = paused), app.redraw());
-  const { seen, skipped, dropped, routine = 0 } = tap.counts;
+  const tap = use(withQuery("tap", parameters), () => new LiveTap(parameters));
+  tap.update();
+  app.hasLiveTap = Boolean(tap.past);
+  const setPaused = (isPaused, byRow) => {
+    tap.pause = isPaused ? tap.pause ?? { rows: tap.rows, map: tap.map, byRow } : null;
+    app.redraw();
+  };
+  // The list stands still while a row is open. A click comes before the row opens or closes.
+  const toggleRow = ({ currentTarget: { parentNode: row } }) => {
+    if (tap.pause && !tap.pause.byRow) return;
+    setPaused(!row.open || row.parentNode.querySelectorAll(":scope > [open]").length > 1, true);
+  };
+  const { seen, skipped, dropped, routine } = tap.counts;
   const controls = h(".controls",
-    h("span.muted", { title: "Skipped: not sent to this page, in a flood or a pause. Dropped: lost in the broker's buffer." },
-      `${count(seen + routine)} matched · `, routine > 0 && `${count(routine)} routine hidden · `, `${count(skipped)} skipped · `, h("span", { class: dropped && "loss" }, `${count(dropped)} dropped`)),
-    tap.error ? badge("disconnected", "bad") : tap.lostNodes.length ? badge(`no tap on ${some(tap.lostNodes.map(nodeName))}`, "bad") : tap.paused ? badge("paused") : tap.attached ? badge("live", "accent") : badge("connecting"),
-    h("button", { type: "button", onclick: () => pause(!tap.paused) }, tap.paused ? "Resume" : "Pause"));
-  const nothing = ["Nothing so far. For earlier traffic, see ", h("a", { href: changed({ period: "recent" }) }, "Recent"), "."];
-  const content = view === "map" ? callMap(tap.map) : list(tap.rows, nothing, () => pause(true));
-  return [[h("div", tap.error && failure(tap.error), warnings(tap.warnings)), h("div", { class: tap.error && "outdated" }, content)], controls];
+    h("span.muted", { title: "Skipped: not sent to this page in a flood. Dropped: lost in the broker's buffer." },
+      `Live since ${clock(tap.since)}: ${count(seen)} matched · `, routine > 0 && `${count(routine)} routine hidden · `, `${count(skipped)} skipped · `, h("span", { class: dropped && "loss" }, `${count(dropped)} dropped`)),
+    tap.error ? badge("disconnected", "bad") : tap.lostNodes.length ? badge(`no tap on ${some(tap.lostNodes.map(nodeName))}`, "bad") : tap.pause ? badge("paused") : tap.past ? badge("live", "accent") : badge("connecting"),
+    h("button", { type: "button", onclick: () => setPaused(!tap.pause, false) }, tap.pause ? "Resume" : "Pause"));
+  const { rows, map } = tap.pause ?? tap;
+  const content = view === "map" ? callMap(map) : list(rows, tap.error || tap.past?.loads ? "Nothing so far" : "Loading…", toggleRow);
+  const unread = tap.past?.error ? [`earlier traffic is missing: ${tap.past.error.message}`] : [];
+  return [[h("div", tap.error && failure(tap.error), warnings([...tap.warnings, ...unread])), h("div", { class: tap.error && "outdated" }, content)], controls];
 }
 
 /** A page of a recording, or else the newest matches in the flight recorders. */
@@ -103,26 +160,19 @@ function past(parameters, view) {
   const { recording } = app.about;
   const found = query(recording ? "recording" : "recent", parameters, 0);
   const { seen, skipped, routine = 0 } = found.data?.counts ?? {};
-  const draw = ({ entries, messages = entries, map }) =>
-    view === "map" ? callMap(map) : [list(keyed(messages, found.loads), "Nothing matches"), recording && pager(Number(parameters.offset ?? 0), MOST_ROWS, seen)];
+  const draw = (batch) =>
+    view === "map" ? callMap(batch.map) : [list(distinct(keyed(batch, found.loads)), "Nothing matches"), recording && pager(Number(parameters.offset ?? 0), MOST_ROWS, seen)];
   const controls = found.data && h(".controls",
-    h("span.muted", `${count(seen + routine)} matched`, routine > 0 && ` · ${count(routine)} routine hidden`, !recording && view !== "map" && skipped > 0 && ` · ${count(skipped)} older not listed`),
+    h("span.muted", `${count(seen)} matched`, routine > 0 && ` · ${count(routine)} routine hidden`, !recording && view !== "map" && skipped > 0 && ` · ${count(skipped)} older not listed`),
     !recording && h("button", { type: "button", onclick: () => found.loading || found.load() }, "Reload"));
   // Each node may report the period that it has recorded, so the warnings follow the rows.
   return [[loaded({ ...found, warnings: [] }, draw), h("div", warnings(found.warnings))], controls];
 }
 
-/** A call has one key, so that its outcome replaces the entry that said that it was waiting. */
-const keyed = (rows, load) =>
-  rows.map((row) => ({ ...row, key: row.type === "call" && row.id ? `${row.source} ${row.id} ${row.at}` : `${load}.${row.number}` }));
-
-/** The newest row is first, except in a recording. `onclick` pauses a live list, so that an opened row stays in place. */
+/** The newest row is first, except in a recording. */
 function list(rows, nothing, onclick) {
   if (!rows.length) return empty(nothing);
   for (const row of rows) if (row.node_name) recordedNames.set(row.node, row.node_name);
-  const distinct = [...new Map(rows.map((row) => [row.key, row])).values()];
-  const gap = ({ key, interrupted: [since, until] }) =>
-    h("p.notice.warn", { "data-key": key }, `The tap was disconnected from ${clock(since)} to ${clock(until)}. Messages in that time are not counted.`);
-  const draw = (row) => (row.interrupted ? gap : row.type ? entryRow : messageRow)(row, onclick);
-  return h(".rows", (app.about.recording ? distinct : distinct.reverse()).map(draw));
+  const draw = (row) => (row.type ? entryRow : messageRow)(row, onclick);
+  return h(".rows", (app.about.recording ? rows : rows.toReversed()).map(draw));
 }

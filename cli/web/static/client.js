@@ -101,7 +101,7 @@ export function follow(path, onEvent, onError) {
       for (const event of events) {
         const data = parse(event.slice(event.indexOf("\ndata: ") + 7));
         if (event.startsWith("event: error")) throw data.error;
-        onEvent(data);
+        if (!stopped) onEvent(data);
       }
     }
   }

@@ -6,6 +6,9 @@ export const number = (value) =>
   Number.isInteger(value) ? String(value) : String(Number(Math.abs(value) >= 100 ? value.toFixed(0) : value.toPrecision(3)));
 export const clip = (text, length) => (text.length > length ? text.slice(0, length - 1) + "…" : text);
 
+/** Whether a search is plain words, and not an expression or a pattern. */
+export const isWords = (text) => /^[^"'=<>&|!()*?[]+$/.test(text ?? "");
+
 /** List a few names and count the rest. */
 export const some = (names, most = 4) =>
   names.slice(0, most).join(", ") + (names.length > most ? ` and ${names.length - most} more` : "");

@@ -9,7 +9,7 @@ import { clock } from "./format.js";
 import { networks } from "./networks.js";
 import { node } from "./node.js";
 import { overview } from "./overview.js";
-import { queues } from "./queues.js";
+import { job, queues } from "./queues.js";
 import { registry } from "./registry.js";
 import { resource, resources } from "./resources.js";
 import { services } from "./services.js";
@@ -17,9 +17,9 @@ import { app, href, releaseUnused, route, use } from "./state.js";
 import { trace } from "./trace.js";
 import { badge, empty, heading } from "./widgets.js";
 
-const PAGES = new Map(Object.entries({ overview, node, networks, resources, resource, configuration, services, failover, queues, bus, trace, registry }));
+const PAGES = new Map(Object.entries({ overview, node, networks, resources, resource, configuration, services, failover, queues, job, bus, trace, registry }));
 const SECTIONS = { overview: "Overview", node: "Nodes", networks: "Networks", resources: "Resources", configuration: "Configuration", services: "Services", queues: "Queues", bus: "Bus", registry: "Registry" };
-const PARENTS = { failover: "services", resource: "resources", trace: "bus" };
+const PARENTS = { failover: "services", job: "queues", resource: "resources", trace: "bus" };
 const THEMES = ["auto", "light", "dark"];
 const OTHER_TABS_MS = 300; // how long the prompt waits for another tab's token
 
@@ -93,17 +93,20 @@ function frame() {
   const { recording } = app.about;
   let { page, parameters } = route();
   if (recording && page !== "trace") page = "bus";
-  // A browser allows few connections to one server, so a hidden tab gives up its stream.
-  if (!recording && !document.hidden) use("status", () => ({ stop: follow("events", takeStatus, lose) }));
   const section = PARENTS[page] ?? page;
   document.title = [app.stale && "Stale", SECTIONS[section], recording ?? app.status?.name, "covey"].filter(Boolean).join(" · ");
+  app.hasLiveTap = false;
   const content = PAGES.get(page)?.(parameters) ?? [heading("Not found"), empty("There is no such page")];
+  // A browser allows only six connections to one server, so a page has one stream, and a hidden page none.
+  if (!recording && !document.hidden && !app.hasLiveTap) use("status", () => ({ stop: follow("events", takeStatus, lose) }));
   return [
     topBar(recording ? ["bus"] : Object.keys(SECTIONS), section),
     staleBanner(),
     h("main", { tabindex: -1, class: app.stale && "stale", "data-key": page }, content),
   ];
 }
+
+app.takeStatus = takeStatus;
 
 let scheduled = false;
 app.redraw = () => {

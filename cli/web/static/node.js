@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { failoverTable } from "./failover.js";
-import { bytes, clock, duration, ms, number, plural } from "./format.js";
+import { bytes, clock, duration, isWords, ms, number, plural } from "./format.js";
 import { checksOf, nodeHealth } from "./health.js";
 import { alertList, findings, healthChecks } from "./overview.js";
 import { serviceTable } from "./services.js";
@@ -18,14 +18,14 @@ export function node({ number, level, select }) {
   const target = { node: number };
   const plugins = query("plugin/ls", target);
   const picker = found && filters(choice("number", String(number), "Node", nodeOptions()));
-  const logFilters = filters([searchField("select", select, "Log filter", 'component == "registry"'), choice("level", level, "Level", LEVELS)]);
+  const logFilters = filters([searchField("select", select, "Log filter", 'words   or   component == "registry"'), choice("level", level, "Level", LEVELS)]);
   return [
     heading(found?.name ?? "This node", {
       beside: [found && badge(nodeState(found)), picker],
       below: found && [`Node ${found.number}`, found.addresses.join(", "), `port ${found.port}`, nodeLabels(found)].filter(Boolean).join(" · "),
     }),
     found && health(found, plugins),
-    panel("Log", loaded(query("log/show", { ...target, level, select, last: 200 }, 3), log), logFilters),
+    panel("Log", loaded(query("log/show", { ...target, level, ...logSelection(select) }, 3), log), logFilters),
     h(".columns",
       panel("Boot", loaded(query("node/boot-log", target), waterfall)),
       h(".stack",
@@ -105,7 +105,10 @@ function pluginList(plugins, target) {
   return h("ul.plugins", plugins.toSorted((a, b) => healthy(a) - healthy(b)).map(item));
 }
 
-function log(lines) {
+/** Words are sought in as many lines as the command returns. */
+const logSelection = (text) => (isWords(text) ? { search: text, last: 1000, limit: 1000 } : { select: text, last: 200 });
+
+export function log(lines) {
   return h(".tall", table([
     ["Time", (line) => h("span", { title: line.at }, clock(line.at, true)), "mono"],
     ["Level", (line) => badge(line.level)],

@@ -5,6 +5,7 @@ import { h } from "./dom.js";
 import { failoverServices, failoverTable } from "./failover.js";
 import { ago, clock, count, json, some } from "./format.js";
 import { alertsOf, health } from "./health.js";
+import { jobsAddress } from "./queues.js";
 import { app, href, nodeName, query } from "./state.js";
 import { badge, empty, figure, heading, healthBanner, loaded, muted, nodeLabels, nodeLink, nodeState, panel, table, tone } from "./widgets.js";
 
@@ -87,7 +88,8 @@ export function alertList(conditions) {
   const line = ({ key, node, since, condition, class: name = condition.class, stale, orphaned, silenced }) => {
     if (!key) return condition.problems.map(problem);
     const text = Object.values(key).map((value) => json(value)).join(",");
-    return h("div", h("a", { href: href("resource", { class: name, key: text, node }) }, `${name} ${text}`),
+    const jobs = name === "Finding" && jobsAddress(...text.split("/"));
+    return h("div", h("a", { href: jobs || href("resource", { class: name, key: text, node }) }, `${name} ${text}`),
       muted(" on "), nodeName(node), muted(` · ${ago(since)} `), stale && badge("stale"), orphaned && badge("orphaned"), silenced && badge("silenced"));
   };
   const item = ([key, found]) => {
@@ -115,10 +117,14 @@ function silences() {
 
 export function findings(found) {
   if (!found.length) return empty("No problems found");
+  const message = ({ code, subject, message }) => {
+    const jobs = jobsAddress(code, subject);
+    return jobs ? h("a", { href: jobs }, message) : message;
+  };
   const item = (finding) =>
     h("li", h("div",
       h("div", badge(finding.severity), " ", h("code.muted", finding.code), finding.node != null && [muted(" on "), nodeLink(finding.node)]),
-      finding.message, h("small", finding.hint)));
+      message(finding), h("small", finding.hint)));
   return [h("ul.findings", found.slice(0, MOST_ROWS).map(item)), remainder(found, "covey doctor")];
 }
 

@@ -7,15 +7,19 @@ import { command, empty, facts, filters, heading, loaded, muted, panel, searchFi
 
 const LONGEST_VALUE = 100000;
 
-export function registry({ prefix = "/", after, key }) {
+export function registry({ prefix = "/", find = "", after, key }) {
+  const isPrefix = find.startsWith("/");
+  if (isPrefix) prefix = find;
+  const words = isPrefix ? [] : find.toLowerCase().split(" ");
+  const matches = (entry) => words.every((word) => `${entry.key} ${entry.preview ?? ""}`.toLowerCase().includes(word));
   const consistency = app.stale ? "stale" : null; // this node's own replica answers without a quorum
   const keys = query("registry/browse", { prefix, after, consistency });
-  const search = filters(searchField("prefix", prefix, "Prefix", "/app/"), { after: null, key: null });
+  const search = filters(searchField("find", find || prefix, "Prefix or words", "/app/   or   words"), { prefix, after: null, key: null });
   const value = key ? loaded(query("registry/get", { key, consistency }, 3), valueOf) : empty("Select a key to see its value");
   return [
     heading("Registry", { below: crumbs(prefix) }),
     h(".columns.even", { class: key && "second-first" },
-      panel("Keys", loaded(keys, (found) => listing(found, prefix, after, key)), search),
+      panel("Keys", loaded(keys, (found) => listing({ ...found, entries: found.entries.filter(matches) }, prefix, after, key)), search),
       panel("Value", value)),
   ];
 }
@@ -37,7 +41,7 @@ function listing({ entries, next }, prefix, after, selected) {
       ["Key", link],
       ["Value", (entry) => muted(entry.preview), "mono cut grow"],
       ["Revision", (entry) => entry.mod_revision ?? "", "number"],
-    ], entries, `No keys under ${prefix}`),
+    ], entries, `No keys found under ${prefix}`),
     (after || next) && h(".pager",
       after && h("a.button", { href: changed({ after: null }) }, "First"),
       next && h("a.button", { href: changed({ after: next }) }, "Next")),

@@ -2,7 +2,7 @@
 
 import { declaration } from "./configuration.js";
 import { h } from "./dom.js";
-import { ago, clip, duration, json, quantity } from "./format.js";
+import { ago, clip, duration, isWords, json, quantity } from "./format.js";
 import { changed, href, nodeName, query, use } from "./state.js";
 import { badge, choice, command, empty, filters, heading, loaded, muted, nodeLink, nodeOptions, pager, panel, sample, searchField, sparkline, table, tabs } from "./widgets.js";
 
@@ -25,10 +25,12 @@ export function resources(parameters) {
 
 function classPanel(name, { select, node, sort, offset = 0 }) {
   const description = query("resource/class", { class: name }, 30);
-  const rows = query("resource/ls", { class: name, select, node, sort, offset, limit: PAGE });
+  // The name of a boolean attribute is an expression by itself.
+  const isSearch = isWords(select) && !description.data?.attributes.some((field) => field.name === select && field.type === "bool");
+  const rows = query("resource/ls", { class: name, [isSearch ? "search" : "select"]: select, node, sort, offset, limit: PAGE });
   const example = description.data?.attributes.find(isCharted);
   const form = filters([
-    searchField("select", select, "Selection", example ? `${example.name} > 90` : "Selection expression"),
+    searchField("select", select, "Selection", example ? `words   or   ${example.name} > 90` : "Words or an expression"),
     choice("node", node, "Node", [["", "All nodes"], ...nodeOptions()]),
   ]);
   const draw = (found) => [listing(description.data ?? undescribed(found), rows, sort, select), pager(Number(offset), PAGE, rows.total)];

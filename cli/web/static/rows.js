@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { bytes, clip, clock, json, ms } from "./format.js";
-import { href, nodeName, withNodeName } from "./state.js";
+import { app, href, nodeName, withNodeName } from "./state.js";
 import { badge, facts, muted, tone, traceLink } from "./widgets.js";
 
 const KINDS = { request: "accent", error: "bad", event: "event" };
@@ -41,7 +41,7 @@ export function entryRow(entry, onclick) {
       h("span.latency.number", entry.latency_ms != null && ms(entry.latency_ms)),
       h("span.number", traceLink(entry.cause, `trace ${entry.trace}`)),
       entry.failed && entry.error?.message && h("span.cause", { style }, clip(entry.job ? reason(entry) : entry.error.message, 500))),
-    facts([entry.job && ["Job", entry.job], ...delivery(entry), ...(entry.bodies ?? []), ["Messages", h("a", { href: messages }, topic)]]));
+    facts([entry.job && ["Job", app.about.recording ? entry.job : h("a", { href: href("job", { queue: entry.to, id: entry.job }) }, entry.job)], ...delivery(entry), ...(entry.bodies ?? []), ["Messages", h("a", { href: messages }, topic)]]));
 }
 
 export function messageRow(message, onclick) {

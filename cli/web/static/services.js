@@ -20,13 +20,29 @@ export function services({ node, topic }) {
     }),
     failover.data?.some(isSelected) && panel("Failover services", loaded(failover, (all) => failoverTable(all.filter(isSelected)))),
     panel("Programs", loaded(found, part(false, "No program provides a service")), h("a", { href: href("bus", { view: "map", node: "all" }) }, "Call map")),
-    panel("Subscriptions", loaded(query("bus/subscriptions", { node, topic }, 2), subscriptionTable(topic)),
-      filters(searchField("topic", topic, "Topic", "Who receives this topic?"))),
+    panel("Subscriptions", subscriptions(node, topic),
+      filters(searchField("topic", topic, "Topic", "A topic to see who receives it, or words"))),
     panel("Built in", found.data ? part(true)(found.data) : loaded(found)),
   ];
 }
 
-const subscriptionTable = (topic) => (rows) =>
+/** Draw the subscriptions that match a topic, followed by the others that contain it as words. */
+function subscriptions(node, topic) {
+  const identity = (row) => `${row.node} ${row.client} ${row.pattern} ${row.scope}`;
+  const found = (topic && query("bus/subscriptions", { node, search: topic }, 2).data) || [];
+  const receivers = query("bus/subscriptions", { node, topic }, 2);
+  const isNoTopic = found.length > 0 && !receivers.data?.length;
+  return loaded(isNoTopic ? { ...receivers, warnings: [] } : receivers, (rows) => {
+    const listed = new Set(rows.map(identity));
+    const others = found.filter((row) => !listed.has(identity(row)));
+    return subscriptionTable([...rows, ...others], topic);
+  });
+}
+
+const receives = (row) =>
+  h("span", { class: !row.receives && "loss" }, row.receives ? "yes" : `${row.receives_from.length ? "partly" : "no"}: ${row.reason}`);
+
+const subscriptionTable = (rows, topic) =>
   table([
     ["Client", (row) => h("span", { title: `${row.client}, process ${row.pid}` }, row.name), "strong"],
     ["Node", (row) => nodeLink(row.node)],
@@ -34,8 +50,8 @@ const subscriptionTable = (topic) => (rows) =>
     ["Events of", (row) => row.scope, "wrap"],
     ["Backlog", (row) => (row.backlog == null ? "unknown" : count(row.backlog)), "number"],
     ["Lost", (row) => h("span", { class: row.lost && "loss" }, `${row.lost && !row.lost_is_exact ? "about " : ""}${count(row.lost)}`), "number"],
-    ...(topic ? [["Receives it", (row) => h("span", { class: !row.receives && "loss" }, row.receives ? "yes" : `${row.receives_from.length ? "partly" : "no"}: ${row.reason}`), "wrap"]] : []),
-  ], rows, topic ? "No subscription matches this topic" : "No program has a subscription");
+    ...(rows.some((row) => row.receives != null) ? [["Receives it", (row) => (row.receives == null ? null : receives(row)), "wrap"]] : []),
+  ], rows, topic ? "No subscription matches" : "No program has a subscription");
 
 /** Record the rates of all services, for their charts. */
 function rateHistory(found) {

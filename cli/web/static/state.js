@@ -10,6 +10,8 @@ export const app = {
   stale: null, // why the status cannot be trusted
   freshAt: null, // when it last could
   version: "", // changes with the membership, and so reloads all data
+  takeStatus: () => {}, // a live tap brings the status too
+  hasLiveTap: false, // the page that is being drawn has one
   redraw: () => {},
 };
 
@@ -52,7 +54,7 @@ export function releaseUnused() {
   used.clear();
 }
 
-class Query {
+export class Query {
   data = undefined;
   error = null;
   warnings = [];

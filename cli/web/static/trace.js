@@ -2,6 +2,7 @@
 
 import { h, svg } from "./dom.js";
 import { bytes, clip, json, ms, plural } from "./format.js";
+import { log } from "./node.js";
 import { entryRow } from "./rows.js";
 import { app, changed, href, nodeName, query, recordedNames, withNodeName } from "./state.js";
 import { command, empty, heading, loaded, muted, panel, scrolling } from "./widgets.js";
@@ -11,7 +12,7 @@ const [GUTTER, HEAD, ROW] = [76, 84, 32];
 export function trace({ cause = "", routine }) {
   const { recording } = app.about;
   const draw = (lines) => {
-    if (!lines.length) return empty(`No messages have this trace id${recording ? "" : "; it may have left the flight recorders"}`);
+    if (!lines.length) return empty(`No messages have this trace id${recording ? "" : ". The flight recorders keep only recent ones, and none from before a node's restart."}`);
     for (const line of lines) line.nodes.forEach((number, index) => recordedNames.set(number, line.node_names[index]));
     const steps = stepsOf(lines.filter((line) => routine || !line.internal));
     const own = lines.filter((line) => line.internal).length;
@@ -21,7 +22,13 @@ export function trace({ cause = "", routine }) {
       panel("Sequence", scrolling(diagram(steps)), h("span.muted", `${plural(steps.length, "step")} on ${plural(nodes.size, "node")}`)),
       panel("Steps", [stepList(steps, cause), h(".inset", command("tap", recording ? ["read", recording] : [], "--trace", cause))], fold));
   };
-  return [heading(`Trace ${cause}`, { parents: [["Bus", href("bus")]] }), loaded(query("trace", { cause }, 0), draw)];
+  // A flight recorder ends with its daemon, but the log stays.
+  const logged = !recording && query("log/show", { node: "all", select: `cause == ${JSON.stringify(cause)}` }, 0).data;
+  return [
+    heading(`Trace ${cause}`, { parents: [["Bus", href("bus")]] }),
+    loaded(query("trace", { cause }, 0), draw),
+    logged?.length > 0 && panel("Log", log(logged)),
+  ];
 }
 
 const nodeOf = (client) => client.slice(client.lastIndexOf("@") + 1);

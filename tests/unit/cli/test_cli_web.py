@@ -27,6 +27,8 @@ from covey.cli.web.paging import Paging
 from covey.cli.web.queries import COMMANDS, prepare
 from covey.cli.web.server import application
 from covey.cli.web.tap_views import MAX_BATCH_MESSAGES, MAX_BODY_BYTES, BatchView, MessagesView
+from covey.cli.web.traffic import Search
+from covey.config.utilities.trace_ids import short_trace_id
 from covey.testing import run_covey
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -266,6 +268,17 @@ def test_a_batch_is_bounded_and_counts_the_rest() -> None:
     assert [message["number"] for message in batch["messages"]] == list(range(1001 - MAX_BATCH_MESSAGES, 1001))
     assert not any("body" in message for message in batch["messages"])
     assert (len(batch["map"]["edges"]), batch["map"]["unmapped"]) == (call_map.MAX_EDGES, 1000 - call_map.MAX_EDGES)
+
+
+@pytest.mark.parametrize("brief", [True, False])
+@pytest.mark.parametrize("words", ["n2", "BUY", "shop.b n2", "client-1@1#7", f"trace {short_trace_id('client-1@1#7')}"])
+def test_words_find_what_a_row_shows(words: str, brief: bool) -> None:
+    view, _ = Search(words, brief=brief).prepare()
+    view.node_names.update({1: "n1", 2: "n2"})
+    view.take(record(cause="client-1@1#7"))
+    view.take(record(id=2, destination="stock@1", topic="stock.count"))
+    view.end()
+    assert [row["topic"] for row in view.batch()["entries" if brief else "messages"]] == ["shop.buy"]
 
 
 async def test_a_browser_that_stops_reading_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
