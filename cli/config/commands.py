@@ -59,7 +59,8 @@ def load_with_warnings(file: str) -> tuple[NodeConfig, list[Finding]]:
     """Return a node configuration as a node loads it, and its warnings; raises InvalidFile with all findings."""
     from ...config.node import check_node, load_node
 
-    installed = installed_plugins() | {"allows_missing_plugins": True}
+    installed = installed_plugins()
+    installed["allows_missing_plugins"] = True
     return load_node(file, **installed), check_node(file, **installed)
 
 

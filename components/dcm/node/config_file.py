@@ -57,7 +57,8 @@ def load_node_file(
     file: str | os.PathLike[str], plugins: PluginManager, sources: Collection[str] | None = None
 ) -> tuple[Any, list[str]]:
     """Return a node file's settings and warnings. Raises InvalidFile, covering referenced files too. Blocks."""
-    inputs = validation_inputs(plugins, sources) | {"allows_missing_plugins": True}
+    inputs = validation_inputs(plugins, sources)
+    inputs["allows_missing_plugins"] = True
     config = load_node(file, **inputs)
     findings = check_option_files(config, inputs["options_of"])
     if any(finding.severity == "error" for finding in findings):
