@@ -87,8 +87,8 @@ def test_nginx_follows_the_ports_through_an_apply_a_change_and_a_rollback(shop: 
     assert shop.serves("hello")
     first = shop.read_config()
     shop.apply("hi")
-    wait_until(lambda: shop.serves("hi"))
     assert shop.read_config() != first
+    wait_until(lambda: shop.serves("hi"))  # nginx reloads in the background.
     shop.roll_back()
     wait_until(lambda: shop.settles("hello"))
 

@@ -13,7 +13,7 @@ from .....controllers.schema.classes import NUMERIC, ClassDescription, Field
 from .....errors import BadAttribute
 from ....interfaces.declarations import attributes_by_node, list_places
 from ..model.declaration import Declaration
-from ..model.references import ALL_NODES, Path, Reference, find_references
+from ..model.references import ALL_NODES, Path, Reference, find_mappings, find_references, parse_reference
 from .context import Classes
 from .parsing import Entries, problem_at
 from .validation import suggest
@@ -34,9 +34,13 @@ def with_sources(entry: dict[str, Any], among: Collection[str] | None = None) ->
     return entry | {"sources": sources} if sources else entry
 
 
-def warn_of_interpolation(entries: Entries, names: Collection[str], contents: Mapping[str, bytes]) -> Iterator[Problem]:
-    """Warn of each `${NAME.Attribute}` that has one of these `names`. `contents` has the bytes for `sha256:HEX`."""
+def warn_of_near_misses(entries: Entries, names: Collection[str], contents: Mapping[str, bytes]) -> Iterator[Problem]:
+    """Warn of what is no reference, but seems meant as one to the `names`. `contents` has the bytes of each content."""
     for place in list_places(entries):
+        for path, mapping in find_mappings({place.attribute: place.value}):
+            if str(mapping.get("resource")) in names and not parse_reference(mapping):
+                message = f"{'.'.join(map(str, path))} is no reference, and is used as it stands"
+                yield place.problem(message, "a reference has only `resource`, `attribute` and `nodes`", "warning")
         text = str(place.value)
         for match in _INTERPOLATION.finditer(contents[text].decode(errors="replace") if text in contents else text):
             if match[1] in names:

@@ -63,7 +63,7 @@ from .parsing import as_declarations, parse_section, problem_at
 from .pending_plan import PendingRemovals
 from .protection import refuse_protected_dependants, refuse_protected_removals
 from .redeclarations import find_last_undeclared
-from .reference_checks import warn_of_interpolation
+from .reference_checks import warn_of_near_misses
 from .removal_decisions import RemovalDecisions, find_failed_additions
 from .removal_plan import RemovalUpdate, bind_to_appliers, plan_removals
 from .review import Review, as_written
@@ -127,7 +127,7 @@ class DeclarationSection(SectionPlanner):
         wanted = assign_to_actors(as_declarations(after), actors)
         problems += warn_of_unmatched(bind_selectors(wanted, labels), revised, labels)
         problems += await self._require_references(changed)
-        problems += warn_of_interpolation(changed, after, {**self._contents.staged, **resolved.texts})
+        problems += warn_of_near_misses(changed, after, {**self._contents.staged, **resolved.texts})
         written = {name: entry for name, entry in entries.items() if name in changed}
         needs_mode = await self._find_missing_modes(written, file)
         problems = [*needs_mode, *resolved.problems, *review.problems, *problems]  # The first at each place counts.
@@ -366,7 +366,8 @@ def _mark_corrections(apply: Apply, rows: Sequence[NodeChange]) -> list[NodeChan
         if row.name in in_rollout or row.name in apply.left_alone:
             return False
         if row.action == "unknown":
-            return row.cls in apply.file.classes  # The new settings of its controller may call for a step.
+            # New settings of its controller, or a new value of a reference, may call for a step.
+            return row.cls in apply.file.classes or bool(row.references)
         return row.action in ("define", "set")
 
     return [replace(row, is_correction=True) if is_correction(row) else row for row in rows]

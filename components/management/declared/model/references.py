@@ -61,13 +61,18 @@ def parse_reference(value: Any) -> Reference | None:
     return Reference(str(value["resource"]), str(value["attribute"]), str(value.get("nodes", "")))
 
 
-def find_references(value: Any, path: Path = ()) -> Iterator[tuple[Path, Reference]]:
+def find_references(values: Mapping[str, Any]) -> Iterator[tuple[Path, Reference]]:
     """Yield each part of a declaration's values that has the form of a reference."""
-    if path not in ((), (VARIABLES,)) and (reference := parse_reference(value)):
-        yield path, reference
-    elif isinstance(value, Mapping | list):
+    return ((path, reference) for path, mapping in find_mappings(values) if (reference := parse_reference(mapping)))
+
+
+def find_mappings(value: Any, path: Path = ()) -> Iterator[tuple[Path, Mapping[str, Any]]]:
+    """Yield the mappings among a declaration's values that are where a reference can be."""
+    if isinstance(value, Mapping) and path not in ((), (VARIABLES,)):
+        yield path, value
+    if isinstance(value, Mapping | list):
         for key, item in value.items() if isinstance(value, Mapping) else enumerate(value):
-            yield from find_references(item, (*path, key))
+            yield from find_mappings(item, (*path, key))
 
 
 def put_at(value: Any, path: Path, part: Any) -> Any:

@@ -81,7 +81,7 @@ def _find_new_failures(rollout: Rollout, nodes: Sequence[Node]) -> dict[str | No
 def _list_outstanding(rollout: Rollout, nodes: Sequence[Node]) -> set[str]:
     """Return the changes that are not parked, and that one of these nodes has yet to apply or to prove."""
     untried = rollout.unproved.difference(rollout.progress.unchecked)
-    names: set[str] = set()
+    names = rollout.sidelined - rollout.parked.keys()  # These are queued.
     for node in nodes:
         if rollout.turn_state(node) == "done":
             names |= rollout.pending(node) & untried

@@ -63,8 +63,8 @@ def find_queued(
     def is_awaited(reference: Reference) -> bool:
         if reference.resource in unfinished:
             return True
-        source = wanted[reference.resource]
-        return any(node.is_online and concerns(source, node) and reference.text not in node.readings for node in nodes)
+        silent = [node for node in nodes if node.is_online and reference.text not in node.readings]
+        return any(concerns(wanted[reference.resource], node) for node in silent if reference.resource in wanted)
 
     waiting = {name for name in changes if any(is_awaited(each) for each in wanted[name].references if each.nodes)}
     if not waiting:
@@ -76,6 +76,12 @@ def find_queued(
         if wanted[name].tombstone and (wanted[name].cls in classes or not may_precede_check(wanted[name])):
             waiting.add(name)
     return list_successors(after, waiting).intersection(changes)
+
+
+def awaits_only_readings(rollout: Rollout, nodes: Sequence[Node]) -> bool:
+    """Return whether some queued change waits for no other change."""
+    blocked = find_queued(rollout.wanted, rollout.changes, list_unfinished(rollout, nodes), nodes=())
+    return not blocked.issuperset(rollout.progress.queued)
 
 
 def can_dequeue(rollout: Rollout, nodes: Sequence[Node]) -> bool:

@@ -26,6 +26,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from .order import TurnOrder
+from .readings import awaits_only_readings
 from .services import Service, services_of
 from .state import ACTIVE, HALTING, NO_TURN, Node, Progress, Report, Rollout, RolloutState, TurnRecord, concerns
 
@@ -458,6 +459,11 @@ class _Step:
             return self.progress("stuck")
         if any(record.state in ACTIVE for record in self.turns.values()):
             return self.progress("running")
+        running = self.progress("running")
+        if running.queued and awaits_only_readings(
+            Rollout(self.rollout.wanted, self.rollout.changes, running), self.nodes
+        ):
+            return running  # A successor is about to take the queued changes over.
         unfinished = self._unfinished()
         awaited = self._awaiting_proof()
         awaiting_checker = (awaited & self.services.keys()) - self.unchecked.keys()
@@ -473,7 +479,7 @@ class _Step:
         if self.rollout.parked:
             return self.progress("halted")
         if self.rollout.sidelined:
-            return self.progress("running")  # A successor takes the queued changes over.
+            return self.progress("waiting")  # The source of a queued change needs an offline node.
         return Progress(
             id=self.rollout.progress.id,
             started=self.rollout.progress.started,

@@ -264,6 +264,24 @@ def test_a_replaced_source_is_removed_only_after_its_dependant_has_changed(world
     assert [call[1] for call in world.calls] == ["Server", "Server", "Probe", "undefine", "undefine"]
 
 
+@pytest.mark.parametrize("seconds", [0, 6], ids=["at once", "after the halt"])
+def test_another_owners_failure_does_not_hold_up_a_queued_dependant(world, start, seconds):
+    first, _ = start(2)
+    world.rejected.add(1)
+
+    def apply_as(owner, entries):
+        first.call("dcm", "cluster_apply", text=yaml.safe_dump({"covey": 1, "owner": owner, "resources": entries}))
+
+    apply_as("them", probe(Port=1, entry={"on_change": RELOAD}))
+    first.clock.advance(f"{seconds}s")
+    apply_as("us", web() | {"balancer": probe("Balancer", Ports=PORTS)["probe"]})
+    for _ in range(200):
+        if rollout(first)["state"] != "running":
+            break
+        first.clock.advance("100ms")
+    assert (rollout(first)["unfinished"], world.calls[-1][2]) == (["probe"], ports_of(world))
+
+
 def test_each_node_gets_the_newest_value_of_a_cluster_scoped_source(world, start):
     first, _ = start(2)
     apply(first, web(cls="Address") | probe(Port=PORT), 8)
@@ -333,6 +351,7 @@ def test_a_plan_refuses_invalid_references_and_warns_of_interpolation(world, sta
         with pytest.raises(InvalidFile, match=message):
             apply(node, web() | entries, plan=True)
     assert "${web.Port} is not replaced" in str(apply(node, web() | probe(Extra="${web.Port} ${a.b}"), 0, plan=True))
+    assert "Extra is no reference" in str(apply(node, web() | probe(Extra=PORT | {"node": "all"}), 0, plan=True))
     apply(node, web() | probe(Port=PORT), 0)
     with pytest.raises(InvalidFile, match="probe refers to 'web'"):
         apply(node, probe(Port=PORT), prune=True)
