@@ -7,7 +7,7 @@ import traceback
 from collections.abc import Iterable
 from itertools import dropwhile, takewhile
 from pathlib import Path
-from types import FrameType
+from types import FrameType, TracebackType
 
 Line = tuple[FrameType, int]
 
@@ -48,6 +48,13 @@ def lines_of_awaitable(awaitable: object) -> list[Line]:
 def lines_of_error(error: BaseException) -> list[Line]:
     """Return the traceback of an exception, innermost first."""
     return list(traceback.walk_tb(error.__traceback__))[::-1]
+
+
+def skip_callers(entry: TracebackType | None) -> TracebackType | None:
+    """Return a traceback from the program's first line on, or None if it has no such line."""
+    while entry is not None and package_of(entry.tb_frame) in _SKIPPED.union(_BOUNDARIES):
+        entry = entry.tb_next
+    return entry
 
 
 def format_location(lines: Iterable[Line]) -> str:

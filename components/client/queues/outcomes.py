@@ -17,6 +17,7 @@ import msgspec
 from ....bus.rpc.services.handler_errors import CANCELLED
 from ....bus.rpc.timing.deadlines import clamp_wait
 from ....bus.secret_values import secret_headers
+from ....bus.stacks import skip_callers
 from ....config.fields.quantity_text import to_seconds
 from ....config.utilities.known_secrets import scrub
 from ....errors import BadArguments, CoveyError, Failed, InternalError, Retry, UsageError
@@ -98,7 +99,8 @@ def _format_traceback(error: BaseException) -> str | msgspec.UnsetType:
     """Return the end of an error's traceback, with its causes. An error that the worker has made up has none."""
     if error.__traceback__ is None and error.__cause__ is None:
         return msgspec.UNSET
-    return _sanitize("".join(traceback.format_exception(error)))[-MAX_TRACEBACK_CHARACTERS:]
+    lines = traceback.format_exception(type(error), error, skip_callers(error.__traceback__))
+    return _sanitize("".join(lines))[-MAX_TRACEBACK_CHARACTERS:]
 
 
 def _printable(text: str) -> str:

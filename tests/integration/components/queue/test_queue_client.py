@@ -403,6 +403,7 @@ async def test_a_workers_attempts_outlast_an_outage_of_a_dependency(node, queue)
         assert await explicit.state() == "failed"
     details = await call_queue(node.bus).job(queue="q", id=explicit.id)
     assert 'raise ConnectionError("it is down")' in details.error.traceback
+    assert details.error.traceback.count('File "') == 1, "covey's own frames are left out"
 
 
 @on_node
