@@ -132,11 +132,12 @@ def _render_leftovers(applied: Applied) -> Iterator[Block]:
 
     The user may have expected the rollback to remove these resources.
     """
-    from ...components.interfaces.cluster_file import MAY_NOT_EXIST, RolledBack
+    from ...components.interfaces.cluster_file import RolledBack
+    from ...components.interfaces.fates import Cause
 
     # The action "release" means that covey stops managing a resource, and leaves it in place.
-    # `MAY_NOT_EXIST` marks a resource that its controller has never listed, so it is not reported as left over.
-    rows = [row for row in applied.node_changes or () if row.action == "release" and row.removal_note != MAY_NOT_EXIST]
+    # A resource that its controller has never listed is not reported as left over.
+    rows = [row for row in applied.node_changes if row.action == "release" and not row.has_cause(Cause.UNLISTED)]
     if not rows or not isinstance(applied, RolledBack):
         return
     resources = list(dict.fromkeys(f"{row.cls} {row.key}" for row in rows))

@@ -7,6 +7,7 @@ import msgspec
 from msgspec import UNSET
 
 from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
+from .fates import TEXTS, Cause, Fate
 from .rollouts import ROLLOUT_STATES, RolloutStatus
 
 
@@ -36,41 +37,12 @@ class ContentSource(Result, frozen=True, omit_defaults=True):
     problem: str = ""
 
 
-MAY_NOT_EXIST = "no listing has shown it, so it may not exist"
-"""The `removal_note` of a resource that is left, and that a late backend may still create."""
-
-NODE_IS_OFFLINE = "the node is not online, and applies the declarations when it joins"
-"""The `note` of an `unknown` row that is no reason to refuse `--undefine`."""
-
-NOT_REMOVABLE = "its controller cannot remove resources of this class"
-"""The `note` of such a release."""
-
-RETURNS_FROM_COPY = "it returns with the data that it had when covey deleted it"
-"""The `note` by which a node marks a `define` that undoes a deletion. The planning node compares this text.
-
-It promises too much, so a plan shows `RESTORED_FROM_COPY` instead.
-"""
-
-RESTORED_FROM_COPY = "it returns from its saved copy, which lacks anything written after the save"
-
-PASSES_OVER_COPY = "irreversible: it is created anew, and not from the copy that covey saved when it deleted it"
-"""The `note` of a `define` whose values the deleted resource has never had."""
-
-MAY_PASS_OVER_COPY = "irreversible: it returns from its saved copy, unless the previous values create it first"
-"""The `note` of a `define` that edits a declaration which the node has yet to carry out."""
-
-COPY_UNKNOWN = "its controller cannot tell whether creations of this class pass over copies of deleted data"
-"""The warning by which a node marks a `define` that may do so."""
-
-KEY_DOES_NOT_FIT = "its key does not fit this version of its class"
-"""The `note` of a release whose resource cannot be identified."""
-
-
 class NodeChange(Result, frozen=True):
     """What some nodes will do to a resource because of the entry `name`.
 
     `skip` leaves a difference as it is, and `release` leaves a resource that is no longer declared. The `note` of a
-    release, if any, says why the resource must not be undefined after this apply. Only a client reports `undefine`.
+    release, if any, says why the resource must not be undefined after this apply. A client makes a confirmed release
+    `undefine`. That row differs from one about a removal of an earlier apply in having a `removal`.
     `diffs` has the lines of a unified diff for each attribute whose long text differs on these nodes.
     `is_adopted` marks a released resource that covey is not known to have created.
     """
@@ -97,6 +69,17 @@ class NodeChange(Result, frozen=True):
     """The id of a deletion or a restore whose one attempt has failed."""
     next_action: Maybe[Annotated[str, one_of("define", "undefine")]] = UNSET
     """Present if the apply may permit another attempt. It is the row's `action` if `attempts` has `halted_step`."""
+    fate: Maybe[Fate] = UNSET
+    """What the nodes do. `removal`, `removal_note` and `is_irreversible` follow from it. 0.9.0 sends only those."""
+
+    @property
+    def outcome(self) -> str:
+        """The outcome of the `fate`."""
+        return self.fate.outcome if self.fate else "unknown"
+
+    def has_cause(self, cause: Cause) -> bool:
+        """Return whether the fate has a cause. In a row of 0.9.0, that can be told only from the notes."""
+        return cause in self.fate.causes if self.fate else TEXTS[cause] in (self.note, self.removal_note)
 
     @property
     def is_another_attempt(self) -> bool:

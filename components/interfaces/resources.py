@@ -5,6 +5,7 @@ methods that only Resource Managers call in `components/resources/peers.py`.
 """
 
 from contextlib import suppress
+from enum import Enum
 from typing import Annotated, Any, Protocol
 
 import msgspec
@@ -133,6 +134,7 @@ class DeclaredDifference(DeclaredResource, frozen=True):
 
     `is_left` marks a difference that the node is meant to leave, as on a standby or with `drift: report`.
     `is_in_flight` marks a pending removal with a call that may still take effect, so that it is too late to cancel.
+    `is_in_progress` marks one that the node is working on, or was told to try again.
     """
 
     state: str
@@ -141,16 +143,11 @@ class DeclaredDifference(DeclaredResource, frozen=True):
     hint: str
     is_left: Maybe[bool] = UNSET
     is_in_flight: Maybe[bool] = UNSET
+    is_in_progress: Maybe[bool] = UNSET
 
 
 REMOVING, NOT_REMOVED = "removing", "not_removed"
 """The further states of a `DeclaredDifference`: a pending removal before and after a failed attempt."""
-
-CORRECTING_HINT = "covey is correcting it"
-"""The `hint` of a `DeclaredDifference` that its node is working on."""
-
-FIRST_ATTEMPT_HINT = "attempt 1 will follow"
-"""Ends the `hint` of a failed change that its node was told to retry, until that attempt has ended."""
 
 
 class KeptResource(msgspec.Struct):
@@ -187,41 +184,70 @@ class DeclaredStatus(Result, frozen=True):
     corrected: list[DeclaredCorrection]
 
 
-class DeclaredChange(DeclaredResource, frozen=True):
-    """What a node would do about a declaration. `diffs` is as in `NodeChange`.
+class Origin(Enum):
+    """Where a declared resource came from."""
 
-    `is_failed` marks the release of a resource that a failed change has defined, and `is_adopted` that of one which
-    covey is not known to have created. `warnings` are its controller's. For a release, they are about its removal.
+    CREATED = "created"
+    ADOPTED = "adopted"
+    """Its node has no record of creating it."""
+    FOREIGN = "foreign"
+    """It was found, and its adoption has failed or has never reached its node."""
+    UNKNOWN = "unknown"
+    """Its node cannot be asked, or cannot identify it."""
+
+
+class Ability(Enum):
+    """What a class can do with a resource."""
+
+    RESTORE = "restore"
+    """It can delete it, and save and restore it."""
+    DELETE = "delete"
+    NONE = "none"
+    """Its controller has no `undefine`."""
+    MANAGE = "manage"
+    """It only manages what something else provides, as with systemd units."""
+
+
+class DeclaredChange(DeclaredResource, frozen=True, omit_defaults=True):
+    """A node's facts about a resource, from which its fate is decided. `action` and `diffs` are as in `NodeChange`.
+
+    `note` describes the difference, and `failure` says why the change will fail. `warnings` are the controller's. For a
+    release, they are about its removal.
     """
 
     action: str
     note: str
     diffs: Maybe[dict[str, list[str]]] = UNSET
-    is_failed: Maybe[bool] = UNSET
-    is_adopted: Maybe[bool] = UNSET
-    warnings: Maybe[list[str]] = UNSET
-    origin: Maybe[str] = UNSET
-    ability: Maybe[str] = UNSET
-    """For a release, this and `origin` are the inputs of the removal table."""
-    stays: Maybe[str] = UNSET
-    """Why the controller would decline to delete a released resource."""
-    overwritten: Maybe[dict[str, str]] = UNSET
-    """As text, the values that covey has found and replaced in a released resource that cannot be restored."""
-    has_original: Maybe[bool] = UNSET
-    """Whether a released resource was saved, which precedes covey's first change if its class is restorable."""
-    is_unlisted: Maybe[bool] = UNSET
-    """Marks a released resource whose failed creation may still appear, within its class's `settle` time."""
-    managed_since: Maybe[int] = UNSET
-    """The version of the settings at which the node's record of a released resource begins."""
+    failure: str = ""
+    warnings: tuple[str, ...] = ()
+    is_offline: bool = False
+    """Marks a row that the planning node has made for a node that it cannot ask."""
+    restores_copy: Maybe[bool] = UNSET
+    """Whether a `define` brings a deleted resource back from its copy. Only 0.9.0 omits it."""
     has_copy: Maybe[bool] = UNSET
-    """Whether the controller has a copy from an earlier deletion, which this change passes over or replaces.
+    """Whether there is a copy from an earlier deletion, which this change passes over or replaces, if that is known."""
 
-    A release has it, unless the controller cannot tell.
-    """
-    has_had_other_options: Maybe[bool] = UNSET
-    """Whether the controller's options have changed since the node's record of a released resource began."""
-    has_other_options: Maybe[bool] = UNSET
-    """Whether the node has yet to adopt a released resource under those options, so that it would not remove it."""
+    # The rest is about a released resource.
+    origin: Origin = Origin.UNKNOWN
+    ability: Ability | None = None
+    is_failed: bool = False
+    """Whether a failed change has defined it."""
+    is_unlisted: bool = False
+    """Whether its failed creation may still appear, within its class's `settle` time."""
+    stays: str = ""
+    """Why the controller would decline to delete it."""
+    overwritten: dict[str, str] = {}
+    """As text, the values that covey has found and replaced, if it cannot be restored."""
+    has_original: Maybe[bool] = UNSET
+    """Whether it was saved, which precedes covey's first change if its class is restorable."""
+    managed_since: int | None = None
+    """The version of the settings at which the node's record of it begins."""
+    has_had_other_options: bool = False
+    """Whether the controller's options have changed since then."""
+    has_other_options: bool = False
+    """Whether the node has yet to adopt it under those options."""
+    is_adopted: bool = False
+    """Only 0.9.0 reads this."""
 
 
 class RunError(Result, frozen=True):

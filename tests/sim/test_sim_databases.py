@@ -193,7 +193,8 @@ def responding(value):
 
 
 def permit_without_mark(*arguments, permit=halted_plan.HaltedSteps._permit):
-    return replace(permit(*arguments), is_irreversible=False)
+    row = permit(*arguments)
+    return replace(row, fate=replace(row.fate, is_irreversible=False))
 
 
 REFUSED = [BOTH, REFUSED_DELETION, step("drop")]

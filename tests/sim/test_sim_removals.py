@@ -9,8 +9,9 @@ import random
 from functools import partial
 
 import pytest
-from covey.components.management.declared.apply import removal_decisions, section
-from covey.components.management.declared.model.removal_table import Decision, Origin
+from covey.components.interfaces.fates import Fate
+from covey.components.interfaces.resources import Origin
+from covey.components.management.declared.apply import fates, section
 from covey.components.management.declared.node.class_decisions import due_changes, undo
 from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
 from covey.components.management.declared.node.execution import change_sender
@@ -376,12 +377,16 @@ async def store_nothing(*_):
     pass
 
 
+def decide_without_mark(*arguments, decide=fates.decide_fate):
+    return replace(decide(*arguments), is_irreversible=False)
+
+
 async def deny_copies(_self, rows, _declared):
-    return [replace(row, has_copy=False) for row in rows]
+    return [replace(row, has_copy=False) if row.action == "release" else row for row in rows]
 
 
-async def ask_nothing(*_):
-    return {}
+async def ask_nothing(_self, rows, _declared):
+    return rows
 
 
 FAULTS = {
@@ -391,17 +396,17 @@ FAULTS = {
         "marked",
     ),
     "a plan omits that data is lost": (
-        (removal_decisions, "decide", returning(Decision("delete"))),
+        (fates, "decide_fate", returning(Fate("delete"))),
         (FULL_HOST, steps("declare drop", BUCKET)),
         "marked",
     ),
     "a plan says restore, and the node deletes": (
-        (removal_decisions, "decide", returning(Decision("restore", "it goes back"))),
+        (fates, "decide_fate", returning(Fate("restore_original"))),
         (FULL_HOST, steps("declare drop", FILE)),
         "marked",
     ),
     "a restoration counts as reversible": (
-        (removal_decisions, "mark_lost_copies", lambda decision, **_: decision._replace(is_irreversible=False)),
+        (fates, "decide_fate", decide_without_mark),
         (FULL_HOST, steps("declare use roll_back", PAGE + NEW_CONTENT)),
         "marked",
     ),
@@ -502,8 +507,8 @@ DELETED = steps("declare drop", PAGE)
 @pytest.mark.parametrize(
     ("patch", "episode"),
     [
-        (("_mark_replaced_copies", deny_copies), [*DELETED, *steps("declare roll_back", PAGE + NEW_CONTENT)]),
-        (("_ask_for_copies", ask_nothing), steps("declare drop revert declare drop", PAGE)),
+        (("_with_copies", deny_copies), [*DELETED, *steps("declare roll_back", PAGE + NEW_CONTENT)]),
+        (("_with_copies", ask_nothing), steps("declare drop revert declare drop", PAGE)),
     ],
     ids=["the plan denies it", "the plan trusts the journal"],
 )

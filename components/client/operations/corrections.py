@@ -17,7 +17,7 @@ from ....errors import CoveyError, Failed, NoQuorum
 from ...interfaces.cluster_file import Applied, NodeChange
 from ...interfaces.declarations import controller_of
 from ...interfaces.health import NodeStatus
-from ...interfaces.resources import CORRECTING_HINT, FIRST_ATTEMPT_HINT, DeclaredDifference
+from ...interfaces.resources import DeclaredDifference
 from .operation import Operation
 from .waiting import poll_until, with_transient_timeout
 
@@ -126,10 +126,13 @@ class _Nodes:
 
 
 def _state_of(item: DeclaredDifference) -> _State:
-    if item.hint.endswith(FIRST_ATTEMPT_HINT):
-        return _State.RUNNING  # An apply resets the count of attempts, so this failure is from before the apply.
-    if item.state in ("failed", "invalid"):
-        return _State.FAILING
-    if item.hint == CORRECTING_HINT:
+    if item.is_in_progress or _has_hint_of_progress(item):
         return _State.RUNNING
-    return _State.BLOCKED
+    return _State.FAILING if item.state in ("failed", "invalid") else _State.BLOCKED
+
+
+def _has_hint_of_progress(item: DeclaredDifference) -> bool:
+    """Return whether a node of 0.9.0, which lacks `is_in_progress`, is working on a difference."""
+    if item.state == "failed":
+        return item.hint.endswith("attempt 1 will follow")
+    return item.hint == "covey is correcting it"

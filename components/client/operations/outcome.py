@@ -16,10 +16,10 @@ from .operation import Operation
 def list_removed(applied: Applied) -> set[str]:
     """Return the names of the former declarations whose resources this apply removes or restores.
 
-    A row with a `note` describes a pending removal of an earlier apply, which counts only if it gets another attempt.
+    A row without a `removal` is about a pending one of an earlier apply, which counts only if it gets another attempt.
     """
     rows = [row for row in applied.node_changes or () if row.action == "undefine"]
-    return {row.name for row in rows if not row.note or row.is_another_attempt}
+    return {row.name for row in rows if row.removal or row.is_another_attempt}
 
 
 async def list_changed_since(operation: Operation, rollback: RolledBack) -> set[str]:

@@ -1,8 +1,8 @@
 """Removes the resources that an apply or a rollback no longer declares.
 
 A *row* is an item of a result's `node_changes`. Its action is "release" if its resource is no longer declared, and
-"undefine" once the resource is to be removed. On a "release" row, a `note` says why the resource must not be removed.
-On an "undefine" row, a `note` marks a removal that is pending from an earlier apply.
+"undefine" once the resource is to be removed. Its `removal` says how. An "undefine" row without that is about a removal
+that is pending from an earlier apply.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ from msgspec.structs import replace
 from ....config.utilities.polling import Poll
 from ....config.utilities.suggestions import format_some
 from ....errors import CoveyError, Failed, Refused
-from ...interfaces.cluster_file import KEY_DOES_NOT_FIT, NODE_IS_OFFLINE, NOT_REMOVABLE, Applied, NodeChange, RolledBack
+from ...interfaces.cluster_file import Applied, NodeChange, RolledBack
 from ...interfaces.declarations import controller_of
+from ...interfaces.fates import Cause
 from ...interfaces.resources import NOT_REMOVED, REMOVING, DeclaredStatus
 from .node_numbers import number_by_name
 from .operation import Operation
@@ -89,7 +90,7 @@ def removal_question(planned: Applied) -> str:
     A removal either deletes a resource, or restores the state in which covey first found it. Removals that are pending
     from an earlier apply have been confirmed already.
     """
-    rows = [row for row in planned.node_changes or () if row.action == "undefine" and not row.note]
+    rows = [row for row in planned.node_changes or () if row.action == "undefine" and row.removal]
     deleted = [row for row in rows if row.removal != "restore"]
     sentences = []
     if restored := _resources_of(row for row in rows if row.removal == "restore"):
@@ -125,26 +126,23 @@ def require_known_resources(result: Applied) -> None:
     if isinstance(result, RolledBack) and not result.changes:  # A repeated rollback has only rows, and no changes.
         replaced = {row.name for row in result.node_changes or ()}
     for row in result.node_changes or ():
-        if row.removal == "leave":  # The resource stays, even with `--undefine`.
-            continue
-        if row.action == "unknown" and row.name in replaced and row.note != NODE_IS_OFFLINE:
+        if row.action == "unknown" and row.name in replaced and not row.has_cause(Cause.OFFLINE):
             hint = "try again when the node works"
-        elif row.action == "release" and row.note == NOT_REMOVABLE:
-            hint = "give the class an `undefine`"
-        elif row.action == "release" and row.note == KEY_DOES_NOT_FIT:
-            hint = "correct the declaration first"
-        elif row.action == "release" and row.note:
-            hint = "remove the declaration in an apply of its own first"
-        else:
+        elif row.removal != "refuse":
             continue
+        elif row.has_cause(Cause.NOT_REMOVABLE):
+            hint = "give the class an `undefine`"
+        elif row.has_cause(Cause.KEY_DOES_NOT_FIT):
+            hint = "correct the declaration first"
+        else:
+            hint = "remove the declaration in an apply of its own first"
         message = f"cannot undefine resources/{row.name} on {', '.join(row.nodes)}: {row.note}"
         raise Refused(message, f"nothing was changed; {hint}, or leave out --undefine")
 
 
 def resources_to_undefine(result: Applied) -> set[Removal]:
     """Return the resources that `--undefine` deletes or restores."""
-    rows = [row for row in result.node_changes or () if row.action in ("release", "undefine") and not row.note]
-    return _resources_of(row for row in rows if row.removal != "leave")
+    return _resources_of(row for row in result.node_changes or () if row.removal in ("delete", "restore"))
 
 
 def _resources_of(rows: Iterable[NodeChange]) -> set[Removal]:

@@ -24,7 +24,8 @@ from ...interfaces.hold import HOLD_KEY, WAITING, Hold, Resumed, ServiceStep
 from ...interfaces.resources import call_resources
 from ...interfaces.rollouts import FAILED_STATES
 from ...sections.versions import HEAD_KEY
-from ..declared.apply.pending_plan import may_lose_data
+from ..declared.apply.fates import explain_row
+from ..declared.apply.pending_plan import as_pending_row
 from ..declared.store.removals import read_removals
 from .apply import ClusterFileHandlers, require_reversible_rows
 from .history.recorder import SettingsHistory
@@ -117,8 +118,7 @@ class HoldHandlers:
             names = [nodes[number].name for number in item.nodes if number in nodes]
             names += [removals.definitions[str(number)] for number in item.nodes if number < 0]  # These are actors.
             note = f"this destroys its data; `covey resource keep {item.cls} {item.key}` prevents that"
-            row = NodeChange("resources", item.name, names, item.cls, item.key, "undefine", note)
-            rows.append(msgspec.structs.replace(row, is_irreversible=may_lose_data(item) or msgspec.UNSET))
+            rows.append(explain_row(as_pending_row(item, names, note)))
         return rows
 
     async def _plan_rollout(self, changes: list[NodeChange]) -> list[dict[str, Any]]:

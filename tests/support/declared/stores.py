@@ -36,6 +36,7 @@ class Buckets(covey.Controller):
     def describe(self):
         text = {"type": "string", "kind": "persistent"}
         attributes = {"Name": text | limits["Name"], "Content": text | {"writable": True} | limits["Content"]}
+        attributes["Password"] = text | {"writable": True, "sensitive": True, "optional": True}
         version = 1 + sum(map(bool, limits.values()))
         described = {"version": version, "scope": self.scope, "key": ["Name"], "attributes": attributes}
         return {"covey": 5, "classes": {self.cls: described}}

@@ -23,7 +23,7 @@ from ..model.actors import Actors
 from ..model.declaration import MAX_DECLARATIONS, MAX_SECTION_BYTES
 from ..model.selectors import LabelsByNode, bind_selectors
 from .parsing import Entries, as_declarations, problem_at
-from .resource_checks import NO_CLASS, ClassVersion, find_problems
+from .resource_checks import ClassVersion, find_problems
 from .validators import run_validator, warn_unchecked
 
 if TYPE_CHECKING:
@@ -105,12 +105,12 @@ class ClusterCheck:
         The hint names the controllers that have failed. The error also becomes a mere warning if the file changes
         controller settings that the caller's role may not try out, since those settings may add the class.
         """
-        if not any(problem.message.startswith(NO_CLASS) for problem in problems):
+        if not any(map(_is_missing_class, problems)):
             return problems
         failures = await self.variants.describe_failed_controllers()
         explained = []
         for problem in problems:
-            if problem.message.startswith(NO_CLASS):
+            if _is_missing_class(problem):
                 if failures:
                     problem = problem._replace(hint=f"{failures}\nif it is another class, {problem.hint}")
                 problem = excuse_missing(self.file, problem)
@@ -143,3 +143,8 @@ class ClusterCheck:
             # New contents are staged only on this node, so another node's validator could not read them.
             return [warn_unchecked(cls, list(changed), "it does not run on this node")]
         return await run_validator(self.bus, description, changed, min(nodes), deadline)
+
+
+def _is_missing_class(problem: Problem) -> bool:
+    """Return whether no online node has a class. That is the only error at the key `class`."""
+    return problem.severity == "error" and problem.path[-1:] == ("class",)

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from .....config.utilities.suggestions import format_some
 from ....interfaces.cluster_file import NodeChange
 from ....interfaces.declarations import controller_of
+from ....interfaces.fates import Cause
 from ..model.declaration import SECTION
 from ..model.removals import Removal
 from .context import Apply, PlacedResource, declared_resources
@@ -73,22 +74,18 @@ class Dependants:
         """Return the rows with the dependants of their removals named. A row is split if these differ by node."""
         marked = []
         for row in self.apply.plan.node_changes:
-            if row.action != "undefine" and row.removal not in ("delete", "restore"):
+            if not row.fate or row.outcome not in ("delete", "restore_original"):
                 marked.append(row)
                 continue
-            nodes_by_note: dict[str, list[str]] = {}
+            nodes_by_names: dict[str, list[str]] = {}
             for node in row.nodes:
-                nodes_by_note.setdefault(self._describe_loss((row.cls, row.key, node)), []).append(node)
-            for note, nodes in nodes_by_note.items():
-                notes = f"{row.removal_note}; {note}" if row.removal_note else note
-                part = replace(row, removal_note=notes, is_irreversible=True) if note else row
-                marked.append(replace(part, nodes=nodes))
+                subjects = dict.fromkeys(map(self._describe, self.find((row.cls, row.key, node))))
+                nodes_by_names.setdefault(format_some(list(subjects)), []).append(node)
+            causes = (*row.fate.causes, Cause.DEPENDANTS)
+            for names, nodes in nodes_by_names.items():
+                fate = replace(row.fate, causes=causes, is_irreversible=True, dependants=names) if names else row.fate
+                marked.append(replace(row, nodes=nodes, fate=fate))
         return marked
-
-    def _describe_loss(self, removed: PlacedResource) -> str:
-        """Return a note that names the dependants of a resource, or "" if it has none."""
-        subjects = list(dict.fromkeys(map(self._describe, self.find(removed))))
-        return f"{format_some(subjects)} may go with it, without a saved copy" if subjects else ""
 
     def _describe(self, dependant: Dependant) -> str:
         resource = f"{dependant.cls} {dependant.key}".strip()
@@ -104,8 +101,8 @@ class Dependants:
 
     def list_with_outcome(self, outcome: str) -> set[PlacedResource]:
         """Return the resources whose rows say that `--undefine` would have this outcome."""
-        rows = self.apply.plan.node_changes
-        return {(row.cls, row.key, node) for row in rows if row.removal == outcome for node in row.nodes}
+        rows = [row for row in self.apply.plan.node_changes if row.action == "release"]
+        return {(row.cls, row.key, node) for row in rows if row.outcome == outcome for node in row.nodes}
 
     def _build_index(self, cls: str, node: str) -> _Index:
         index: _Index = {}

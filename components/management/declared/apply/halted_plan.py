@@ -17,6 +17,7 @@ from .....bus.messages import Role
 from .....bus.rpc.client import Client
 from ....client.registry.listing import read_prefix
 from ....interfaces.cluster_file import NodeChange
+from ....interfaces.fates import Cause, Fate
 from ....interfaces.registry_keys import NODES_PREFIX
 from ....resources.change_roles import requires_admin
 from ..model.actors import actor_definitions
@@ -26,11 +27,8 @@ from ..model.removals import Removal
 from ..store.actors import fetch_actors
 from ..store.halts import plan_verdicts, read_halted
 from .context import Apply, declared_resources
+from .pending_plan import decide_pending
 from .removal_plan import RemovalUpdate
-
-OVERWRITES = "irreversible: the saved copy replaces whatever is there"
-REPLACES_COPY = "a new copy replaces the earlier one, although the failed attempt may have damaged the resource"
-LOSES_REMAINS = "what the failed restore has left is not saved; the earlier copy stays"
 
 
 @dataclass
@@ -45,7 +43,8 @@ class Halt:
         """Return the row of a plan that leaves the step halted."""
         step = self.step
         note = f"{step.describe()}; {step.hint}"
-        return NodeChange(SECTION, step.name, [self.node], step.cls, step.key, "skip", note, halted_step=step.id)
+        row = NodeChange(SECTION, step.name, [self.node], step.cls, step.key, "skip", note)
+        return replace(row, halted_step=step.id, fate=Fate("leave"))
 
     def correct_row(self, row: NodeChange) -> Iterator[NodeChange]:
         """Yield what takes the place of a row that was made without knowing of the step."""
@@ -55,14 +54,14 @@ class Halt:
             return
         if other_nodes := [node for node in row.nodes if node != self.node]:
             yield replace(row, nodes=other_nodes)
-        if row.removal == "delete":
-            yield replace(row, nodes=[self.node], removal_note=self.describe_loss(), is_irreversible=True)
-        elif row.action == "release":  # Any other row says less than that of the step.
-            yield replace(row, nodes=[self.node])
+        if row.action == "release":  # Any other row says less than that of the step.
+            fate = self.removal_fate("delete") if row.outcome == "delete" else row.fate
+            yield replace(row, nodes=[self.node], fate=fate)
 
-    def describe_loss(self) -> str:
-        """Return what a further removal of the resource loses."""
-        return LOSES_REMAINS if self.step.is_restoring else REPLACES_COPY
+    def removal_fate(self, outcome: str) -> Fate:
+        """Return the fate of the resource under a further removal, with what that loses."""
+        loss = Cause.LOSES_REMAINS if self.step.is_restoring else Cause.REPLACES_INTACT_COPY
+        return Fate(outcome, (loss,), is_irreversible=True)
 
 
 async def read_halts(bus: Client) -> list[Halt]:
@@ -138,6 +137,6 @@ class HaltedSteps:
             self.apply.plan.role = Role.ADMIN
         self.apply.plan.unfinished[SECTION] = sorted({*self.apply.plan.unfinished.get(SECTION, ()), row.name})
         note = f"another attempt after this failure: {halt.step.problem}"
-        if row.next_action == "define":
-            return replace(row, action="define", note=f"{OVERWRITES}; {note}", is_irreversible=True)
-        return replace(row, action="undefine", note=note, removal_note=halt.describe_loss(), is_irreversible=True)
+        if removal := self._find_removal(halt):
+            return replace(row, action="undefine", note=note, fate=halt.removal_fate(decide_pending(removal).outcome))
+        return replace(row, action="define", note=note, fate=Fate("restore", (Cause.OVERWRITES,), is_irreversible=True))

@@ -14,7 +14,6 @@ import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from .....bus.messages import Role
@@ -23,26 +22,20 @@ from .....config.utilities.suggestions import format_some
 from .....controllers.schema.classes import ClassDescription
 from .....controllers.schema.content import is_content_reference
 from .....errors import BadAttribute, CoveyError, ResourceNotFound, Timeout
-from ....interfaces.cluster_file import (
-    COPY_UNKNOWN,
-    MAY_PASS_OVER_COPY,
-    NODE_IS_OFFLINE,
-    RESTORED_FROM_COPY,
-    RETURNS_FROM_COPY,
-    NodeChange,
-)
+from ....interfaces.cluster_file import NodeChange
 from ....interfaces.declarations import controller_of
-from ....interfaces.resources import DeclaredChange
+from ....interfaces.fates import Fate
+from ....interfaces.resources import DeclaredChange, Origin
 from ....resources.actors.directory import ActorDirectory
 from ....resources.change_roles import requires_admin
 from ....resources.messages import SERVICE
 from ..model.declaration import SECTION, Declaration, is_built_in_file
 from ..model.references import Reading, Reference
-from ..model.removal_table import Origin
+from ..model.released_rows import read_released_fields
 from ..store.content_store import ContentStore
 from .context import Apply, Classes, declared_resources
+from .fates import Fates
 from .reference_plan import Values, describe_values, predict_values
-from .removal_decisions import RemovalDecisions, with_decision
 from .review import MAX_WARNINGS
 
 PREVIEW_TIMEOUT_SECONDS = 10.0
@@ -74,9 +67,7 @@ call_peer = Interface(SERVICE, _PeerMethods)
 class NodePreview:
     """The preview of one apply."""
 
-    def __init__(
-        self, apply: Apply, contents: ContentStore, directory: ActorDirectory, decisions: RemovalDecisions
-    ) -> None:
+    def __init__(self, apply: Apply, contents: ContentStore, directory: ActorDirectory, fates: Fates) -> None:
         self.warnings: list[str] = []
         self._nodes_by_warning: dict[str, set[str]] = {}
         """The warnings that several nodes may have, which are printed once."""
@@ -84,13 +75,13 @@ class NodePreview:
         self._file = apply.file
         self._contents = contents
         self._directory = directory
-        self._decisions = decisions
+        self._fates = fates
         self._values: dict[str, Values] = {}
         """The known values of references, by node."""
         self._data_classes = {
             cls: versions
             for cls, versions in apply.classes.items()
-            if any(each.is_restorable for each in versions) and not decisions.is_file(cls)
+            if any(each.is_restorable for each in versions) and not fates.is_file(cls)
         }
 
     async def run(self, *, is_held: bool) -> list[NodeChange]:
@@ -99,18 +90,20 @@ class NodePreview:
         self._values = await predict_values(self._apply, self._read_sources)
         # A check on the nodes reads their secret files, so the caller needs the role that the changes require.
         rows_of = self._rows_of if self._file.role >= self._apply.plan.role else self._releases_of
-        rows_by_node = dict(zip(nodes, await asyncio.gather(*map(rows_of, nodes)), strict=True))
-        for node, rows in rows_by_node.items():
-            for row in rows:
-                self._warn_about_failed_definition(node, row)
-                for warning in self._list_warnings(node, row):
+        merged: dict[tuple[str, ...], NodeChange] = {}
+        for node, rows in zip(nodes, await asyncio.gather(*map(rows_of, nodes)), strict=True):
+            # After a restore, a resource may have been deleted although it is declared.
+            for row, fate in self._decide_fates(node, rows, existing={} if is_held else self._apply.before):
+                self._warn_about_leftover(node, row, fate)
+                for warning in self._list_warnings(node, row, fate):
                     self._warn(node, warning)
+                change = self._with_values(_as_node_change(row, fate), node)
+                # `repr` makes the other fields hashable, and lets one that is unset be sorted with one that is set.
+                identity = (row.name, row.action, row.cls, row.key, change.note, repr(change))
+                merged.setdefault(identity, change).nodes.append(node)
         self._add_shared_warnings(list(nodes))
-        # After a restore, a resource may have been deleted although it is declared.
-        merged = self._merge_rows(rows_by_node, existing={} if is_held else self._apply.before)
-        if self._file.is_rollback:
-            self._warn_about_unrestored(merged)
-        return merged
+        self.warnings = list(dict.fromkeys(self.warnings))
+        return [merged[identity] for identity in sorted(merged)]
 
     async def _read_sources(self, node: str, references: list[Reference]) -> dict[str, Reading]:
         """Return the readings of a node or an actor. Raises CoveyError."""
@@ -158,8 +151,7 @@ class NodePreview:
             return []
         number = self._apply.nodes_and_actors[node]
         if number not in self._apply.online:
-            # The changed declarations have a row `unknown` already, so only the releases need correcting.
-            return self._with_changed_controllers({}, self._offline_rows(node, old, new))
+            return self._offline_rows(node, old, new)
         controller = controller_of(node)  # This is empty unless the node stands for an actor.
         has_only_planned_classes = not old and all(each.cls in self._file.classes for each in new.values())
         if controller and has_only_planned_classes:
@@ -168,7 +160,7 @@ class NodePreview:
             if controller:
                 number = await self._directory.require(controller, ACTOR_WAIT_SECONDS)  # The real node that acts.
             peer = call_peer(self._apply.bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
-            rows = await peer.declared_preview(before=old, after=new, actor=controller)
+            rows = read_released_fields(await peer.declared_preview(before=old, after=new, actor=controller))
             if self._file.role >= Role.ADMIN:  # Only an admin may see what is on a host.
                 rows = await self._with_diffs(node, number, new, rows)
         except CoveyError as error:
@@ -186,33 +178,21 @@ class NodePreview:
         """
         earlier = declared_resources(old, self._apply.classes, node)
         later = declared_resources(new, self._apply.classes, node) if earlier else {}
-        rows = [
-            DeclaredChange(
-                earlier[cls, key].name, cls, key, "release", "", is_adopted=True, origin=Origin.UNKNOWN.value
-            )
-            for cls, key in sorted(earlier.keys() - later.keys())
-        ]
-        rows += self._unknown_rows(new, NODE_IS_OFFLINE)
+        released = sorted(earlier.keys() - later.keys())
+        rows = [DeclaredChange(earlier[cls, key].name, cls, key, "release", "") for cls, key in released]
+        rows += [replace(row, is_offline=True) for row in self._unknown_rows(new, "")]
         # Without its class, the key of a declaration is not known, and so neither is whether it is released.
         unidentified = old.keys() - {each.name for each in earlier.values()}
         rows += [_unknown_row(name, old[name], "no online node has its class") for name in sorted(unidentified)]
         return rows
 
     def _with_changed_controllers(self, new: _Declarations, rows: list[DeclaredChange]) -> list[DeclaredChange]:
-        """Correct a node's rows for the classes whose controllers this file changes or removes.
+        """Give each of the `new` declarations whose controller this file changes a row `unknown` instead of its own.
 
-        The node has responded under the old settings. So each of the `new` declarations of such a class gets a row
-        `unknown` instead, and a release gets a note, which keeps it from being undefined.
+        The node has responded under the old settings.
         """
-        changed_classes = (*self._file.classes, *self._file.removed_classes)
         unpredictable = {name: each for name, each in new.items() if each.cls in self._file.classes}
-        corrected = []
-        for row in rows:
-            if row.action == "release" and row.cls in changed_classes:
-                # With the new settings, the same key may name another resource, such as one on another server.
-                corrected.append(replace(row, note="the settings of its controller change too"))
-            elif row.action == "release" or row.name not in unpredictable:
-                corrected.append(row)
+        corrected = [row for row in rows if row.action == "release" or row.name not in unpredictable]
         note = "this file changes its controller, and the node applies it after the next discovery"
         return corrected + [_unknown_row(name, each, note) for name, each in unpredictable.items()]
 
@@ -228,8 +208,20 @@ class NodePreview:
         rowless = sorted(self._apply.changed - {row.name for row in rows})
         templates = _with_possible_diffs([*differing, *rowless], declarations, self._apply.classes, node)
         rendered = await self._render(node, number, templates)
-        completed = [_with_diff(row, rendered.get(row.name)) for row in rows]
+        completed = [self._with_diff(row, rendered.get(row.name)) for row in rows]
         return completed + [rendered[name] for name in rowless if name in rendered]
+
+    def _with_diff(self, row: DeclaredChange, rendered: DeclaredChange | None) -> DeclaredChange:
+        """Return a row with what the rendering of its template has shown: the diffs, or in `note` why it would fail.
+
+        `rendered` is None if the template was not rendered, or changes nothing.
+        """
+        if rendered is None or row.action == "release":
+            return row
+        # The node did not have the template yet. A diff does not show that a resource with data exists, though.
+        if row.action == "unknown" and row.cls not in self._data_classes:
+            return replace(rendered, warnings=row.warnings)
+        return replace(row, failure=rendered.note or row.failure, diffs=rendered.diffs)
 
     async def _render(self, node: str, number: int, templates: _Declarations) -> dict[str, DeclaredChange]:
         """Return a row for each template that would change its file on a node, or that would fail there."""
@@ -261,26 +253,24 @@ class NodePreview:
         """Note a warning of one node. `_add_shared_warnings` merges it with the equal ones of other nodes."""
         self._nodes_by_warning.setdefault(warning, set()).add(node)
 
-    def _list_warnings(self, node: str, row: DeclaredChange) -> Iterator[str]:
+    def _list_warnings(self, node: str, row: DeclaredChange, fate: Fate) -> Iterator[str]:
         """Yield the warnings of a node's controller about a row, and those about data that does not come back."""
         resource = f"{row.cls} {row.key}"
         # The warnings of a release are about removing the resource, so they count only if that removal is confirmed.
         if row.action != "release" or (row.cls, row.key, node) in self._file.undefine:
-            yield from (f"resources/{row.name}: {warning}" for warning in row.warnings or ())
+            yield from (f"resources/{row.name}: {warning}" for warning in row.warnings)
         if row.overwritten and self._file.is_rollback:
             found = ", ".join(f"{name} was {value}" for name, value in row.overwritten.items())
             yield f"{resource} cannot be restored; before covey changed it, {found}"
         if row.name not in self._apply.changed:
             return
-        # The user may expect the data of a deleted resource back. With `RETURNS_FROM_COPY`, covey does restore them.
-        # A file loses nothing, because covey deletes a file only if its declaration has the content.
-        has_its_data = row.note == RETURNS_FROM_COPY or self._decisions.is_file(row.cls)
-        if row.action == "define" and row.has_copy:
+        if fate.outcome == "create_over_copy":
             advice = "until then, declaring the earlier values may restore the copy; afterwards, restore it by hand"
             yield f"{resource} is created anew, although covey has a copy from its deletion; {advice}"
-        elif row.action == "define" and self._file.is_rollback and not has_its_data:
+        # A file loses nothing, because covey deletes a file only if its declaration has the content.
+        elif fate.outcome == "create" and self._file.is_rollback and not self._fates.is_file(row.cls):
             yield f"{resource} is created anew: covey has no copy, so its earlier data is lost"
-        elif row.action == "set" and self._file.is_rollback and row.has_copy:
+        elif fate.outcome == "change" and self._file.is_rollback and row.has_copy:
             yield f"{resource} keeps its present data: the copy from its deletion is not restored"
 
     def _add_shared_warnings(self, nodes: Sequence[str]) -> None:
@@ -292,42 +282,29 @@ class NodePreview:
         if len(warnings) > MAX_WARNINGS:
             self.warnings.append(f"the nodes have {len(warnings) - MAX_WARNINGS} more warnings")
 
-    def _warn_about_failed_definition(self, node: str, row: DeclaredChange) -> None:
-        """Warn about a resource that a failed change has defined, and that the apply leaves behind."""
-        if row.is_failed and not row.is_unlisted and (row.cls, row.key, node) not in self._file.undefine:
-            resource = f"{row.cls} {row.key}"
-            flag = "use --undefine, or " if self._decisions.decide(row, node).outcome == "delete" else ""
+    def _warn_about_leftover(self, node: str, row: DeclaredChange, fate: Fate) -> None:
+        """Warn about a released resource that stays although its change has failed, or is rolled back."""
+        if (row.cls, row.key, node) in self._file.undefine:
+            return
+        resource = f"{row.cls} {row.key}"
+        if row.is_failed and not row.is_unlisted:
+            flag = "use --undefine, or " if fate.outcome == "delete" else ""
             self.warnings.append(
                 f"the failed resources/{row.name} has defined {resource} on {node}, which stays in effect "
                 f"unless you {flag}run `covey resource undefine {resource} --node {node}`"
             )
+        if fate.outcome == "restore_original" and self._file.is_rollback:
+            self.warnings.append(f"{resource} stays as it is; with --undefine, covey gives back what it has found")
 
-    def _warn_about_unrestored(self, rows: Sequence[NodeChange]) -> None:
-        """Warn about each adopted resource that the rollback would restore only with `--undefine`."""
+    def _decide_fates(
+        self, node: str, rows: Sequence[DeclaredChange], existing: _Declarations
+    ) -> Iterator[tuple[DeclaredChange, Fate]]:
+        """Yield each of a node's rows with its fate."""
+        may_create = any(row.action == "unknown" or row.restores_copy for row in rows)
+        new, edited = self._compare_data(node, existing) if may_create else (set(), set())
+        unchecked = new | (edited & self._apply.unfinished)
         for row in rows:
-            # A removal in a rollback restores the original. The first node stands for all nodes of the row.
-            is_removal_confirmed = (row.cls, row.key, row.nodes[0]) in self._file.undefine
-            if row.removal == "restore" and row.is_adopted and not is_removal_confirmed:
-                self.warnings.append(
-                    f"{row.cls} {row.key} stays as it is; with --undefine, covey gives back what it has found"
-                )
-
-    def _merge_rows(self, rows: Mapping[str, Sequence[DeclaredChange]], existing: _Declarations) -> list[NodeChange]:
-        """Return each distinct row once, with the nodes that have it, in the order of the declarations' names."""
-        merged: dict[tuple[str, ...], NodeChange] = {}
-        for node, of_node in rows.items():
-            may_create = any(row.action == "unknown" or row.note == RETURNS_FROM_COPY for row in of_node)
-            new, edited = self._compare_data(node, existing) if may_create else (set(), set())
-            unchecked = new | (edited & self._apply.unfinished)
-            for row in of_node:
-                change = _as_node_change(row, node, self._decisions, is_new_data=row.name in unchecked)
-                if row.note == RETURNS_FROM_COPY and row.name in edited:  # The node's earlier turn may come first.
-                    change = replace(change, note=MAY_PASS_OVER_COPY, is_irreversible=True)
-                change = self._with_values(change, node)
-                # `repr` makes the other fields hashable, and lets one that is unset be sorted with one that is set.
-                identity = (row.name, row.action, row.cls, row.key, row.note, repr(change))
-                merged.setdefault(identity, change).nodes.append(node)
-        return [merged[identity] for identity in sorted(merged)]
+            yield row, self._fates.decide(row, node, may_add_data=row.name in unchecked, is_edited=row.name in edited)
 
     def _with_values(self, change: NodeChange, node: str) -> NodeChange:
         """Add the values that the references of a row's declaration have on a node."""
@@ -349,23 +326,18 @@ class NodePreview:
         return new, edited
 
 
-def _as_node_change(row: DeclaredChange, node: str, decisions: RemovalDecisions, *, is_new_data: bool) -> NodeChange:
-    """Convert a row of a node's response to a row of the plan. The caller fills in the list of nodes.
-
-    A creation is irreversible unless it is known to pass over no copy, which no later declaration could restore.
-    A `release` row also gets the decision on what `--undefine` would do with its resource.
-    """
-    note = RESTORED_FROM_COPY if row.note == RETURNS_FROM_COPY else row.note
-    change = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, note, row.diffs, row.is_adopted)
-    is_unchecked = (row.action == "unknown" and is_new_data) or COPY_UNKNOWN in (row.warnings or ())
-    if is_unchecked or (row.action == "define" and row.has_copy):
-        return replace(change, is_irreversible=True)
-    return with_decision(change, decisions.decide(row, node)) if row.action == "release" else change
+def _as_node_change(row: DeclaredChange, fate: Fate) -> NodeChange:
+    """Convert a row of a node's response to a row of the plan. The caller fills in the list of nodes."""
+    # The `note` of a creation or a release is only for a planning node of 0.9.0.
+    note = row.failure or ("" if row.action in ("define", "release") else row.note)
+    is_adopted = row.action == "release" and row.origin is not Origin.CREATED
+    change = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, note, row.diffs, fate=fate)
+    return replace(change, is_adopted=True) if is_adopted else change
 
 
 def _without_host_details(row: DeclaredChange) -> DeclaredChange:
     """Return a row without the fields that could reveal the host's contents to a caller whose role is too low."""
-    return replace(row, warnings=UNSET, stays=UNSET, overwritten=UNSET)
+    return replace(row, warnings=(), stays="", overwritten={})
 
 
 def _list_contents(declaration: Declaration) -> list[str]:
@@ -398,15 +370,3 @@ def _may_have_diffs(description: ClassDescription, declaration: Declaration) -> 
     if is_built_in_file(description):
         return bool(declaration.values.get("Template"))
     return description.is_previewable
-
-
-def _with_diff(row: DeclaredChange, rendered: DeclaredChange | None) -> DeclaredChange:
-    """Return a row with what the rendering of its template has shown: the diffs, or in `note` why it would fail.
-
-    `rendered` is None if the template was not rendered, or changes nothing.
-    """
-    if rendered is None or row.action == "release":
-        return row
-    if row.action == "unknown":  # The node did not have the template yet.
-        return replace(rendered, warnings=row.warnings)
-    return replace(row, note=rendered.note or row.note, diffs=rendered.diffs)

@@ -17,11 +17,12 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ....interfaces.cluster_file import NodeChange
+from ....interfaces.fates import Cause, Fate
+from ....interfaces.resources import DeclaredChange
 from ..model.declaration import FILE_CLASS, SECTION
-from ..model.removal_table import Decision, Origin, Reason, ability_of, decide, mark_lost_copies
+from ..model.fate import Circumstances, ability_of, decide_fate
 from ..model.removals import Removal, Removals
 from .context import Apply, PlacedResource
-from .removal_decisions import with_decision
 from .removal_plan import note_cancelled
 
 
@@ -44,8 +45,8 @@ class PendingRemovals:
     async def review(self, removals: Removals) -> tuple[Removals, list[NodeChange]]:
         """Cancel each pending removal that is in question, unless the user has confirmed it again.
 
-        Even a confirmed one is cancelled if `removal_table.py` now says to leave its resource in place. If any removal
-        is cancelled or changed, the plan must be committed.
+        Even a confirmed one is cancelled if its resource is now to be left in place. If any removal is
+        cancelled or changed, the plan must be committed.
 
         Return the remaining removals, and the plan's rows about the removals of earlier applies.
         """
@@ -61,18 +62,17 @@ class PendingRemovals:
             if item.tombstone_name not in earlier:  # This apply has added the removal.
                 kept.append(item)
                 continue
-            reason = self._find_reason(item, changed)
-            if reason is None:  # The removal is not in question.
+            fate = self._reconsider(item, changed)
+            if fate is None:  # The removal is not in question.
                 kept.append(item)
                 rows += self._list_continuing(item)
                 continue
-            decision = _decide(item, reason)
-            row = NodeChange(SECTION, item.name, self._node_names(item), item.cls, item.key, "release", "")
-            rows.append(with_decision(row, decision))
+            row = NodeChange(SECTION, item.name, self._node_names(item), item.cls, item.key, "release", "", fate=fate)
+            rows.append(row)
             is_confirmed = all((*item.resource, node) in confirmed for node in row.nodes)
-            if decision.outcome == "leave" or not is_confirmed:
+            if fate.outcome == "leave" or not is_confirmed:
                 cancelled.append(item)
-            elif decision.outcome == "restore":  # The nodes are to restore the original instead of deleting.
+            elif fate.outcome == "restore_original":
                 kept.append(replace(item, restores=True, last_values={}))
             else:
                 kept.append(item)
@@ -81,26 +81,27 @@ class PendingRemovals:
             self.apply.plan.must_commit = True
         return replace(removals, items=kept), rows
 
-    def _find_reason(self, item: Removal, changed: set[str]) -> Reason | None:
-        """Return the `Reason` with which to look a pending removal up in `removal_table.py` again.
+    def _reconsider(self, item: Removal, changed: set[str]) -> Fate | None:
+        """Return the new fate of a pending removal, or None if that is not in question, and so simply continues.
 
-        Return None if the removal is not in question, and so simply continues. `changed` names the declarations that
-        this apply changes.
+        `changed` names the declarations that this apply changes.
         """
         # A rollback puts later removals in question, except those that a rollback has confirmed (`restores`).
         if self.apply.rolls_back_past(item) and not item.restores:
-            return Reason.ROLLED_BACK
+            return _decide(item, is_rollback=True)
         if not changed or not self.apply.file.may_change(item.owner):
             return None  # This apply changes nothing, or the removal belongs to another owner (such as a team).
         replacements = self._list_replacements(item)
         if self._has_unmatched_successor(replacements, changed):
-            return Reason.SLIP  # The selector probably has a typo.
+            return _decide(item, slip="the selector of its replacement matches no node")  # That is probably a typo.
         # A removal that a failure has stopped is in question if this apply retries one of its replacements. A rollback
         # retries only those that it changes, and any other apply all that it does not leave alone.
         retried = replacements & changed if self.apply.file.is_rollback else replacements - self.apply.left_alone
-        if retried and item.tombstone_name in self.apply.stopped:
-            return Reason.ROLLED_BACK if self.apply.file.is_rollback or item.restores else Reason.DROPPED
-        return None
+        if not retried or item.tombstone_name not in self.apply.stopped:
+            return None
+        if self.apply.file.is_rollback or item.restores:
+            return _decide(item, is_rollback=True)
+        return replace(_decide(item), causes=(Cause.HELD_UP,))
 
     def _list_replacements(self, removal: Removal) -> set[str]:
         """Return the unfinished *companions* of a removal, which are the declarations that its apply has changed."""
@@ -133,8 +134,7 @@ class PendingRemovals:
         may_resume = has_work and item.name in self.apply.unfinished and self.apply.file.may_change(item.owner)
         if may_resume or self.apply.rolls_back_past(item):
             note = f"pending from an earlier apply; `covey resource keep {item.cls} {item.key}` prevents it"
-            row = NodeChange(SECTION, item.name, self._node_names(item), item.cls, item.key, "undefine", note)
-            yield replace(row, is_irreversible=may_lose_data(item) or UNSET)
+            yield as_pending_row(item, self._node_names(item), note)
 
     def _node_names(self, item: Removal) -> list[str]:
         names = {number: name for name, number in self.apply.nodes.items()}
@@ -142,24 +142,23 @@ class PendingRemovals:
         return [names.get(number) or self.stored.definitions[str(number)] for number in item.nodes]
 
 
-def _decide(item: Removal, reason: Reason) -> Decision:
-    """Look a removal up in the table. Its nodes are not asked, so the origin is not known."""
+def _decide(item: Removal, *, is_rollback: bool = False, slip: str = "") -> Fate:
+    """Decide the fate of a removal's resource. Its nodes are not asked, so the origin is not known."""
     is_file = item.cls == FILE_CLASS
-    can_restore = is_file or item.is_reversible
-    decision = decide(reason, Origin.UNKNOWN, ability_of(item.cls, can_restore=can_restore))
-    decision = mark_lost_copies(decision, is_file=is_file, has_copy=None if _may_replace_copy(item) else False)
-    if reason is Reason.SLIP:
-        return decision._replace(explanation="the selector of its replacement matches no node")
-    if reason is Reason.DROPPED:
-        return decision._replace(explanation="a failure has held up its removal")
-    return decision
+    ability = ability_of(item.cls, can_restore=is_file or item.is_reversible)
+    # Only the plan that has confirmed the removal may have ruled out an earlier copy.
+    is_without_copy = set(item.nodes) <= set(item.nodes_without_copy)
+    facts = DeclaredChange(item.name, item.cls, item.key, "release", "", ability=ability)
+    facts = replace(facts, has_copy=False if is_without_copy else UNSET)
+    return decide_fate(facts, Circumstances(is_file=is_file, is_rollback=is_rollback, slip=slip))
 
 
-def may_lose_data(item: Removal) -> bool:
-    """Return whether a pending removal is irreversible on any of its nodes. That of a file never is."""
-    return item.cls != FILE_CLASS and (item.restores or not item.is_reversible or _may_replace_copy(item))
+def decide_pending(item: Removal) -> Fate:
+    """Return the fate of a removal that goes on. For a class that is not restorable, even a rollback's deletes."""
+    return _decide(item, is_rollback=item.restores and (item.is_reversible or item.cls == FILE_CLASS))
 
 
-def _may_replace_copy(item: Removal) -> bool:
-    """Return whether the plan that has confirmed a removal could not rule out an earlier copy on one of its nodes."""
-    return not set(item.nodes) <= set(item.nodes_without_copy)
+def as_pending_row(item: Removal, nodes: list[str], note: str) -> NodeChange:
+    """Return the row of a removal that goes on. The plan that has confirmed it has given the causes."""
+    fate = replace(decide_pending(item), causes=())
+    return NodeChange(SECTION, item.name, nodes, item.cls, item.key, "undefine", note, fate=fate)

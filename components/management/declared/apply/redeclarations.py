@@ -1,6 +1,6 @@
 """Finds in the history of the settings when the resources that a rollback drops were last undeclared.
 
-A node may have missed that version, so its own record cannot tell. See `removal_table.has_missed_release`.
+A node may have missed that version, so its own record cannot tell. See `_has_missed_release` in `model/fate.py`.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ from .context import Apply, Classes, DeclaredKey, PlacedResource, Resource, decl
 
 
 class RemovalUpdate(NamedTuple):
-    """The pending removals before and after an apply, and the newly confirmed ones that the table has `allowed`."""
+    """The pending removals before and after an apply, and the newly confirmed ones that their fates have `allowed`."""
 
     before: Removals
     after: Removals
@@ -242,7 +242,7 @@ class _RemovalPlanner:
         numbers = {name: number for number, name in self._node_names.items()}
         nodes: dict[str, set[int]] = {}
         for row in rows:
-            if row.removal == "delete" and not row.is_irreversible:
+            if row.fate and row.outcome == "delete" and not row.fate.is_irreversible:
                 nodes.setdefault(row.name, set()).update(numbers[node] for node in row.nodes if node in numbers)
         return [
             msgspec.structs.replace(each, nodes_without_copy=tuple(sorted(nodes.get(each.name, ()))))

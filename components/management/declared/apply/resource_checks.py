@@ -24,9 +24,6 @@ CONFIGURED_RESOURCES = {"exec": "`exec.resources` in its class", "ocf": "`contro
 Such a class can define or set a resource only if its `change_role` is admin.
 """
 
-NO_CLASS = "no online node has a class"
-"""Begins the error about a missing class, which `cluster_check.py` recognises by it."""
-
 
 class ClassVersion(NamedTuple):
     """A description of a class, and the names of the nodes that use it. Nodes may have different plugin versions."""
@@ -85,7 +82,7 @@ def _check_class(
 ) -> Iterator[Problem]:
     """Report a class that is missing, or whose resources come from its controller's settings."""
     if not versions:
-        yield problem_at((name, "class"), f"{NO_CLASS} '{cls}'", _suggest(cls, known_classes))
+        yield problem_at((name, "class"), f"no online node has a class '{cls}'", _suggest(cls, known_classes))
         return
     description = versions[0].description
     if description.controller in CONFIGURED_RESOURCES and description.change_role != "admin":

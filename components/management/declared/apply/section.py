@@ -5,11 +5,12 @@ Planning it takes these steps, each of which has a module of its own:
 1. Parse the entries, and replace their contents by references.
 2. Review them: their numbers and the role that they need.
 3. Check the changed ones against the cluster. An error ends the plan here.
-4. Ask each node what it would do.
-5. Add the confirmed removals that the removal table allows, and the cancelled ones.
+4. Ask each node for its facts, and decide the fate of each resource.
+5. Add the confirmed removals that their fates allow, and the cancelled ones.
 6. Add the halted steps, and the further attempts that the user has confirmed.
 7. Add the rollout.
 8. Name the dependants that the removals may take with them.
+9. Put the fates into words.
 
 `../README.md` defines *actor*, `slips.py` defines *slip* and *claim*, `leftover_plan.py` defines *leftovers*, and
 `dependants.py` defines *dependant*.
@@ -55,6 +56,7 @@ from .cluster_check import ClusterCheck
 from .context import Apply
 from .dependants import Dependants
 from .effects import declared_effects
+from .fates import Fates, explain_row, find_failed_additions
 from .file_modes import find_private_keys, find_private_sources
 from .halted_plan import Halt, HaltedSteps, read_halts
 from .leftover_plan import plan_leftovers, resume_rollback
@@ -64,7 +66,6 @@ from .pending_plan import PendingRemovals
 from .protection import refuse_protected_dependants, refuse_protected_removals
 from .redeclarations import find_last_undeclared
 from .reference_checks import warn_of_near_misses
-from .removal_decisions import RemovalDecisions, find_failed_additions
 from .removal_plan import RemovalUpdate, bind_to_appliers, plan_removals
 from .review import Review, as_written
 from .rollout_plan import plan_rollout
@@ -155,7 +156,7 @@ class DeclarationSection(SectionPlanner):
         return plan
 
     async def _plan_work(self, apply: Apply, listed: Collection[str]) -> None:
-        """Take steps 4 to 8 of the module's list for a valid file, which has the declarations `listed`."""
+        """Take steps 4 to 9 of the module's list for a valid file, which has the declarations `listed`."""
         plan = apply.plan
         await _note_left_alone(apply)
         hidden = await self._note_unfinished(apply)
@@ -166,13 +167,13 @@ class DeclarationSection(SectionPlanner):
 
         await _note_open_changes(apply)
         last_undeclared = await find_last_undeclared(apply)
-        decisions = RemovalDecisions(apply.file, apply.classes, slips, find_failed_additions(apply), last_undeclared)
-        preview = NodePreview(apply, self._contents, self._directory, decisions)
+        fates = Fates(apply.file, apply.classes, slips, find_failed_additions(apply), last_undeclared)
+        preview = NodePreview(apply, self._contents, self._directory, fates)
         rows = [row for row in await preview.run(is_held=self._rollouts.is_held) if row.name not in hidden]
 
         halts = await read_halts(self._bus)
         await apply.add_classes({halt.step.cls for halt in halts})
-        removals, pending_rows = await _plan_removals(apply, decisions, rows, halts)
+        removals, pending_rows = await _plan_removals(apply, fates, rows, halts)
         plan.warnings += preview.warnings
         _add_rows(plan, _mark_corrections(apply, rows), apply.file.role)
 
@@ -195,7 +196,7 @@ class DeclarationSection(SectionPlanner):
         repeated = {(row.cls, row.key, row.nodes[0]) for row in attempts if row.action == "undefine"}
         dependants = Dependants(apply, removals.before.items, repeated.union(apply.file.undefine))
         await asyncio.to_thread(refuse_protected_dependants, dependants)
-        plan.node_changes = await asyncio.to_thread(dependants.mark_rows)
+        plan.node_changes = list(map(explain_row, await asyncio.to_thread(dependants.mark_rows)))
 
     async def _find_missing_modes(self, written: dict[str, Any], file: ClusterFile) -> list[Problem]:
         """Return an error for each file whose secret some node would write for all users."""
@@ -335,7 +336,7 @@ async def _note_open_changes(apply: Apply) -> None:
 
 
 async def _plan_removals(
-    apply: Apply, decisions: RemovalDecisions, rows: Sequence[NodeChange], halts: Sequence[Halt]
+    apply: Apply, fates: Fates, rows: Sequence[NodeChange], halts: Sequence[Halt]
 ) -> tuple[RemovalUpdate, list[NodeChange]]:
     """Step 5: plan the new removals, and review those that are pending from earlier applies.
 
@@ -343,14 +344,12 @@ async def _plan_removals(
     """
     stored, revision = await read_removals(apply.bus)
     pending = PendingRemovals(apply, stored)
-    allowed = decisions.list_allowed(pending.list_newly_confirmed(rows), rows)
+    allowed = fates.list_allowed(pending.list_newly_confirmed(rows), rows)
     refuse_protected_removals(apply, allowed)
     # A user repeats a rollback to confirm another attempt at its halted removal, so that must not cancel it.
     halted = {halt.step.removal for halt in halts}
     repeatable = {item.name for item in stored.items if item.restores and item.tombstone_name in halted}
-    planned = await plan_removals(
-        apply, stored, allowed, apply.unfinished - repeatable, rows, decisions.last_undeclared
-    )
+    planned = await plan_removals(apply, stored, allowed, apply.unfinished - repeatable, rows, fates.last_undeclared)
     remaining, pending_rows = await pending.review(planned)
     if remaining != stored:
         apply.plan.compare[REMOVALS_KEY] = revision

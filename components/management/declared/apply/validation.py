@@ -156,8 +156,7 @@ def _check_on_change(name: str, declaration: Declaration, classes: Classes) -> I
             for description in classes.get(trigger.cls, ()):
                 _check_trigger(trigger, description)
         except CoveyError as error:
-            # The hint "nothing was run" is meant for a request to run the action, and would mislead in a plan.
-            yield problem_at(path, error.message, error.hint.removeprefix("nothing was run"))
+            yield problem_at(path, error.message, error.hint)
 
 
 def _check_order(declarations: Mapping[str, Declaration], classes: Classes) -> Iterator[Problem]:
@@ -187,7 +186,10 @@ def _check_trigger(trigger: Trigger, description: ClassDescription) -> None:
         if (argument := action.argument(name)) and argument.has_secrets:
             message = f"the argument {name} is sensitive, and every operator can read the cluster's settings"
             raise BadAttribute(message, "give the secret to the controller as an option")
-    checked_arguments(description, action, trigger.arguments, as_text=True)
+    try:
+        checked_arguments(description, action, trigger.arguments, as_text=True)
+    except BadAttribute as error:  # Its hint is meant for a request to run the action, and would mislead in a plan.
+        raise BadAttribute(error.message, "") from None
     try:
         if trigger.key or description.key:  # A class without key attributes needs no `key`.
             parse_key(description, trigger.key)

@@ -9,9 +9,6 @@ from .declaration import Declaration
 from .halts import Verdict
 from .references import Collected, Reference
 
-NEW_AND_STAYING = "the resource was newly defined, and stays"
-"""Part of a failed turn's message if the undo has not removed a new resource. The rollout's status looks for it."""
-
 
 class Turn(NamedTuple):
     """A node's permission to apply the declarations `names` of a rollout. Each retry has a new `id`.

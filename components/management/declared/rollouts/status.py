@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from .....config.utilities.suggestions import format_some
 from ....interfaces.rollouts import OwnerFailure, RolloutNode, RolloutStatus
-from ..model.assignment import NEW_AND_STAYING
 from ..model.declaration import source_name
 from .blame import find_failed_changes
 from .state import ACTIVE, HALTING, Node, Rollout, RolloutState, TurnRecord
@@ -46,9 +45,6 @@ def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int)
     if state == "running" and (awaited := _describe_queued(rollout)):
         message = f"{message}; {awaited}" if _name_nodes(rows, ACTIVE) else awaited
     hint = HINTS.get(state, "")
-    # The failed turn has left a new resource behind, which a plain rollback would not remove.
-    if any(NEW_AND_STAYING in row.message for row in failed):
-        hint = hint.replace("roll back", "roll back with --undefine, which removes the new resource")
     unchecked = _source_names(progress.unchecked)
     if state == "waiting" and unchecked:
         message = f"the rollout is not complete: no node could check {format_some(unchecked)}"

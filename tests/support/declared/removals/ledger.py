@@ -12,8 +12,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from covey.components.interfaces.cluster_file import MAY_PASS_OVER_COPY, PASSES_OVER_COPY
-from covey.components.management.declared.apply.halted_plan import LOSES_REMAINS
+from covey.components.interfaces.fates import Cause
 
 from support.declared.world import Broken
 
@@ -93,7 +92,7 @@ class Ledger:
         key = row.name[0]
         account = self.accounts[host, key]
         is_marked = bool(row.is_irreversible)
-        saves_nothing = row.removal_note == LOSES_REMAINS
+        saves_nothing = row.has_cause(Cause.LOSES_REMAINS)
         if row.action == "release" and undefine and row.removal in ("delete", "restore"):
             account.restores_original = row.removal == "restore"
             account.permits[REMOVAL] = Permit(is_marked, account.restores_original, saves_nothing)
@@ -103,7 +102,7 @@ class Ledger:
             account.permits[REMOVAL] = Permit(is_marked, account.restores_original, saves_nothing)
         elif row.action == "undefine" and is_marked and REMOVAL in account.permits:
             account.permits[REMOVAL] = account.permits[REMOVAL]._replace(is_marked=True)
-        elif row.action == "unknown" or row.note in (PASSES_OVER_COPY, MAY_PASS_OVER_COPY):
+        elif row.outcome in ("unknown", "create_over_copy") or row.has_cause(Cause.EDITED):
             account.promised_rows = frozenset()
         elif row.action in ("define", "set") and is_marked:
             account.permits[RETURN] = Permit(is_marked=True)

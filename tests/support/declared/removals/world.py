@@ -20,6 +20,7 @@ import random
 from collections import defaultdict
 from typing import NamedTuple
 
+from covey.components.interfaces.fates import Cause
 from covey.components.management.declared.apply.review import as_written
 from covey.components.management.declared.model.actors import actor_name, actor_number
 from covey.components.management.declared.model.declaration import SECTION
@@ -410,7 +411,7 @@ class RemovalWorld:
             if row.removal == "restore":
                 self._restorations.add((host, row.cls))
             # The row of an offline host says that restoring deletes what covey has created.
-            if row.removal == "delete" or "it is deleted if" in row.removal_note:
+            if row.removal == "delete" or row.has_cause(Cause.UNKNOWN_ORIGIN):
                 self._marks[host, row.cls] = row
 
     def _check_change(self, host, cls, before, after):

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from msgspec.structs import replace
+
 from ......config.utilities.known_secrets import scrub
 from ......controllers.api.abilities import SavePoint
 from ......controllers.schema.classes import ClassDescription
@@ -17,25 +19,18 @@ from ......controllers.schema.conformance import checked_changes
 from ......controllers.schema.content import is_content_reference
 from ......controllers.schema.values import format_value
 from ......errors import BadAttribute, CoveyError, OtherKey
+from .....interfaces.fates import Cause, Fate
+from .....interfaces.resources import Origin
 from .....resources.messages import ChangeRequest
-from ...model.declaration import Secrets, resolve
-from ...model.removal_table import (
-    MISSED_RELEASE,
-    OTHER_OPTIONS,
-    OTHER_VALUES,
-    Decision,
-    Origin,
-    Reason,
-    ability_of,
-    decide,
-    has_missed_release,
-)
+from ...model.declaration import Secrets, Tombstone, resolve
+from ...model.fate import Circumstances, decide_fate
 from ...model.units import units_in_use
-from ..state.declared_class import DeclaredClass
+from ..state.declared_class import DeclaredClass, Identity
 from ..state.entries import Assessment, Entry, ExpectedResult, Observation
 from ..state.record import TURN_FAILED, Record
 from ..state.states import Changing, Failed, Ineffective, Restore, SetBack, Settled, State, Undefine, Undo
 from ..state.transitions import ChangeBegun, ChangeWithdrawn, RemovalSeen, ResourceChanged
+from .facts import collect_change_facts, collect_release_facts
 
 
 class PlannedChange:
@@ -66,6 +61,27 @@ class PlannedChange:
         return self.entry.target.key
 
     @property
+    def fate(self) -> Fate:
+        """What the change does to the resource, by what the node knows now."""
+        if tombstone := self.entry.declaration.tombstone:
+            return self._decide_removal(tombstone, is_rollback=tombstone.restores)
+        facts = collect_change_facts(self._declared, self.name, self.entry, self.assessment.action)
+        return decide_fate(facts, Circumstances())
+
+    def _decide_removal(self, tombstone: Tombstone, *, is_rollback: bool) -> Fate:
+        identity = Identity(self.entry.id, self.entry.key)
+        facts = collect_release_facts(self._declared, self.name, self.entry.declaration.cls, identity)
+        if facts.origin is Origin.FOREIGN and not tombstone.needs_record:
+            facts = replace(facts, origin=Origin.ADOPTED)
+        circumstances = Circumstances(
+            is_file=self._declared.is_restorable and not self._declared.restores_deleted,
+            is_rollback=is_rollback,
+            last_undeclared=tombstone.last_undeclared,
+            has_other_values=self.assessment.has_other_values,
+        )
+        return decide_fate(facts, circumstances)
+
+    @property
     def may_be_made(self) -> bool:
         """Whether the declaration waits for no other, and no earlier change of the resource has failed."""
         return not (self.entry.wait or self.entry.awaited) and not self._declared.record_of(self.entry).has_failed
@@ -92,7 +108,7 @@ class PlannedChange:
         """
         record = self._declared.record_of(self.entry)
         points: list[SavePoint] = []
-        is_untrusted = self._leaves_resource or record.is_restoring
+        is_untrusted = self.fate.outcome == "leave" or record.is_restoring
         if not self._declared.is_restorable or self.assessment.is_resend or is_untrusted:
             return points
         # An original that is left from a halted removal would make a rollback overwrite what this creates.
@@ -155,7 +171,7 @@ class PlannedChange:
         removed_digest = self._declared.record_of(self.entry).removed_digest
         if self.assessment.action != "define" or not removed_digest:
             return False
-        return removed_digest == self.entry.declaration.digest or self._declared.has_copy_for(self.entry)
+        return removed_digest == self.entry.declaration.digest or self.fate.outcome == "restore"
 
     @property
     def _is_known_to_have_existed(self) -> bool:
@@ -166,60 +182,27 @@ class PlannedChange:
         """
         return self.entry.was_seen or bool(self._declared.record_of(self.entry).adopted_digest)
 
-    def _decide(self, reason: Reason, origin: Origin) -> Decision:
-        ability = ability_of(self.entry.declaration.cls, can_restore=self._declared.is_restorable)
-        return decide(reason, origin, ability)
-
     @property
     def is_deletion(self) -> bool:
         """Whether this is a removal that deletes the resource, perhaps by restoring an original that did not exist."""
-        return self.entry.declaration.tombstone is not None and self._removal_decision.outcome == "delete"
+        return self.fate.outcome == "delete"
 
     @property
     def gives_back_original(self) -> bool:
         """Whether this is a removal that is to return an existing resource to what covey has found."""
-        return self.assessment.state != "missing" and self._removal_decision.outcome == "restore"
-
-    @property
-    def _removal_decision(self) -> Decision:
-        """Whether to delete, restore or leave the resource. This change must be a removal."""
-        tombstone = self.entry.declaration.tombstone
-        assert tombstone is not None
-        record = self._declared.record_of(self.entry)
-        if has_missed_release(record.managed_since, tombstone.last_undeclared):
-            # This node has missed a version of the settings that did not declare the resource. Its record may therefore
-            # have the wrong origin, so the decision is to leave the resource.
-            return MISSED_RELEASE
-        is_marked_as_rollback = tombstone.restores
-        # A rollback relies on the resource's origin. An apply needs only that it was declared under these options.
-        if self._declared.has_other_options(record) or (is_marked_as_rollback and record.has_had_other_options):
-            return OTHER_OPTIONS
-        reason = Reason.ROLLED_BACK if is_marked_as_rollback else Reason.DROPPED
-        decision = self._decide(reason, record.origin)
-        return OTHER_VALUES if self.assessment.has_other_values and decision.outcome != "leave" else decision
-
-    @property
-    def _leaves_resource(self) -> bool:
-        """Whether this is a removal that must leave the resource, because no record is known to be about it."""
-        tombstone = self.entry.declaration.tombstone
-        if tombstone is None:
-            return False
-        record = self._declared.records.get(self.entry.id) or self._declared.new_record(self.name)
-        is_foreign = tombstone.needs_record and record.is_foreign
-        return is_foreign or self._removal_decision in (MISSED_RELEASE, OTHER_OPTIONS, OTHER_VALUES)
+        return self.assessment.state != "missing" and self.fate.outcome == "restore_original"
 
     @property
     def _restores_original(self) -> bool:
         """Whether this is the removal by a rollback, which gives the resource back as covey has found it."""
         tombstone = self.entry.declaration.tombstone
-        if tombstone is None or self._leaves_resource:
-            return False
-        return tombstone.restores and self._declared.is_restorable
+        is_rollback = tombstone is not None and tombstone.restores
+        return is_rollback and self._declared.is_restorable and self.fate.outcome != "leave"
 
     @property
     def _removes_something(self) -> bool:
         """Whether this removal takes away what an undo may bring back. Of a file, that includes its absence."""
-        if self.assessment.action != "undefine" or self._leaves_resource:
+        if self.fate.outcome not in ("delete", "restore_original"):
             return False
         # The absence of data is never saved, since that would replace their only copy.
         return self.assessment.state != "missing" or (self._restores_original and not self._declared.restores_deleted)
@@ -335,7 +318,7 @@ class PlannedChange:
 
         Return None if this change is no `define`, or if there is no suitable copy.
         """
-        if self.assessment.action != "define" or not self._declared.has_copy_for(self.entry):
+        if self.fate.outcome != "restore":
             return None
         return ChangeRequest("restore", self.entry.declaration.cls, self.entry.id, self.key, "removal")
 
@@ -347,32 +330,30 @@ class PlannedChange:
         """
         declaration = self.entry.declaration
         assert declaration.tombstone is not None
-        record = self._declared.record_of(self.entry)
-        if record.is_foreign and self._removal_decision.outcome == "restore":
-            return None  # It is as it was found. The controller's original may be that of an earlier declaration.
-        is_permitted_again = record.halted is not None and not self._declared.find_halted_step(self.entry)
-        is_deleted = self._declared.restores_deleted and self.assessment.state == "missing" and self.is_deletion
-        if is_deleted and not is_permitted_again:
+        fate = self.fate
+        is_missing = self.assessment.state == "missing"
+        if fate.outcome == "restore_original":
+            return self.original_request()
+        if fate.outcome != "delete":
+            if not is_missing or Cause.OTHER_OPTIONS in fate.causes:  # It may exist on the other backend.
+                self.note_staying(fate.describe())
+            return None
+        is_halted = self._declared.record_of(self.entry).halted is not None
+        is_permitted_again = is_halted and not self._declared.find_halted_step(self.entry)
+        if is_missing and self._declared.restores_deleted and not is_permitted_again:
             return None  # No copy was saved for this call, which would lose the data if the listing is wrong.
         if self._restores_original and (request := self.original_request()):
             return request
-        decision = self._removal_decision
-        may_exist_elsewhere = decision is OTHER_OPTIONS
-        may_have_remains = decision.outcome == "delete" and (self._has_unfinished_call or is_permitted_again)
-        if self.assessment.state == "missing" and not (may_exist_elsewhere or may_have_remains):
-            return None
-        if decision.outcome == "restore" and self._declared.restores_deleted and not record.is_restoring:
-            return None  # It has no original, because covey has never changed it.
-        if decision.outcome != "delete":
-            self.note_staying(decision.explanation)
+        may_have_remains = self._has_unfinished_call or is_permitted_again
+        if is_missing and not may_have_remains:
             return None
         return ChangeRequest("undefine", declaration.cls, self.entry.id, self.key, role=declaration.tombstone.role)
 
     @property
     def is_spared_by_rollback(self) -> bool:
         """Whether a rollback must not delete the resource."""
-        record = self._declared.record_of(self.entry)
-        return record.has_had_other_options or self._decide(Reason.ROLLED_BACK, record.origin).outcome != "delete"
+        tombstone = self.entry.declaration.tombstone
+        return tombstone is not None and self._decide_removal(tombstone, is_rollback=True).outcome != "delete"
 
     def original_request(self) -> ChangeRequest | None:
         """Return the request with which a tombstone restores the original of its resource, if that was saved."""
@@ -460,7 +441,7 @@ class PlannedChange:
         action = self.assessment.action
         if error is None:
             self._note_success(record)
-        elif action == "define" and self._has_saved_original and not self._declared.has_copy_for(self.entry):
+        elif action == "define" and self._has_saved_original and self.fate.outcome != "restore":
             # The saved original says that the resource does not exist. Somebody else may create it before the next
             # attempt, which must therefore save it again. What a failed restoration has left is no original, though.
             record.is_original_saved = False

@@ -22,27 +22,27 @@ from ......controllers.schema.classes import ClassDescription
 from ......controllers.schema.content import EXPOSED_PREFIX, FOUND_PREFIX, OUTDATED_PREFIX, is_content_reference
 from ......controllers.schema.key_notation import names_resource
 from ......controllers.schema.values import format_value
+from .....interfaces.fates import TEXTS, Cause
 from .....resources.rpc.failover_rules import ManagedResource, is_unit_class, unit_conflict
 from ...model.declaration import Secrets, Target
-from ...model.removal_table import OTHER_OPTIONS
 from ..state.declared_class import DeclaredClass
-from ..state.entries import OUTSTANDING, Assessment, Entry, Observation
+from ..state.entries import OUTSTANDING, Assessment, Entry, Observation, Obstacle
 from ..state.record import HALTED
-from ..state.states import UNKNOWN_OUTCOME, Changing
+from ..state.states import Changing
 from .known_values import has_other_values
 
 MAX_WHOLE_TEXT_CHARACTERS = 75
 """Of a longer text, a message quotes only the part that differs."""
 
-NOT_WRITABLE = "only a new resource can get that value"
-KEY_CHANGES = "defining it again would create another copy"
-AMBIGUOUS = "covey cannot tell which one is meant; remove the others in the backend"
-MAY_BE_NAMESAKE = f"{OTHER_OPTIONS.explanation}; undefine it by hand to have the copy restored"
-FAILING_OBSTACLES = (NOT_WRITABLE, KEY_CHANGES, AMBIGUOUS, MAY_BE_NAMESAKE, HALTED)
-"""The obstacles that last until somebody changes the declaration or the resource."""
-
-DRIFT_IS_REPORTED = "its declaration has `drift: report`"
-AWAITS_TURN = "a secret file has changed, so it waits for its turn in a rollout"
+NOT_WRITABLE = Obstacle("only a new resource can get that value", is_failure=True)
+KEY_CHANGES = Obstacle("defining it again would create another copy", is_failure=True)
+AMBIGUOUS = Obstacle("covey cannot tell which one is meant; remove the others in the backend", is_failure=True)
+MAY_BE_NAMESAKE = Obstacle(
+    f"{TEXTS[Cause.OTHER_OPTIONS]}; undefine it by hand to have the copy restored", is_failure=True
+)
+IS_HALTED = Obstacle(HALTED, is_failure=True)
+DRIFT_IS_REPORTED = Obstacle("its declaration has `drift: report`")
+AWAITS_TURN = Obstacle("a secret file has changed, so it waits for its turn in a rollout")
 
 MATCHES = Assessment("ok")
 
@@ -96,16 +96,16 @@ def _assess_removal(declared: DeclaredClass, entry: Entry, actual: Mapping[str, 
     if actual is not None and has_other_values(declared, entry, actual):
         return replace(assessment, has_other_values=True)
     step = declared.find_halted_step(entry)
-    if step is None or (is_missing and step.problem == UNKNOWN_OUTCOME and not step.is_restoring):
+    if step is None or (is_missing and step.has_unknown_outcome and not step.is_restoring):
         return assessment  # In the second case, a discovery has shown the outcome, and no further call is needed.
-    return replace(assessment, message=f"is not removed ({step.problem})", action="", obstacle=HALTED)
+    return replace(assessment, message=f"is not removed ({step.problem})", action="", obstacle=IS_HALTED)
 
 
 def _assess_restoration(declared: DeclaredClass, entry: Entry, *, is_missing: bool) -> Assessment:
     """Assess a declared resource whose restoration has not succeeded. Repeating that overwrites what there is."""
     assessment = Assessment("missing" if is_missing else "different", "has not been restored from its copy")
     if step := declared.find_halted_step(entry):
-        return replace(assessment, message=f"{assessment.message} ({step.problem})", obstacle=HALTED)
+        return replace(assessment, message=f"{assessment.message} ({step.problem})", obstacle=IS_HALTED)
     if not is_missing and declared.has_had_other_options(declared.record_of(entry)):
         return replace(assessment, obstacle=MAY_BE_NAMESAKE)
     return replace(assessment, action="define")
@@ -133,10 +133,9 @@ def _assess_values(
             return Assessment("unknown", f"has no known value of {', '.join(unreadable)}")
         return MATCHES
 
-    message = "differs: " + "; ".join(differences.values())
     writable = tuple(filter(declared.is_writable, differences))
     if not writable:
-        return Assessment("different", message, tuple(differences), obstacle=NOT_WRITABLE)
+        return replace(_as_different(differences), obstacle=NOT_WRITABLE)
     # A new run sends the secrets again. That is no change if the journal shows that their files are the same.
     is_first_sending = not visible and (entry.sent_secrets is None or bool(lost))
     is_resend = is_first_sending and declared.record_of(entry).secrets == entry.stamp(observation)
@@ -146,10 +145,9 @@ def _assess_values(
         # Whoever has changed the resource may also have changed the secrets that its controller cannot check.
         unchecked = [name for name in entry.target.files if name not in checked and name not in differences]
         writable += tuple(filter(declared.is_writable, unchecked))
-    assessment = Assessment(
-        "different",
-        message,
-        writable,
+    assessment = replace(
+        _as_different(differences),
+        attributes=writable,
         action="" if obstacle else "set",
         obstacle=obstacle,
         is_resend=is_resend,
@@ -178,8 +176,13 @@ def _hold_secrets_back(
             drift[name] = text
     if not drift:
         return replace(assessment, action="", obstacle=AWAITS_TURN)
-    message = "differs: " + "; ".join(drift.values())
-    return Assessment("different", message, tuple(drift), "set", kept_contents=exposed)
+    return replace(_as_different(drift), action="set", kept_contents=exposed)
+
+
+def _as_different(differences: Mapping[str, str]) -> Assessment:
+    """Return the assessment of a resource, given a description of each attribute that differs."""
+    text = "; ".join(differences.values())
+    return Assessment("different", f"differs: {text}", tuple(differences), differences=text)
 
 
 def _find_differences(declared: DeclaredClass, entry: Entry, actual: Mapping[str, Any]) -> dict[str, str]:
@@ -237,8 +240,10 @@ def unsent_secrets(declared: DeclaredClass, entry: Entry, secrets: Secrets) -> l
     return list(files)
 
 
-def _find_obstacle(declared: DeclaredClass, entry: Entry, observation: Observation, is_refresh: bool = False) -> str:
-    """Return why a difference must be left alone, or "".
+def _find_obstacle(
+    declared: DeclaredClass, entry: Entry, observation: Observation, is_refresh: bool = False
+) -> Obstacle | None:
+    """Return why a difference must be left alone, if it must.
 
     The obstacles are `drift: report` once the values have been applied, and a failover service that manages the
     resource and does not run on this node. `is_refresh` means that only outdated contents differ, which is not drift.
@@ -249,7 +254,8 @@ def _find_obstacle(declared: DeclaredClass, entry: Entry, observation: Observati
     actual = observation.attributes(entry.id)
     # A systemd unit may be changed on any node, except for values that would start or stop one that failover manages.
     if is_unit_class(entry.declaration.cls):
-        return unit_conflict({**(actual or {}), **entry.target.key}, entry.target.values, observation.managed)
+        conflict = unit_conflict({**(actual or {}), **entry.target.key}, entry.target.values, observation.managed)
+        return Obstacle(conflict) if conflict else None
     record = declared.record_of(entry)
     # A creation lasts until step 1 has succeeded, even if an interrupted try has left the resource in existence.
     is_being_defined = actual is None or record.is_being_defined
@@ -259,8 +265,8 @@ def _find_obstacle(declared: DeclaredClass, entry: Entry, observation: Observati
         if is_being_defined and _can_define_anywhere(declared.description, entry.target, resource):
             continue
         if reason := resource.why_not_running_on(declared.node_name):
-            return f"the failover service {resource.service} {reason}"
-    return ""
+            return Obstacle(f"the failover service {resource.service} {reason}")
+    return None
 
 
 def _can_define_anywhere(description: ClassDescription, target: Target, resource: ManagedResource) -> bool:

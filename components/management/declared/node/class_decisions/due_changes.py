@@ -37,7 +37,7 @@ from ..state.transitions import (
     VerificationWaived,
     is_unverified,
 )
-from .comparison import AWAITS_TURN, DRIFT_IS_REPORTED, FAILING_OBSTACLES, MATCHES, assess, unsent_secrets
+from .comparison import AWAITS_TURN, DRIFT_IS_REPORTED, MATCHES, assess, unsent_secrets
 from .known_values import note_known_values
 from .undo import APPEARED, review_records
 
@@ -108,7 +108,7 @@ class _Planner:
                 self._note_restorable_match(entry)
                 self._note_secrets(entry)
                 note_known_values(self._declared, entry.id, self._observation)
-        elif assessment.state == "different" and assessment.obstacle == DRIFT_IS_REPORTED:
+        elif assessment.state == "different" and assessment.obstacle is DRIFT_IS_REPORTED:
             self._note_restorable_match(entry)
         self._declared.remember_applied(entry)
         return standing, reason
@@ -265,7 +265,7 @@ class _Planner:
         if assessment.differs and isinstance(record.state, Verifying):
             # A difference without an `action` has an obstacle, such as a failover service that has moved away, so the
             # node need not have the values. `drift: report` is no such excuse: it only forbids later corrections.
-            should_have_values = bool(assessment.action) or assessment.obstacle == DRIFT_IS_REPORTED
+            should_have_values = bool(assessment.action) or assessment.obstacle is DRIFT_IS_REPORTED
             if should_have_values and not self._has_other_cause(entry, assessment):
                 return self._reject_values(entry, record, assessment)
             record.handle(self._now, VerificationWaived())
@@ -323,7 +323,7 @@ class _Planner:
             # The obstacle has just gone. Failover may have started the resource meanwhile, so require a new discovery.
             entry.retry_at = max(entry.retry_at, self._now)
         entry.had_obstacle = bool(assessment.obstacle)
-        entry.awaits_turn = assessment.obstacle == AWAITS_TURN
+        entry.awaits_turn = assessment.obstacle is AWAITS_TURN
         # The deciding discovery must begin after the declaration has arrived, and for a change after the back-off.
         not_before = self._declared.decisive_from(entry)
         if assessment.action:
@@ -356,9 +356,8 @@ class _Planner:
         if assessment.action or observation.listed_at < entry.declared_at:
             return "busy", ""
         if assessment.obstacle:
-            # A failing obstacle lasts until the declaration changes. Any other, such as being a standby, is intended.
-            standing: Standing = "failed" if assessment.obstacle in FAILING_OBSTACLES else "skipped"
-            return standing, f"it {assessment.message}, but {assessment.obstacle}"
+            standing: Standing = "failed" if assessment.obstacle.is_failure else "skipped"
+            return standing, f"it {assessment.message}, but {assessment.obstacle.reason}"
         if assessment.state == "unknown":
             return "unknown", f"it {assessment.message}"
         return "ok", ""

@@ -7,6 +7,7 @@ An `Assessment` compares a resource with its declaration. Its `action` is the ch
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping
+from typing import NamedTuple
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -18,11 +19,8 @@ from ......controllers.schema.classes import ClassDescription
 from ......controllers.schema.key_notation import key_text
 from ......controllers.schema.queries import Row
 from ......controllers.schema.values import format_value
-from .....interfaces.cluster_file import KEY_DOES_NOT_FIT, PASSES_OVER_COPY, RETURNS_FROM_COPY
 from .....interfaces.hold import HELD
 from .....interfaces.resources import (
-    CORRECTING_HINT,
-    FIRST_ATTEMPT_HINT,
     NOT_REMOVED,
     REMOVING,
     ActionOutcome,
@@ -33,14 +31,14 @@ from .....interfaces.resources import (
 from .....resources.messages import ChangeRequest
 from ...model.declaration import Declaration, Target, source_name
 from ...model.halts import HaltedStep
-from ...model.removal_table import Origin
 from ..state.declared_class import DeclaredClass, dropped_attributes
 from ..state.entries import Assessment, Entry, Observation
 from ..state.record import Record
 from ..state.states import Changing, Failed, GivenUp, RunningActions
 from ..state.transitions import is_unverified
 from .change_requests import secret_problem
-from .comparison import AWAITS_TURN, FAILING_OBSTACLES, KEY_CHANGES, assess
+from .comparison import AWAITS_TURN, KEY_CHANGES, assess
+from .facts import collect_change_facts, collect_release_facts
 
 HINTS = {
     "invalid": "change the declaration, or install the same plugin version on all nodes",
@@ -49,6 +47,7 @@ HINTS = {
 """The hints for the states in which a resource cannot be compared, and so is not corrected."""
 
 AWAITED_HINT = "it is applied once the resource that it refers to has a value"
+CORRECTING_HINT = "covey is correcting it"
 GIVEN_UP_HINT = "it is tried again when the declaration or the resource changes, or after `covey cluster apply`"
 KEEPS_CHANGING = "it was corrected three times in five minutes, so something else keeps changing it"
 
@@ -72,6 +71,15 @@ def status_item(
     return DeclaredDifference(name, cls, entry.key, state, list(attributes), f"{subject} {message}", hint)
 
 
+class _Explanation(NamedTuple):
+    """The parts of a `DeclaredDifference` that depend on how far the node is with the resource."""
+
+    state: str
+    message: str
+    hint: str
+    is_in_progress: bool = False
+
+
 def differences(now: float, declared: DeclaredClass, observation: Observation) -> Iterator[DeclaredDifference]:
     """Yield an item for each resource that is not known to match its declaration."""
     for name, entry in declared.entries.items():
@@ -82,56 +90,52 @@ def differences(now: float, declared: DeclaredClass, observation: Observation) -
         explanation = _explain_record(record, found)
         if explanation is None and found.state == "ok":
             continue
-        state, message, hint = explanation or _explain_difference(now, entry, record, found)
+        state, message, hint, is_in_progress = explanation or _explain_difference(now, entry, record, found)
         item = status_item(name, entry, state, message, hint, found.attributes)
-        # An obstacle such as `drift: report` or being a standby is intended. One that needs another declaration is
-        # a failure, and the wait for a turn ends by itself.
-        is_obstacle_intended = bool(found.obstacle) and found.obstacle not in (*FAILING_OBSTACLES, AWAITS_TURN)
-        is_meant_to_differ = state != "failed" and is_obstacle_intended
-        yield replace(item, is_left=True) if is_meant_to_differ else item
+        # An obstacle such as `drift: report` or being a standby is intended. The wait for a turn ends by itself.
+        is_intended = found.obstacle is not None and not found.obstacle.is_failure and found.obstacle is not AWAITS_TURN
+        is_left = is_intended and state != "failed"
+        yield replace(item, is_left=is_left or UNSET, is_in_progress=is_in_progress or UNSET)
 
 
-def _explain_record(record: Record, found: Assessment) -> tuple[str, str, str] | None:
-    """Return the state, the message and the hint for a change that has failed or has steps left, if there is one."""
+def _explain_record(record: Record, found: Assessment) -> _Explanation | None:
+    """Explain a change that has failed or has steps left, if there is one."""
     if record.has_failed:
-        return "failed", f"was given up: {record.describe_failure()}", GIVEN_UP_HINT
+        return _Explanation("failed", f"was given up: {record.describe_failure()}", GIVEN_UP_HINT)
     if isinstance(record.state, RunningActions) and record.error:
-        return "failed", f"was changed, but {record.error}", "it will be retried"
+        return _Explanation("failed", f"was changed, but {record.error}", "it will be retried")
     if found.state != "ok":
         return None  # The difference itself says more than the steps that are left.
-    if record.actions:
-        return "unknown", "awaits its on_change", CORRECTING_HINT
-    if record.check:
-        return "unknown", "awaits its check", CORRECTING_HINT
-    if is_unverified(record.state):
-        return "unknown", "awaits its next discovery", CORRECTING_HINT
-    return None
+    steps = {"on_change": record.actions, "check": record.check, "next discovery": is_unverified(record.state)}
+    step = next((name for name, is_due in steps.items() if is_due), None)
+    return _Explanation("unknown", f"awaits its {step}", CORRECTING_HINT, is_in_progress=True) if step else None
 
 
-def _explain_difference(now: float, entry: Entry, record: Record, found: Assessment) -> tuple[str, str, str]:
-    """Return the state, the message and the hint for a resource that does not match or cannot be compared."""
+def _explain_difference(now: float, entry: Entry, record: Record, found: Assessment) -> _Explanation:
+    """Explain a resource that does not match or cannot be compared."""
     if entry.rival:
-        return found.state, found.message, "change this node's labels, or the `nodes` of one declaration"
+        return _Explanation(found.state, found.message, "change this node's labels, or the `nodes` of one declaration")
     hint = HINTS.get(found.state, CORRECTING_HINT)
     if entry.awaited and found.state == "missing":
-        return found.state, f"{found.message}, and {entry.describe_awaited()}", AWAITED_HINT
+        return _Explanation(found.state, f"{found.message}, and {entry.describe_awaited()}", AWAITED_HINT)
     if entry.awaited and found.state == "unknown":
-        return found.state, found.message, AWAITED_HINT
+        return _Explanation(found.state, found.message, AWAITED_HINT)
     if found.action and entry.wait:
-        return found.state, found.message, f"it {entry.wait}"
+        return _Explanation(found.state, found.message, f"it {entry.wait}")
     if found.obstacle:
         # With `KEY_CHANGES`, a `define` has already failed by creating the resource under another key.
-        state = "failed" if found.obstacle == KEY_CHANGES else found.state
-        return state, found.message, f"it is not corrected, because {found.obstacle}"
+        state = "failed" if found.obstacle is KEY_CHANGES else found.state
+        return _Explanation(state, found.message, f"it is not corrected, because {found.obstacle.reason}")
     if found.action and entry.error is not None:
-        next_attempt = f"attempt {entry.attempts + 1} will follow" if entry.attempts else FIRST_ATTEMPT_HINT
-        hints = filter(None, [entry.error.hint, next_attempt])
-        return "failed", f"{found.message}; {found.action} failed: {entry.error.message}", "; ".join(hints)
+        message = f"{found.message}; {found.action} failed: {entry.error.message}"
+        hints = filter(None, [entry.error.hint, f"attempt {entry.attempts + 1} will follow"])
+        # An apply resets the count of attempts, so without any, the failure is from before that apply.
+        return _Explanation("failed", message, "; ".join(hints), is_in_progress=not entry.attempts)
     if isinstance(record.state, Changing) and record.error:
-        return "failed", f"{found.message}; {record.error}", hint
+        return _Explanation("failed", f"{found.message}; {record.error}", hint)
     if entry.fights_until > now:  # It has needed too many corrections lately.
-        return "failed", f"{found.message}; {KEEPS_CHANGING}", hint
-    return found.state, found.message, hint
+        return _Explanation("failed", f"{found.message}; {KEEPS_CHANGING}", hint)
+    return _Explanation(found.state, found.message, hint, is_in_progress=found.state not in HINTS)
 
 
 def list_halted(classes: Mapping[str, DeclaredClass]) -> list[HaltedStep]:
@@ -152,7 +156,7 @@ def with_hold_hint(items: Iterable[DeclaredDifference]) -> list[DeclaredDifferen
 
     After a restore, nothing is corrected until `covey cluster resume`. The states in `HINTS` keep their hints.
     """
-    return [item if item.state in HINTS else replace(item, hint=HELD) for item in items]
+    return [item if item.state in HINTS else replace(item, hint=HELD, is_in_progress=UNSET) for item in items]
 
 
 def adjustments(declared: DeclaredClass) -> Iterator[DeclaredCorrection]:
@@ -206,7 +210,7 @@ def describe_removal_failure(entry: Entry, record: Record, default: str) -> str:
         return f"is not removed yet: {record.describe_failure()}" if is_undone or record.error else ""
     is_carried_out = record.removed == entry.version
     if is_carried_out and record.error:
-        return f"is removed, but on_change failed: {record.error.removeprefix('on_change failed: ')}"
+        return f"is removed, but {record.error}"
     if entry.wait and entry.wait.standing in ("failed", "unknown"):
         return f"is not removed yet: it {entry.wait}"
     if entry.standing in ("failed", "unknown"):
@@ -227,25 +231,19 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
         record = declared.record_of(entry)
         if record.halted and not record.is_restoring and record.has_unused_copy and found.action != "define":
             note = "its removal is cancelled"
-            yield DeclaredChange(name, entry.declaration.cls, entry.key, "skip", note, warnings=[MAY_BE_DAMAGED])
+            yield DeclaredChange(name, entry.declaration.cls, entry.key, "skip", note, warnings=(MAY_BE_DAMAGED,))
         if found.state == "ok":
             continue
         action, note = _describe_action(found)
-        returns_from_copy = action == "define" and declared.has_copy_for(entry)
-        passes_over_copy = declared.has_unused_copy(entry.id) and not (returns_from_copy or record.is_restoring)
-        if returns_from_copy and _is_created_otherwise(entry, record):
-            action, note = "unknown", MAY_NOT_RETURN
-        elif returns_from_copy:
-            note = RETURNS_FROM_COPY
-        elif action == "define" and passes_over_copy:
-            note = PASSES_OVER_COPY
+        row = replace(collect_change_facts(declared, name, entry, action), note=note)
+        if row.restores_copy and declared.has_other_options(record):
+            row = replace(row, warnings=(MAY_BE_OTHER_COPY,))
+        if row.restores_copy and _is_created_otherwise(entry, record):
+            row = replace(row, action="unknown", note=MAY_NOT_RETURN, restores_copy=False)
         if found.action and not entry.awaited and (problem := secret_problem(declared, entry, observation.secrets)):
-            note = f"will fail: {problem.message}"
+            row = replace(row, failure=f"will fail: {problem.message}")
         diffs = _text_diffs(entry, observation) if action in ("set", "skip") else {}
-        row = DeclaredChange(name, entry.declaration.cls, entry.key, action, note, diffs or UNSET)
-        if returns_from_copy and declared.has_other_options(record):
-            row = replace(row, warnings=[MAY_BE_OTHER_COPY])
-        yield replace(row, has_copy=passes_over_copy or UNSET)
+        yield replace(row, diffs=diffs or UNSET)
 
 
 def _is_created_otherwise(entry: Entry, record: Record) -> bool:
@@ -269,12 +267,10 @@ def _without_earlier_value(declared: DeclaredClass, entry: Entry, observation: O
 
 def _describe_action(found: Assessment) -> tuple[str, str]:
     """Return the action and the note that a plan shows for a resource that does not match."""
-    if found.action == "define":
-        return "define", ""
     if found.action:
-        return found.action, found.message.removeprefix("differs: ")
+        return found.action, found.differences
     if found.obstacle:
-        return "skip", f"it {found.message}, but {found.obstacle}"
+        return "skip", f"it {found.message}, but {found.obstacle.reason}"
     action = "unknown" if found.state == "unknown" else "skip"  # An invalid declaration is skipped.
     return action, f"it {found.message}"
 
@@ -297,15 +293,11 @@ def preview_releases(
         if observation.problem:
             yield DeclaredChange(name, cls, entry.key, "unknown", f"it cannot be checked: {observation.problem}")
         elif identity is None:
-            yield DeclaredChange(name, cls, "", "release", KEY_DOES_NOT_FIT, origin=Origin.UNKNOWN.value)
+            yield DeclaredChange(name, cls, "", "release", "")
         elif identity.id in maintained or _may_exist(after, identity.id, observation):
             record = after.records.get(identity.id) or after.new_record(name)
             is_unlisted = record.is_new and not record.is_created and observation.is_gone(identity.id)
-            row = _release_row(name, cls, identity.key, record)
-            row = replace(row, has_had_other_options=after.has_had_other_options(record) or UNSET)
-            row = replace(row, has_other_options=after.has_other_options(record) or UNSET)
-            row = replace(row, has_copy=after.has_unused_copy(identity.id) or record.is_restoring)
-            yield replace(row, is_unlisted=is_unlisted or UNSET)
+            yield replace(collect_release_facts(after, name, cls, identity), is_unlisted=is_unlisted)
         elif name not in after.entries and (key_change := after.record_of(entry).key_change):
             # Its resource exists under a key that no declaration has, so not even `--undefine` removes it.
             yield DeclaredChange(name, cls, entry.key, "skip", f"what it has created stays: {key_change}")
@@ -316,18 +308,6 @@ def _may_exist(declared: DeclaredClass, resource_id: str, observation: Observati
     record = declared.records.get(resource_id)
     is_define_in_flight = record is not None and record.is_being_defined and not record.attempts.failures
     return is_define_in_flight or not observation.is_gone(resource_id) or observation.is_settling(resource_id)
-
-
-def _release_row(name: str, cls: str, key: str, record: Record) -> DeclaredChange:
-    """Return the plan's row for a resource that will no longer be declared, with the facts from its record."""
-    is_failed = record.is_new and record.has_failed  # The resource is left over from a failed creation.
-    is_adopted = record.origin is not Origin.CREATED
-    overwritten = dict(record.overwritten)
-    row = DeclaredChange(
-        name, cls, key, "release", note="", origin=record.origin.value, has_original=record.is_original_saved
-    )
-    row = replace(row, managed_since=record.managed_since or UNSET)
-    return replace(row, is_failed=is_failed or UNSET, is_adopted=is_adopted or UNSET, overwritten=overwritten or UNSET)
 
 
 def _text_diffs(entry: Entry, observation: Observation) -> dict[str, list[str]]:

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from ......controllers.schema.classes import ClassDescription
 from ......controllers.schema.file_declarations import is_absence
 from ......errors import CoveyError, ResourceStays
+from .....interfaces.fates import TEXTS, Cause
 from .....resources.messages import ChangeRequest
 from ...model.declaration import source_name
-from ...model.removal_table import OTHER_OPTIONS
 from ...model.units import parse_quantities, units_in_use, with_units
 from ..state.declared_class import DeclaredClass
 from ..state.entries import (
@@ -66,7 +66,7 @@ from ..state.transitions import (
 
 REPLACED = "the declaration was replaced before the change had succeeded"
 
-UNDO_DROPPED = f"it is not undone, because {OTHER_OPTIONS.explanation}"
+UNDO_DROPPED = f"it is not undone, because {TEXTS[Cause.OTHER_OPTIONS]}"
 
 APPEARED = "it has appeared although no restoration has succeeded, so it may lack data"
 

@@ -31,6 +31,7 @@ from ......errors import (
     ServiceDied,
     Timeout,
 )
+from .....interfaces.fates import TEXTS, Cause
 from .....interfaces.resources import DeclaredCorrection
 from .....resources.local.changes import was_unavailable
 from .....resources.messages import SERVICE, ChangeRequest
@@ -38,7 +39,6 @@ from .....resources.rpc.change_router import audit
 from .....resources.rpc.failover_rules import used_resources
 from .....sections.service import revision_of
 from ...model.declaration import source_name
-from ...model.removal_table import NOT_CREATED
 from ...model.removals import CONTROLLERS_PREFIX
 from ...store.removals import is_from_rollback, note_declined
 from ..class_decisions.change_requests import PlannedChange
@@ -246,7 +246,7 @@ class ChangeSender:
         if change.entry.declaration.tombstone:
             await self._require_same_settings(change, observation)
             if self._is_planned_as_reversible(change) and change.gives_back_original:
-                change.note_staying(NOT_CREATED)  # The record has changed since the plan, which has shown a deletion.
+                change.note_staying(TEXTS[Cause.NOT_CREATED])  # The record has changed since the plan of a deletion.
             elif request is not None:  # A resource that is already gone, or must stay, needs no request.
                 await self._remove(change, request)
             if self._declared.record_of(change.entry).note:
@@ -304,7 +304,7 @@ class ChangeSender:
         The request is an `undefine`, or for a rollback the `restore` of the saved original.
         """
         if request.what == "undefine" and await self._is_spared(change):
-            change.note_staying(NOT_CREATED)
+            change.note_staying(TEXTS[Cause.NOT_CREATED])
             return
         runner = self._surroundings.runner
         self._refuse_if_used_by_failover(change)
@@ -385,7 +385,7 @@ class ChangeSender:
         """Count and list a correction of drift. `confirm_corrections` logs it."""
         assessment = change.assessment
         change.entry.count_correction(now())
-        cause = assessment.message.removeprefix("differs: ") if assessment.action == "set" else "it does not exist"
+        cause = assessment.differences if assessment.action == "set" else "it does not exist"
         item = status_item(change.name, change.entry, assessment.state, f"was corrected: {cause}", "")
         correction = DeclaredCorrection(change.name, item.cls, item.key, item.message, current_timestamp())
         self._corrections.append(correction)

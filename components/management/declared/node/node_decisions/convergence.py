@@ -23,7 +23,7 @@ from ..class_decisions.reports import KEEPS_CHANGING
 from ..state.declared_class import DeclaredClass
 from ..state.entries import CLOCK_TICK_SECONDS, Observation, Work
 from ..state.record import Records
-from ..state.states import Applying, Changing, Failure, Ineffective, Passed, Restore, Settled, Undefine, Verifying
+from ..state.states import Applying, Changing, Ineffective, Passed, Restore, Settled, Undefine, Verifying
 from ..state.transitions import UndoReplaced, is_undo_unverified
 from ..state.workload import Workload
 from .actions_and_checks import CHECK_INTERVAL_SECONDS, Job, JobScheduler
@@ -214,7 +214,7 @@ class Convergence:
         names = culprits.keys() - self._names_in_turn - workload.assignment.reserved
         for declared, _, record in workload.active():
             if record.name in names and not record.has_failed and record.has_something_to_undo:
-                declared.fail(now, record, Failure(blame(culprits[record.name])))
+                declared.fail(now, record, blame(culprits[record.name]))
 
     def _request_verifications(self, now: float) -> None:
         """Ask for the discovery of step 4. The changes of a turn wait for each other, so that they can share one.

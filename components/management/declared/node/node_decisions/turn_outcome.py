@@ -162,12 +162,10 @@ class LocalTurn:
 
     def _find_failure(self, now: float) -> Problem | None:
         """Return what makes a guarded turn fail: a failed step, an impossible declaration, or the timeout."""
-        failed = [Problem(record.name, _failure_message(record)) for record in self._failed_records()]
-        if failed:
+        if failed := self._failed_records():
             # After a restart, the records that were only undone along with the culprit have failed too.
-            blames = {blame(problem.name) for problem in failed}
-            culprits = [problem for problem in failed if problem.message not in blames]
-            return culprits[0] if culprits else failed[0]
+            culprit = next((record for record in failed if not _failure_of(record).is_collateral), failed[0])
+            return Problem(culprit.name, _failure_of(culprit).message)
         entries = self._workload.entries
         for name in sorted(self._due_names() & entries.keys()):
             if entries[name].standing == "failed":
@@ -185,8 +183,9 @@ class LocalTurn:
         """Make every guarded change of the turn fail. The culprit gets the failure's message, and the rest name it."""
         for declared, _, record in self._workload.active():
             if record.name in self.names and isinstance(record.state, Applying) and record.undo is not None:
-                message = failure.message if record.name == failure.name else blame(failure.name)
-                declared.fail(now, record, Failure(message, self.turn.id))
+                is_culprit = record.name == failure.name
+                cause = Failure(failure.message, self.turn.id) if is_culprit else blame(failure.name, self.turn.id)
+                declared.fail(now, record, cause)
 
     def _schedule_actions_and_checks(self, now: float) -> None:
         """Give each declaration whose values are in place its check, even if the turn has not had to change it.
@@ -361,15 +360,15 @@ def is_rename(declarations: Iterable[Declaration]) -> bool:
     return any(each.cls in removing for each in declarations if not each.tombstone)
 
 
-def blame(name: str) -> str:
+def blame(name: str, turn_id: str = "") -> Failure:
     """Return the failure of a change that is undone only because the declaration `name` has failed."""
-    return f"it was applied together with {name}, which has failed"
+    return Failure(f"it was applied together with {name}, which has failed", turn_id, is_collateral=True)
 
 
-def _failure_message(record: Record) -> str:
+def _failure_of(record: Record) -> Failure:
     """Return why the change of a failed record is undone."""
     assert isinstance(record.state, Undoing)
-    return record.state.failure.message
+    return record.state.failure
 
 
 def _is_changing(record: Record) -> bool:

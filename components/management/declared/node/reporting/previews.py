@@ -23,11 +23,11 @@ from ......controllers.schema.file_declarations import without_empty_bodies
 from ......controllers.schema.key_notation import key_text
 from ......controllers.schema.queries import AssignedResource
 from ......errors import CoveyError
-from .....interfaces.cluster_file import COPY_UNKNOWN, NOT_REMOVABLE, PASSES_OVER_COPY, RETURNS_FROM_COPY
-from .....interfaces.resources import DeclaredChange
+from .....interfaces.resources import DeclaredChange, Origin
 from .....resources.change_roles import requires_admin
 from ...model.declaration import Declaration, interpret
-from ...model.removal_table import Ability, Origin, ability_of
+from ...model.fate import ability_of
+from ...model.released_rows import COPY_UNKNOWN, add_released_fields
 from ..class_decisions import reports
 from ..class_decisions.known_values import note_known_values
 from ..execution.surroundings import Surroundings, now
@@ -48,7 +48,8 @@ DISCOVERY_POLL_SECONDS = 0.02
 
 DIFF_TIMEOUT_SECONDS = 10.0
 
-UNCHECKED_WARNING = "it could not be checked, because its controller did not respond in time"
+UNCHECKED = ReportedPreview(warnings=["it could not be checked, because its controller did not respond in time"])
+"""Stands in for a missing response. Its `attributes` are empty and not None, so the resource does not seem missing."""
 
 
 @dataclass
@@ -79,7 +80,7 @@ class NodePreview:
                 rows = [_with_target_warning(row, after.get(row.name), cls) for row in rows]
             # These rows belong to no single declaration, so their name is empty.
             rows += [DeclaredChange("", cls, text, action="missing", note="") for text in missing]
-        return rows
+        return list(map(add_released_fields, rows))
 
     def _list_changed(self, cls: str, declarations: Mapping[str, Declaration]) -> list[str]:
         """Return the declarations of a class whose values this node does not enforce yet."""
@@ -135,8 +136,8 @@ class NodePreview:
         shown = [old.identify(old.entries[row.name]) for row in releases if row.action == "release"]
         self._note_shown(cls, [identity.id for identity in shown if identity], observation)
         if new.restores_deleted:
-            changes = await self._mark_passed_copies(changes, new)
-            releases = await self._mark_replaced_copies(releases, old)
+            changes = _warn_of_unknown_copies(await self._with_copies(changes, new))
+            releases = await self._with_copies(releases, old)
         changes = await self._with_warnings(changes, new, new, is_removal=False)
         releases = await self._with_warnings(releases, old, new, is_removal=True)
         if releases and observation.description:
@@ -222,56 +223,40 @@ class NodePreview:
         by_name = dict(zip(names, previews, strict=True))
         return [_with_preview(row, by_name.get(row.name, ReportedPreview())) for row in rows]
 
-    async def _mark_passed_copies(self, rows: list[DeclaredChange], declared: DeclaredClass) -> list[DeclaredChange]:
-        """Mark the creations that pass over a copy. If that is not known, only the first such row gets a warning."""
-        creations = [row for row in rows if row.action == "define" and row.note != RETURNS_FROM_COPY]
-        copies = await self._ask_for_copies(creations, declared)
-        first_unknown = next((name for name, has_copy in copies.items() if has_copy is None), None)
-        marked = list(rows)
-        for index, row in enumerate(rows):
-            if row.action == "define" and copies.get(row.name):
-                marked[index] = replace(row, has_copy=True, note=row.note or PASSES_OVER_COPY)
-            elif row.action == "define" and row.name == first_unknown:
-                marked[index] = replace(row, warnings=[*(row.warnings or ()), COPY_UNKNOWN])
-        return marked
-
-    async def _mark_replaced_copies(self, rows: list[DeclaredChange], declared: DeclaredClass) -> list[DeclaredChange]:
-        """Note in each release whether a deletion would replace a copy. `has_copy` is unset if that is not known."""
-        copies = await self._ask_for_copies([row for row in rows if row.action == "release"], declared)
-        marks = {name: UNSET if has_copy is None else has_copy for name, has_copy in copies.items()}
-        return [replace(row, has_copy=marks[row.name]) if row.name in marks else row for row in rows]
-
-    async def _ask_for_copies(self, rows: list[DeclaredChange], declared: DeclaredClass) -> dict[str, bool | None]:
-        """Ask the controller for the copies that the rows do not show. Return its responses by name, None if unknown.
+    async def _with_copies(self, rows: list[DeclaredChange], declared: DeclaredClass) -> list[DeclaredChange]:
+        """Ask the controller whether the creations and releases have copies that their rows do not show.
 
         The node's records cannot show that there is no copy. They may have been lost or reverted while the copies have
         survived, for example in a database.
         """
         description = declared.description
         assert description is not None
-        entries = {row.name: declared.entries[row.name] for row in rows if not row.has_copy}
-        asked = {name: entry for name, entry in entries.items() if _may_be_previewed(entry, description)}
+
+        def is_doubtful(row: DeclaredChange) -> bool:
+            return row.action in ("define", "release") and not (row.has_copy or row.restores_copy)
+
+        names = [row.name for row in rows if is_doubtful(row)]
+        asked = [name for name in names if _may_be_previewed(declared.entries[name], description)]
         responses: list[bool | None] = []
         if asked:
+            items = _as_items(declared.entries[name] for name in asked)
             service = f"controller.{description.controller}"
             controller = call_controller(self._surroundings.bus, service=service, timeout=PREVIEW_TIMEOUT_SECONDS)
             with suppress(CoveyError):
-                responses = await controller.has_removal_copy(cls=description.name, items=_as_items(asked.values()))
-        return dict.fromkeys(entries) | dict(zip(asked, responses, strict=False))  # The responses may end early.
+                responses = await controller.has_removal_copy(cls=description.name, items=items)
+        # The responses may end early.
+        known = {name: has_copy for name, has_copy in zip(asked, responses, strict=False) if has_copy is not None}
+        return [replace(row, has_copy=known.get(row.name, UNSET)) if is_doubtful(row) else row for row in rows]
 
     async def _with_ability(self, rows: list[DeclaredChange], description: ClassDescription) -> list[DeclaredChange]:
-        """Note in each `release` row whether its class can delete and restore resources.
-
-        If it cannot delete, the `note` says so too, which is the reason that a refused `--undefine` gives.
-        """
+        """Note in each `release` row whether its class can delete and restore resources."""
         can_undefine = True  # This is assumed if the controller does not respond.
         service = f"controller.{description.controller}"
         controller = call_controller(self._surroundings.bus, service=service, timeout=PREVIEW_TIMEOUT_SECONDS)
         with suppress(CoveyError):
             can_undefine = await controller.can_undefine(cls=description.name)
         ability = ability_of(description.name, can_restore=description.is_restorable, can_undefine=can_undefine)
-        note = {"note": NOT_REMOVABLE} if ability is Ability.NONE else {}
-        return [replace(row, ability=ability.value, **note) if row.action == "release" else row for row in rows]
+        return [replace(row, ability=ability) if row.action == "release" else row for row in rows]
 
     async def _check_targets(self, cls: str, declarations: Iterable[Declaration]) -> tuple[list[str], bool]:
         """Check the resources of a previewable class that `on_change` names.
@@ -289,7 +274,17 @@ class NodePreview:
         items = [AssignedResource(keys[text], {}) for text in reachable]
         previews = await _ask(self._surroundings.bus, observation.description, items, wants_attributes=True)
         existing = {text for text, preview in zip(reachable, previews, strict=True) if preview.attributes is not None}
-        return sorted(keys.keys() - existing), any(UNCHECKED_WARNING in preview.warnings for preview in previews)
+        return sorted(keys.keys() - existing), any(preview is UNCHECKED for preview in previews)
+
+
+def _with_warning(row: DeclaredChange, *warnings: str) -> DeclaredChange:
+    return replace(row, warnings=(*row.warnings, *warnings))
+
+
+def _warn_of_unknown_copies(rows: list[DeclaredChange]) -> list[DeclaredChange]:
+    """Warn in the first creation of a class whose controller cannot tell whether it passes over a copy."""
+    first = next((row for row in rows if row.action == "define" and row.has_copy is UNSET), None)
+    return [_with_warning(row, COPY_UNKNOWN) if row is first else row for row in rows]
 
 
 def _mark_outdated(rows: list[DeclaredChange], cls: str, changed: set[str]) -> list[DeclaredChange]:
@@ -297,7 +292,7 @@ def _mark_outdated(rows: list[DeclaredChange], cls: str, changed: set[str]) -> l
     warning = f"the plan uses an older listing, because the discovery took more than {DISCOVERY_TIMEOUT_SECONDS:g} s"
     rowless = sorted(changed - {row.name for row in rows})
     rows = rows + [DeclaredChange(name, cls, "", "skip", "the last listing shows nothing to do") for name in rowless]
-    return [replace(row, warnings=[*(row.warnings or ()), warning]) if row.name in changed else row for row in rows]
+    return [_with_warning(row, warning) if row.name in changed else row for row in rows]
 
 
 def _with_preview(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChange:
@@ -308,16 +303,15 @@ def _with_preview(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChan
     the same resource.
     """
     failure = [f"it will fail: {preview.failure}"] if preview.failure else []
-    row = replace(row, warnings=[*(row.warnings or ()), *preview.warnings, *failure] or UNSET)
+    row = _with_warning(row, *preview.warnings, *failure)
     if row.action != "release":
         return row
     # The controller's answer comes from the *original*, the state that it saved before covey's first change. If the
     # node's record has no original, that state was saved for an earlier declaration.
     is_earlier_creation = preview.is_created and not row.has_original
     if preview.is_created is not None and not is_earlier_creation:
-        origin = Origin.CREATED if preview.is_created else Origin.ADOPTED
-        row = replace(row, origin=origin.value, is_adopted=origin is Origin.ADOPTED or UNSET)
-    return replace(row, stays=preview.stays or UNSET)
+        row = replace(row, origin=Origin.CREATED if preview.is_created else Origin.ADOPTED)
+    return replace(row, stays=preview.stays)
 
 
 def _with_target_warning(row: DeclaredChange, declaration: Declaration | None, cls: str) -> DeclaredChange:
@@ -325,7 +319,7 @@ def _with_target_warning(row: DeclaredChange, declaration: Declaration | None, c
     if declaration is None or all(trigger.cls != cls for trigger in declaration.on_change):
         return row
     warning = f"the {cls} of its `on_change` could not be checked, because its controller did not respond in time"
-    return replace(row, warnings=[*(row.warnings or ()), warning])
+    return _with_warning(row, warning)
 
 
 def _action_targets(
@@ -382,8 +376,7 @@ async def _ask(
 ) -> list[ReportedPreview]:
     """Return the controller's preview of each item. `declared` has all declarations of the class, as context.
 
-    If the class is not previewable or the call fails, each preview has only `UNCHECKED_WARNING`. Its `attributes`
-    are then empty and not None, so the resource is not taken for missing.
+    If the class is not previewable or the call fails, each preview is `UNCHECKED`.
     """
     previews: list[ReportedPreview] = []
     if items and description.is_previewable:
@@ -398,7 +391,7 @@ async def _ask(
                 wants_attributes=wants_attributes,
                 wants_diffs=wants_diffs,
             )
-    return previews + [ReportedPreview(warnings=[UNCHECKED_WARNING])] * (len(items) - len(previews))
+    return previews + [UNCHECKED] * (len(items) - len(previews))
 
 
 def _may_be_previewed(entry: Entry, description: ClassDescription) -> bool:

@@ -108,6 +108,13 @@ class Observation:
         return self.attributes(resource_id) is None
 
 
+class Obstacle(NamedTuple):
+    """Why a difference must be left alone. It `is_failure` if it lasts until somebody changes something."""
+
+    reason: str
+    is_failure: bool = False
+
+
 @dataclass(frozen=True)
 class Assessment:
     """How a resource compares with its declaration. `action` is what may be done, and `obstacle` why nothing may."""
@@ -116,7 +123,9 @@ class Assessment:
     message: str = ""
     attributes: tuple[str, ...] = ()
     action: Literal["define", "set", "undefine", ""] = ""
-    obstacle: str = ""
+    obstacle: Obstacle | None = None
+    differences: str = ""
+    """Describes how the attributes differ. The `message` has this too."""
     is_resend: bool = False
     """Whether only secrets are sent, which have not changed since an earlier run sent them."""
     is_refresh: bool = False

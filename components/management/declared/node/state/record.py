@@ -11,9 +11,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from ...model.assignment import NEW_AND_STAYING
+from .....interfaces.resources import Origin
 from ...model.declaration import Declaration, RolloutPolicy, Trigger, source_name
-from ...model.removal_table import Origin
 from . import transitions
 from .entries import digest
 from .states import (
@@ -455,7 +454,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         elif self.state.expected is not None:
             parts.append("no discovery has confirmed the return yet")
         elif self.is_new:
-            parts.append(NEW_AND_STAYING)  # This says that the undo has not removed the new resource.
+            parts.append("the resource was newly defined, and stays unless you roll back with --undefine")
         elif self.has_something_to_undo:
             parts.append("the previous values are back")
         if isinstance(self.undo, Undefine) and self.copy_digests:

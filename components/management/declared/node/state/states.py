@@ -94,6 +94,8 @@ class Failure(_Stored, frozen=True):
 
     message: str
     turn: str = ""
+    is_collateral: bool = False
+    """Whether another change of the turn is at fault. An actor of 0.9.0 ignores and drops this."""
 
 
 UNKNOWN_OUTCOME = "the outcome of its attempt is unknown"
@@ -113,6 +115,11 @@ class DataStep(_Stored, frozen=True):
     removal: str = ""
     is_restoring: bool = False
     id: str = ""
+
+    @property
+    def has_unknown_outcome(self) -> bool:
+        """Whether the controller has not responded. The format of 0.9.0 stores that as a text."""
+        return self.problem == UNKNOWN_OUTCOME
 
 
 class Settled(_Stored, frozen=True, tag="settled"):

@@ -14,7 +14,7 @@ import pytest
 import yaml
 from covey.bus.messages import Role
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
-from covey.components.interfaces.cluster_file import NOT_REMOVABLE
+from covey.components.interfaces.fates import TEXTS, Cause
 from covey.components.management.cluster_file.apply import ClusterFileHandlers
 from covey.components.management.declared.apply.review import Review
 from covey.components.resources.rpc.change_router import ChangeRouter
@@ -281,7 +281,7 @@ def test_a_plan_names_the_resources_that_cannot_be_undefined(cluster: Start) -> 
     node.clock.advance("2s")
     apply(node, {name: {"class": name, "values": {"Name": "a"}} for name in classes})
     rows = apply(node, {}, prune=True, plan=True)["node_changes"]
-    assert [(row["class"], row["note"]) for row in rows] == [("Fixed", NOT_REMOVABLE), ("Loose", "")]
+    assert [(row["class"], row["note"]) for row in rows] == [("Fixed", TEXTS[Cause.NOT_REMOVABLE]), ("Loose", "")]
 
 
 def undefine(node: HostedNode, *names: str, place: str = "n1") -> None:

@@ -3,8 +3,8 @@
 import covey
 import pytest
 import yaml
+from covey.components.interfaces.fates import TEXTS, Cause
 from covey.components.management.declared.apply import halted_plan
-from covey.components.management.declared.apply.halted_plan import LOSES_REMAINS, OVERWRITES, REPLACES_COPY
 from covey.components.management.declared.node.execution import journal
 from covey.controllers.runtime.operations import Operations
 from covey.errors import Denied, Failed, Refused
@@ -115,7 +115,10 @@ def test_a_refused_deletion_waits_for_a_confirmed_plan_and_then_saves_the_newer_
     assert steps(plan(site, {})) == [("skip", False)]
 
     planned = plan(site, {}, undefine=True)
-    assert (steps(planned), planned.node_changes[0].removal_note) == ([("undefine", True)], REPLACES_COPY)
+    assert (steps(planned), planned.node_changes[0].removal_note) == (
+        [("undefine", True)],
+        TEXTS[Cause.REPLACES_INTACT_COPY],
+    )
     with pytest.raises(Refused, match="Try again to remove Account new on n1"):
         apply(site, {}, undefine=True, if_reversible=False)
     with pytest.raises(Refused, match="irreversible steps for Account new on n1"):
@@ -137,7 +140,7 @@ def test_a_failed_restore_waits_for_a_confirmed_plan(site, monkeypatch, keys):
     assert count_reports(site, "the disk is full") == 3
 
     planned = roll_back(site, version, plan=True)
-    assert steps(planned) == [("define", True)] and planned.node_changes[0].note.startswith(OVERWRITES)
+    assert steps(planned) == [("define", True)] and planned.node_changes[0].note.startswith(TEXTS[Cause.OVERWRITES])
     with pytest.raises(Refused, match="Restore the saved copy of Account new on n1"):
         roll_back(site, version, if_reversible=False)
     with pytest.raises(Refused, match="irreversible steps for Account new on n1"):
@@ -186,7 +189,7 @@ def test_a_step_stays_halted_if_the_node_loses_its_journal(site, monkeypatch, ha
 def test_removing_the_remains_of_a_failed_restore_keeps_the_copy(site, monkeypatch):
     version = halt_restore(site, monkeypatch)
     (row,) = [row for row in apply(site, {}, undefine=True, **ALLOWED).node_changes if row.action == "undefine"]
-    assert (row.is_irreversible, row.removal_note) == (True, LOSES_REMAINS)
+    assert (row.is_irreversible, row.removal_note) == (True, TEXTS[Cause.LOSES_REMAINS])
     assert "new" not in site.objects["Account"]
     roll_back(site, version)
     assert mail(site) == "unread"

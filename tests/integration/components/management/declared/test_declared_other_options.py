@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from covey.components.management.declared.model.removal_table import OTHER_OPTIONS
+from covey.components.interfaces.fates import TEXTS, Cause
 from covey.errors import Failed
 from covey.testing import clock, cluster
 from support.declared.stores import CLASSES, column, site
@@ -40,7 +40,7 @@ def test_a_rollback_leaves_a_namesake_and_an_apply_can_delete_it(site, second):
     site.apply(site.entries("new", classes=PLUGIN_CLASSES))
     site.set_options(backend="second")
     result = site.roll_back(site.first)
-    assert column(result, "new", "removal_note")[1:] == [OTHER_OPTIONS.explanation] * 2
+    assert column(result, "new", "removal_note")[1:] == [TEXTS[Cause.OTHER_OPTIONS]] * 2
     assert second == {cls: {"new": NAMESAKE} for cls in PLUGIN_CLASSES}
     site.apply(site.entries("new", classes=PLUGIN_CLASSES))
     site.apply({})
@@ -57,7 +57,7 @@ def test_a_pending_removal_leaves_a_namesake(site, second, monkeypatch):
     assert second == {cls: {"new": NAMESAKE} for cls in PLUGIN_CLASSES}
     status = site.node.call("resources", "rollout_status")
     assert status["state"] == "complete"
-    assert f"stays: {OTHER_OPTIONS.explanation}" in str(status)
+    assert f"stays: {TEXTS[Cause.OTHER_OPTIONS]}" in str(status)
     assert site.node.call("dcm", "cluster_history")[-1]["rollout"] == "skipped"
 
 
@@ -70,7 +70,7 @@ def test_a_failed_restoration_is_not_repeated_over_a_namesake(site, second, monk
         site.set_options(backend="second")
     confirm_halted_steps(site, site.entries("new", classes=["Account"]))
     assert second["Account"] == {"new": NAMESAKE}
-    assert OTHER_OPTIONS.explanation in site.node.call("resources", "declared")["items"][0]["hint"]
+    assert TEXTS[Cause.OTHER_OPTIONS] in site.node.call("resources", "declared")["items"][0]["hint"]
 
 
 def test_a_rotated_secret_is_no_change_of_options(site):

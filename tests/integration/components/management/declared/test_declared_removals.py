@@ -1,4 +1,4 @@
-"""A node does what the plan takes from the removal table, for a file, a restorable plugin and a cluster-scoped one."""
+"""A node does what the plan has decided, for a file, a restorable plugin and a cluster-scoped one."""
 
 import asyncio
 
@@ -6,9 +6,11 @@ import pytest
 import yaml
 from covey.cli.cluster.node_changes import render_node_changes
 from covey.components.client.operations.removals import mark_undefined, resources_to_undefine
-from covey.components.interfaces.cluster_file import COPY_UNKNOWN, PASSES_OVER_COPY, RESTORED_FROM_COPY, RolledBack
+from covey.components.interfaces.cluster_file import RolledBack
+from covey.components.interfaces.fates import TEXTS, Cause
 from covey.components.management.declared.apply import removal_plan
-from covey.components.management.declared.apply.removal_decisions import SAVED_FIRST, RemovalDecisions
+from covey.components.management.declared.apply.fates import Fates
+from covey.components.management.declared.model.released_rows import COPY_UNKNOWN
 from covey.components.management.declared.model.removals import Removal
 from covey.components.management.declared.node.class_decisions import undo
 from covey.components.management.declared.node.execution import journal
@@ -121,8 +123,8 @@ def test_a_prune_deletes_any_origin_and_its_rollback_gives_back_what_was_saved(s
     for name in ("found", "new"):
         assert column(pruned, name) == ["delete"] * 3
         assert column(pruned, name, "is_irreversible") == [None, None, True]
-        assert column(pruned, name, "removal_note")[1].startswith(SAVED_FIRST)
-        assert column(undone, name, "note") == ["", RESTORED_FROM_COPY, ""]
+        assert column(pruned, name, "removal_note")[1].startswith(TEXTS[Cause.SAVED_FIRST])
+        assert column(undone, name, "note") == ["", TEXTS[Cause.HAS_COPY], ""]
         assert site.contents(name) == ["ours"] * 3
         assert site.objects["Account"][name]["mail"] == "unread"
     assert ["Bucket" in each for each in undone["warnings"] if "data is lost" in each] == [True, True]
@@ -162,7 +164,10 @@ def test_a_plan_marks_passing_over_a_copy_and_replacing_it(site, is_released):
     declare("first")
     assert column(site.apply({}), "new", "is_irreversible")[1] is None
     anew = declare("second")
-    assert (column(anew, "new", "note")[1], column(anew, "new", "is_irreversible")[1]) == (PASSES_OVER_COPY, True)
+    assert (column(anew, "new", "note")[1], column(anew, "new", "is_irreversible")[1]) == (
+        TEXTS[Cause.OTHER_COPY],
+        True,
+    )
     assert "although covey has a copy from its deletion" in anew["warnings"][0]
     if is_released:
         site.node.call("dcm", "cluster_apply", text="{covey: 1, resources: {}}", prune=True)
@@ -171,7 +176,7 @@ def test_a_plan_marks_passing_over_a_copy_and_replacing_it(site, is_released):
     deleted = site.apply({})
     assert column(deleted, "new", "is_irreversible")[1]
     assert column(deleted, "new", "removal_note")[1].endswith("this replaces the copy from an earlier deletion")
-    assert column(declare("second"), "new", "note")[1] == RESTORED_FROM_COPY
+    assert column(declare("second"), "new", "note")[1] == TEXTS[Cause.HAS_COPY]
     assert column(site.apply({}), "new", "is_irreversible")[1], "the copy may have data that was deleted since"
 
 
@@ -207,7 +212,7 @@ def test_a_plan_marks_a_copy_that_the_node_has_forgotten(site, loss, monkeypatch
     deleted = site.apply({})
     assert column(deleted, "new", "is_irreversible")[1]
     assert column(deleted, "new", "removal_note")[1].endswith("this replaces the copy from an earlier deletion")
-    assert column(created, "new", "note")[1] == PASSES_OVER_COPY
+    assert column(created, "new", "note")[1] == TEXTS[Cause.OTHER_COPY]
 
 
 @pytest.mark.parametrize(
@@ -256,7 +261,7 @@ def test_a_plan_says_so_if_a_controller_cannot_tell_whether_it_has_a_copy(site, 
         one, two = (f"{method.__name__}-{number}" for number in (1, 2))
         created = site.apply(site.entries(one, classes=["Account"]) | site.entries(two, classes=["Account"]))
         assert sum(COPY_UNKNOWN in each for each in created["warnings"]) == 1, method
-        assert any(row.get("is_irreversible") for row in created["node_changes"]), method
+        assert all(row.get("is_irreversible") for row in created["node_changes"] if row["action"] == "define"), method
         deleted = site.apply({})
         for name in (one, two):
             assert column(deleted, name, "is_irreversible")[1], name
@@ -274,7 +279,7 @@ def test_a_deleted_resource_returns_with_its_reported_drift(site):
     for _ in range(2):
         site.apply({})
         assert site.contents("found")[:2] == site.contents("new")[:2] == [None] * 2
-        assert column(site.roll_back(version), "new", "note")[:2] == [RESTORED_FROM_COPY] * 2
+        assert column(site.roll_back(version), "new", "note")[:2] == [TEXTS[Cause.HAS_COPY]] * 2
         assert site.contents("found")[:2] == site.contents("new")[:2] == ["edited"] * 2
         assert (site.root / "new").stat().st_mode & 0o777 == 0o640
         assert site.node.call("resources", "rollout_status")["state"] == "complete"
@@ -324,7 +329,7 @@ def test_a_listing_that_misses_a_found_resource_after_a_restart_does_not_make_it
 
 def test_a_rollback_as_0_6_0_stores_it_deletes_only_what_covey_has_created(site, monkeypatch):
     site.apply(site.entries("found") | site.entries("new"))
-    monkeypatch.setattr(RemovalDecisions, "list_allowed", lambda self, *_: self.file.undefine)
+    monkeypatch.setattr(Fates, "list_allowed", lambda self, *_: self.file.undefine)
 
     def as_released(**fields):
         is_restorable = fields["is_reversible"]

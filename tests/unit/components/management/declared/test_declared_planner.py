@@ -58,7 +58,7 @@ def test_a_resource_under_failover_is_corrected_only_on_its_running_owner(state:
     planner = planner_for(Level=5)
     held = observed(1.0, {"Level": 1}, state)
     assert plan(2.0, planner, held).due == []
-    assert assess(planner, planner.entries["desk"], held).obstacle == f"the failover service light {obstacle}"
+    assert assess(planner, planner.entries["desk"], held).obstacle.reason == f"the failover service light {obstacle}"
 
     owning = {"owner": "n1", "active": True}
     work = plan(3.0, planner, observed(1.0, {"Level": 1}, owning))
