@@ -181,7 +181,7 @@ def test_a_correction_that_is_undone_is_not_listed(node: HostedNode, world: Any,
 def test_the_release_of_a_failed_new_resource_says_how_to_remove_it(node: HostedNode) -> None:
     apply(node, daemon())
     apply(node, site("broken", on_change=[RELOAD], rollout={"check": ["false"], "timeout": "1s"}), seconds=4)
-    assert "roll back with --undefine" in node.call("resources", "rollout_status")["hint"]
+    assert "roll back with --undefine" in node.call("resources", "rollout_status")["message"]
     for plan in (True, False):
         (warning,) = node.call("dcm", "cluster_rollback", version=1, plan=plan)["warnings"]
         assert "stays in effect" in warning and "resource undefine Site shop --node n1" in warning
