@@ -8,7 +8,7 @@ import os
 from functools import partial
 
 import pytest
-from covey.components.management.declared.apply import halted_plan, section
+from covey.components.management.declared.apply import halted_plan, node_preview, section
 from covey.components.management.declared.node.class_decisions import reports
 from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
 from covey.components.management.declared.node.execution import change_sender
@@ -26,6 +26,7 @@ from support.declared.removals.database_world import (
     generate,
 )
 from support.declared.removals.databases import Fault
+from support.declared.removals.fates import PlannedFates
 from support.declared.removals.node import Clock, connect_nodes
 from support.declared.world import play, shrink
 
@@ -197,6 +198,10 @@ def permit_without_mark(*arguments, permit=halted_plan.HaltedSteps._permit):
     return replace(row, fate=replace(row.fate, is_irreversible=False))
 
 
+def overlook_copies(rows):
+    return [replace(row, restores_copy=False) for row in rows]
+
+
 REFUSED = [BOTH, REFUSED_DELETION, step("drop")]
 HALF_RESTORED = [*DELETED, HALF_RESTORATION, step("declare")]
 LEFT_UNDECLARED = [*HALF_RESTORED, step("roll_back", WITHOUT_UNDEFINE)]
@@ -229,4 +234,19 @@ def test_a_planted_fault_breaks_its_promise(name, world, monkeypatch):
     patch, episode, promise = FAULTS[name]
     assert play(0, episode, world) is None
     monkeypatch.setattr(*patch)
+    monkeypatch.setattr(PlannedFates, "expect", returning(None))  # That would notice some of the faults first.
     assert play(0, episode, world).args[0] == promise
+
+
+@pytest.mark.parametrize(
+    ("patch", "episode"),
+    [
+        ((PlannedChange, "copy_request", returning(None)), [*DELETED, step("declare")]),
+        ((PlannedChange, "_removal_request", returning(None)), DELETED),
+        ((node_preview, "read_released_fields", overlook_copies), [*DELETED, step("declare")]),
+    ],
+    ids=["a node creates what is to return", "a node omits a deletion", "a plan overlooks a copy"],
+)
+def test_a_node_that_departs_from_its_plan_is_noticed(patch, episode, world, monkeypatch):
+    monkeypatch.setattr(*patch)
+    assert play(0, episode, world).args[0] == "fate"

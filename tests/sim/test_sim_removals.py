@@ -24,6 +24,7 @@ from covey.components.resources.local.absences import Absences
 from covey.errors import ResourceStays
 from msgspec.structs import replace
 from support.declared.removals.cluster import connect_plans
+from support.declared.removals.fates import PlannedFates
 from support.declared.removals.host import FOUND, Host
 from support.declared.removals.node import Clock, connect_nodes
 from support.declared.removals.world import CHOICES, UNTIL_SETTLED, VARIANTS, RemovalWorld, generate
@@ -498,6 +499,7 @@ def test_a_planted_fault_breaks_its_promise(fault, world, monkeypatch):
     patch, (variant, episode), promise = FAULTS[fault]
     assert play(variant, episode, world) is None
     monkeypatch.setattr(*patch)
+    monkeypatch.setattr(PlannedFates, "expect", returning(None))  # That would notice some of the faults first.
     assert play(variant, episode, world).args[0] == promise
 
 

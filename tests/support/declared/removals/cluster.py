@@ -166,8 +166,13 @@ class Cluster:
 
         `on_plan` gets that plan before any node learns of it.
         """
+        idle = [host for host in self.online if await self._is_idle(host)]
         file, plan, after = await self.plan(listed, undefine, asks, **options)
         on_plan(plan)
+        for host in self.hosts:
+            host.fates.forget()
+        for host in idle:
+            host.fates.expect(plan.node_changes, file.undefine)
         if plan.changes or plan.cancelled_removals or plan.must_commit:
             self.commit(file, plan, after)
         elif names := plan.unfinished.get(SECTION):
@@ -175,6 +180,10 @@ class Cluster:
         for host in self.online:
             await host.declared_start_over()
         return plan
+
+    async def _is_idle(self, host):
+        is_asleep = host.wake_at > self._clock.time + HORIZON_SECONDS
+        return is_asleep and not self.withholds(host) and not await host.list_drift()
 
     async def plan(self, listed, undefine, asks, **options):
         """Return the file, its plan, and the entries that it leads to. Unless it `asks`, it permits no attempt."""
@@ -264,9 +273,15 @@ class Cluster:
                 continue
             wake_at = min(host.wake_at for host in self.online)
             if wake_at > self._clock.time + HORIZON_SECONDS:
+                await self._check_fates()
                 return True
             self._clock.time = max(self._clock.time, wake_at)
         return False
+
+    async def _check_fates(self):
+        for host in self.online:
+            if not self.withholds(host):
+                await host.fates.check_settled()
 
     async def _run_host(self, host):
         await host.run()

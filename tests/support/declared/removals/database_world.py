@@ -7,6 +7,7 @@
 | visible | Until somebody decides, the drift and each plan show a step that has failed and has not reached its aim |
 | returned | A database without drift has the rows that a plan has said will return |
 | unused | A removal that was never attempted needs no new confirmation, unless a restart has followed its save |
+| fate | Each host has done what its row of the plan has said: see `fates.py` |
 | progress | Once the faults are over and the operator has decided, there is no drift, and the hosts match the file |
 
 An episode is a list of `(operation, choice, rounds to run afterwards)`. The lowest bit of the choice selects the key.

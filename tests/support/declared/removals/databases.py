@@ -249,6 +249,7 @@ class DatabaseHost(ModelledNode):
 
     async def request(self, request):
         key = request.values["Path"] if request.what == "define" else self._keys[request.id]
+        self.fates.note_call(request, key)
         if key in self._late_calls:
             raise Retry("an earlier call is still running")
         if request.what in ("define", "set"):

@@ -105,6 +105,7 @@ class Host(ModelledNode):
 
     def write(self, cls, stored):
         """Replace a resource behind covey's back. The next listing shows it."""
+        self.fates.forget()
         self.resources[cls] = stored
         self._hidden_until[cls] = -math.inf
         self._discover(cls)
@@ -193,6 +194,7 @@ class Host(ModelledNode):
 
     async def request(self, request):
         cls = request.cls
+        self.fates.note_call(request, KEY)
         if cls in self._late_calls:
             raise Retry("an earlier call is still running")
         if request.what == "undefine" and self.damages_next_deletion:

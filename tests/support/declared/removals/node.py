@@ -16,6 +16,8 @@ from covey.components.management.declared.node.state.declared_class import Decla
 from covey.components.management.declared.rollouts.state import Node, Report
 from covey.errors import CoveyError
 
+from support.declared.removals.fates import PlannedFates
+
 HORIZON_SECONDS = 86400.0
 """A node that has nothing to do for this long is settled."""
 RETRY_SECONDS = 1.0
@@ -107,8 +109,10 @@ class ModelledNode:
         self.report = None
         self.bus = self.runner = self
         self.mirror = SimpleNamespace(failover_items={}, removals={}, undecodable={}, held=False, catch_up=do_nothing)
+        self.mirror.tombstones = {}
         self.saved_journal = encode_records({})
         self.has_crashed = False
+        self.fates = PlannedFates(self)
         self._clock = clock
         self._tasks = {}
         """By class, the reconciliation that is running."""
@@ -170,6 +174,8 @@ class ModelledNode:
         self._pauses = []
         self.has_crashed = False
         self.saved_journal = earlier_journal or self.saved_journal
+        if self.saved_journal != encode_records(self.journal.records):
+            self.fates.forget()  # The node has lost facts from which the plan was made.
         self._start()
 
     async def crash(self):

@@ -7,6 +7,7 @@
 | adopted | No rollback deletes a page, bucket or zone whose data is the host's own |
 | done | A marked deletion happens, and a declared resource has its content |
 | reported | The same holds as soon as a rollout is complete, so that `--wait` succeeds |
+| fate | Each host does what its row of the plan has said: see `fates.py` |
 | as it was | After an apply and its `rollback --undefine`, each file and page is as before |
 
 The last promise gives way where keeping it would break `slip` or `adopted`. `_list_allowed` has both cases.
