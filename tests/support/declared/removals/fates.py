@@ -50,6 +50,6 @@ class PlannedFates:
 
     async def check_settled(self):
         outcomes, self._outcomes = self._outcomes or {}, None
-        if omitted := {resource: each for resource, each in outcomes.items() if resource not in self._called}:
-            if not await self._host.list_drift():
-                raise Broken("fate", f"{self._host.name} has no drift, but has omitted {omitted}")
+        omitted = {resource: each for resource, each in outcomes.items() if resource not in self._called}
+        if omitted and not await self._host.list_drift():
+            raise Broken("fate", f"{self._host.name} has no drift, but has omitted {omitted}")
