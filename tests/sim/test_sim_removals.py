@@ -18,6 +18,7 @@ from covey.components.management.declared.node.execution import change_sender
 from covey.components.management.declared.node.reporting import previews
 from covey.components.management.declared.node.state.declared_class import DeclaredClass
 from covey.components.management.declared.node.state.entries import ExpectedResult
+from covey.components.management.declared.node.state.lifecycle import CopySaved
 from covey.components.management.declared.node.state.record import Record
 from covey.components.management.declared.node.state.states import Change, Failure, GivenUp, Undefine
 from covey.components.resources.local.absences import Absences
@@ -117,7 +118,7 @@ def test_a_host_that_waits_for_its_turn_remembers_the_origin_of_a_renamed_resour
         operation(PAGE + NEW_CONTENT)
         played.finish()
         (record,) = played.hosts[1].convergence.workload.records["Page"].values()
-        origins.append((record.origin, record.is_original_saved))
+        origins.append((record.apparent_origin, record.origin.has_original))
     assert origins[0] == origins[1]
 
 
@@ -332,7 +333,8 @@ def test_plans_say_that_a_failed_removal_may_have_left_only_the_copy_intact(worl
 
 def test_a_failure_says_that_its_undo_saves_no_new_copy():
     undone = Change(version="v", undo=Undefine({"Path": "one"}), is_new=True)
-    record = Record(name="page", state=GivenUp(undone, Failure("the check failed")), copy_digests=("a",))
+    record = Record(name="page", state=GivenUp(undone, Failure("the check failed")))
+    record.note(CopySaved(("a",), is_needed=True))
     assert "lacks anything written during this turn" in record.describe_failure()
 
 
@@ -427,12 +429,12 @@ FAULTS = {
         "slip",
     ),
     "everything counts as created": (
-        (Record, "origin", Origin.CREATED),
+        (Record, "apparent_origin", Origin.CREATED),
         (FULL_HOST, steps("declare roll_back", BUCKET)),
         "adopted",
     ),
     "a cluster-scoped resource counts as created": (
-        (Record, "origin", Origin.CREATED),
+        (Record, "apparent_origin", Origin.CREATED),
         (FULL_HOST + ZONE_FOR_BUCKET, steps("declare restart roll_back", BUCKET)),
         "adopted",
     ),

@@ -40,7 +40,7 @@ def test_the_journal_is_read_whole(release: Path) -> None:
     assert by_name["key"].selector == {"role": "web"}
     assert by_name["adopted"].overwritten == {"Text": "'theirs'"}
     assert by_name["left"].is_released and by_name["left"].managed_since == 4
-    assert by_name["data"].matched_digests and by_name["deleted"].copy_digests
+    assert by_name["data"].matched_digests and by_name["deleted"].copy.digests
 
 
 def test_the_endings_and_the_leftovers_are_read_whole(release: Path) -> None:

@@ -16,7 +16,8 @@ that deletes or restores data is never repeated: see `DataStep`.
 Each folder imports only those before it. The first three have no I/O.
 
 - `state/` has what the node knows. `states.py` has a type for each state of a record, and `transitions.py` the events
-  that lead from one to the next. A `DeclaredClass` holds the records of one class, and the `Workload` all classes.
+  that lead from one to the next. `lifecycle.py` has both for the resource's origin, saved copy and removal. A
+  `DeclaredClass` holds the records of one class, and the `Workload` all classes.
 - `class_decisions/` works on one class. `comparison.py` finds the differences, `due_changes.py` decides what is due,
   `change_requests.py` records a change and its outcome, and `undo.py` takes a failed one back.
 - `node_decisions/` works across classes. `waits.py` keeps the order, `actions_and_checks.py` schedules steps 2 and 3,

@@ -1,9 +1,4 @@
-"""Step 1 of a change: what to save first, what the journal needs, the request, and its outcome. Pure: no I/O.
-
-Two flags of a record sound alike. `is_new` means that the unfinished change has defined the resource, and it ends with
-that change. `is_created` means that covey has created the resource at some time, as opposed to having *adopted* one
-that the host already had.
-"""
+"""Step 1 of a change: what to save first, what the journal needs, the request, and its outcome. Pure: no I/O."""
 
 from __future__ import annotations
 
@@ -25,8 +20,10 @@ from .....resources.messages import ChangeRequest
 from ...model.declaration import Secrets, Tombstone, resolve
 from ...model.fate import Circumstances, decide_fate
 from ...model.units import units_in_use
+from ..state import lifecycle
 from ..state.declared_class import DeclaredClass, Identity
 from ..state.entries import Assessment, Entry, ExpectedResult, Observation
+from ..state.lifecycle import Adopted, Created, Deleted
 from ..state.record import TURN_FAILED, Record
 from ..state.states import Changing, Failed, Ineffective, Restore, SetBack, Settled, State, Undefine, Undo
 from ..state.transitions import ChangeBegun, ChangeWithdrawn, RemovalSeen, ResourceChanged
@@ -53,6 +50,8 @@ class PlannedChange:
         self._removal_result: ExpectedResult | None = None
         self.has_kept_edits = False
         """Set once the resource has returned from its copy, and was left as it is."""
+        self.stays = ""
+        """Why a removal leaves the resource in place. It is over all the same."""
 
     @property
     def key(self) -> dict[str, Any]:
@@ -114,7 +113,7 @@ class PlannedChange:
         # An original that is left from a halted removal would make a rollback overwrite what this creates.
         is_creation = self._declared.restores_deleted and self.assessment.action == "define" and not record.is_new
         # A resource that covey has created before its class became restorable has no original.
-        needs_original = (is_creation or not record.is_original_saved) and not record.is_created
+        needs_original = (is_creation or not record.origin.has_original) and not isinstance(record.origin, Created)
         # The copy before a repair would say that the resource does not exist, and a rollback would then delete it.
         is_repair = self.assessment.action == "define" and self._is_known_to_have_existed
         # Restoring data that were saved a moment ago could only lose what was written since.
@@ -150,37 +149,35 @@ class PlannedChange:
         if point == "removal":
             # The copy of a resource that has never matched its declaration returns for one that has only the key.
             digests = record.matched_digests or (self.entry.declaration.digest,)
-            record.copy_digests = digests if self._may_hold_data and self.is_deletion else ()
-            record.has_unused_copy = self._declared.restores_deleted and self.is_deletion
+            digests = digests if self._may_hold_data and self.is_deletion else ()
+            record.note(lifecycle.CopySaved(digests, is_needed=self._declared.restores_deleted and self.is_deletion))
         else:
-            record.is_original_saved = True
-            record.removed_digest = ""  # The new copy replaces the original that was kept from an earlier removal.
+            record.note(lifecycle.OriginalSaved())
             self._has_saved_original = True
             if (record.is_new or self._declared.restores_deleted) and self.assessment.state != "missing":
                 # A rollback now restores the resource. Neither a failed `define` that has met it, nor a later return
                 # from its copy, makes it covey's creation.
-                record.adopted_digest = self.entry.declaration.digest
+                record.note(lifecycle.WasFound(self.entry.declaration.digest))
 
     @property
     def _takes_removal_back(self) -> bool:
         """Whether this defines an adopted resource again, with the values that it had before covey removed it.
 
         The controller still has the original from before that removal, and a new copy must not replace it.
-        `removed_digest` is the digest of those values, or "" if there is no such removal.
         """
-        removed_digest = self._declared.record_of(self.entry).removed_digest
-        if self.assessment.action != "define" or not removed_digest:
+        origin = self._declared.record_of(self.entry).origin
+        if self.assessment.action != "define" or not isinstance(origin, Deleted):
             return False
-        return removed_digest == self.entry.declaration.digest or self.fate.outcome == "restore"
+        return origin.digest == self.entry.declaration.digest or self.fate.outcome == "restore"
 
     @property
     def _is_known_to_have_existed(self) -> bool:
         """Whether the host is known to have had the resource while it was declared, so that defining it is a repair.
 
-        For an adopted resource, this knowledge survives a restart, because `adopted_digest` is stored. For a resource
-        that covey created, only `was_seen` counts, which is False after a restart until the resource is seen again.
+        For an adopted resource, this knowledge survives a restart. For a resource that covey created, only `was_seen`
+        counts, which is False after a restart until the resource is seen again.
         """
-        return self.entry.was_seen or bool(self._declared.record_of(self.entry).adopted_digest)
+        return self.entry.was_seen or isinstance(self._declared.record_of(self.entry).origin, Adopted)
 
     @property
     def is_deletion(self) -> bool:
@@ -219,15 +216,15 @@ class PlannedChange:
         # A `set` leaves the resource new if an earlier try of this change has defined it.
         is_new = {"define": True, "set": record.is_new, "undefine": False}[self.assessment.action]
         record.handle(now, ChangeBegun(attributes, undo, is_new))
-        replaces_values_for_good = undo is None and self.assessment.action != "undefine" and not self.entry.applied
-        if replaces_values_for_good:
-            record.applied_digest = ""
         if self.assessment.action == "undefine":
-            record.note = ""  # It says why an earlier removal has left the resource in place.
-        elif self._takes_removal_back:
-            record.take_removal_back()
-        elif record.halted and record.halted.removal and record.is_restoring and not record.is_created:
-            record.adopted_digest = self.entry.declaration.digest  # Its removal has not ended, so it stays adopted.
+            return
+        if undo is None and not self.entry.applied:  # This replaces the values for good.
+            record.applied_digest = ""
+        if self._takes_removal_back:
+            record.note(lifecycle.OriginalSaved(is_earlier=True))
+        elif record.halted and record.halted.removal and record.is_restoring and not isinstance(record.origin, Created):
+            # Its removal has not ended, so it stays adopted.
+            record.note(lifecycle.WasFound(self.entry.declaration.digest))
         elif self.assessment.action == "set" and self._declared.is_restorable:
             self._keep_earlier_values(record, observation)
         elif self.assessment.action == "set":
@@ -240,7 +237,7 @@ class PlannedChange:
         `can_set_back` selects the values that are no secrets, and that the user could set again by hand.
         """
         assert self._declared.description is not None
-        if record.is_created or record.is_new:
+        if isinstance(record.origin, Created) or record.is_new:
             return
         if self.entry.applied:
             return  # This change corrects drift, so the present values are not the original ones.
@@ -274,7 +271,7 @@ class PlannedChange:
             return Restore(self.key)
         if action == "define":
             # If this node has seen or created the resource before, somebody has deleted it and this is a repair.
-            is_repair = self.entry.was_seen or record.is_created
+            is_repair = self.entry.was_seen or isinstance(record.origin, Created)
             if self._declared.is_restorable and not self._declared.restores_deleted and not is_repair:
                 # Nobody has confirmed this deletion, so it is only for a file, whose controller keeps what it removes.
                 return Undefine(self.key)
@@ -336,7 +333,7 @@ class PlannedChange:
             return self.original_request()
         if fate.outcome != "delete":
             if not is_missing or Cause.OTHER_OPTIONS in fate.causes:  # It may exist on the other backend.
-                self.note_staying(fate.describe())
+                self.stays = fate.describe()
             return None
         is_halted = self._declared.record_of(self.entry).halted is not None
         is_permitted_again = is_halted and not self._declared.find_halted_step(self.entry)
@@ -359,14 +356,10 @@ class PlannedChange:
         """Return the request with which a tombstone restores the original of its resource, if that was saved."""
         declaration = self.entry.declaration
         assert declaration.tombstone is not None
-        if not (self._declared.is_restorable and self._declared.record_of(self.entry).is_original_saved):
+        if not (self._declared.is_restorable and self._declared.record_of(self.entry).origin.has_original):
             return None
         role = declaration.tombstone.role
         return ChangeRequest("restore", declaration.cls, self.entry.id, self.key, "original", role=role)
-
-    def note_staying(self, reason: str) -> None:
-        """Note why the controller has left the resource of a tombstone in place. The removal is over all the same."""
-        self._declared.keep_record(self.entry).note = f"stays: {reason}"
 
     def note_removal_result(self, before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> None:
         """Note what a call of this removal has made of the attributes, which are None without a resource.
@@ -416,25 +409,20 @@ class PlannedChange:
             entry.was_seen = True  # It had the values before its deletion, so a difference is drift and no failure.
 
     def _note_success(self, record: Record) -> None:
-        """Note in the record what a successful call has done to the resource.
-
-        `record.removed` names the tombstone that has been carried out, so that it acts only once. `adopted_digest` is
-        set once covey has adopted the resource.
-        """
+        """Note in the record what a successful call has done to the resource."""
         if self.assessment.action == "undefine":
-            record.note_removed(self.entry.version)
-            has_stayed = bool(record.note)  # See `note_staying`.
-            if not has_stayed:
+            note = f"stays: {self.stays}" if self.stays else ""
+            is_given_back = self._restores_original or bool(self.stays)
+            record.note_removed(lifecycle.RemovalEnded(self.entry.version, note, is_given_back))
+            if not self.stays:
                 record.note_step_result(TURN_FAILED if record.has_failed else "")  # It may fail during the call.
-            if self._restores_original or has_stayed:
-                record.adopted_digest = ""  # The host has its own resource, so no removal is left to take back.
             return
-        record.removed = ""
+        record.note(lifecycle.RemovalReset())
         if self.assessment.action == "define":
             record.managed_since = self._declared.assignment.settings_version
             # Defining a resource that the host has had before is a repair, and does not make it covey's creation.
             if not self._is_known_to_have_existed:
-                record.is_created = True
+                record.note(lifecycle.WasCreated())
 
     def _finish_record(self, now: float, record: Record, observation: Observation, error: CoveyError | None) -> None:
         """Note what the change has done to the resource, and end step 1 or note its error."""
@@ -444,7 +432,7 @@ class PlannedChange:
         elif action == "define" and self._has_saved_original and self.fate.outcome != "restore":
             # The saved original says that the resource does not exist. Somebody else may create it before the next
             # attempt, which must therefore save it again. What a failed restoration has left is no original, though.
-            record.is_original_saved = False
+            record.note(lifecycle.OriginalOutdated())
         if isinstance(error, OtherKey):
             # The controller has created the resource under another key. This note prevents a second `define`.
             record.key_change = error.message

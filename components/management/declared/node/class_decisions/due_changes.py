@@ -26,6 +26,7 @@ from ..state.entries import (
     Standing,
     Work,
 )
+from ..state.lifecycle import CopyRetired, OnlyCopy, RemovalReset
 from ..state.record import Record
 from ..state.states import Applying, Changing, DataStep, Ineffective, Settled, Verifying
 from ..state.transitions import (
@@ -140,7 +141,7 @@ class _Planner:
             record.add_matched_digest(entry.declaration.digest)
         else:  # This is a file that can be recreated from its declaration alone, so it needs no copy.
             record.matched_digests = ()
-            record.copy_digests = ()
+            record.note(CopyRetired())
 
     def _note_adoption(self, entry: Entry) -> None:
         """Note that a resource which cannot be saved exists, whatever its values, so that a later `define` is a repair.
@@ -219,7 +220,7 @@ class _Planner:
         if has_actions and self._observation.listed_at < record.attempts.observe_at:
             return
         message = f"a discovery after the removal shows that it {contradiction}"
-        record.removed = ""
+        record.note(RemovalReset())
         record.note_step_result(message)
         if entry.removal_result is None:
             # An earlier run has made the call, which may have restored an original. Only a repetition can tell.
@@ -232,12 +233,13 @@ class _Planner:
         declared, observation = self._declared, self._observation
         if not declared.restores_deleted or entry.declaration.tombstone or record.is_restoring:
             return
-        if not record.copy_digests or observation.listed_at < entry.declared_at:
+        if not record.copy.digests or observation.listed_at < entry.declared_at:
             return
         exists = not observation.problem and observation.attributes(entry.id) is not None
-        if not record.has_unused_copy and observation.is_gone(entry.id):
+        is_restored = not isinstance(record.copy, OnlyCopy)
+        if is_restored and observation.is_gone(entry.id):
             problem = "a discovery after the restoration shows that it does not exist"
-        elif record.has_unused_copy and exists and record.is_being_defined and declared.has_copy_for(entry):
+        elif not is_restored and exists and record.is_being_defined and declared.has_copy_for(entry):
             problem = APPEARED
         else:
             return

@@ -33,6 +33,7 @@ from ...model.declaration import Declaration, Target, source_name
 from ...model.halts import HaltedStep
 from ..state.declared_class import DeclaredClass, dropped_attributes
 from ..state.entries import Assessment, Entry, Observation
+from ..state.lifecycle import Created, OnlyCopy, Stayed
 from ..state.record import Record
 from ..state.states import Changing, Failed, GivenUp, RunningActions
 from ..state.transitions import is_unverified
@@ -182,11 +183,12 @@ def _describe_adjustments(entry: Entry, record: Record) -> Iterator[str]:
 def turn_warnings(name: str, entry: Entry, record: Record) -> list[str]:
     """Return how a resource that has passed its turn is not quite as declared.
 
-    Its controller has adjusted a value or lacks its data, or it stays after its removal for the reason in `note`.
+    Its controller has adjusted a value or lacks its data, or it stays after its removal.
     """
-    messages = (
-        [record.note] if entry.declaration.tombstone else [*_describe_adjustments(entry, record), entry.missing_data]
-    )
+    if entry.declaration.tombstone:
+        messages = [record.removal.note] if isinstance(record.removal, Stayed) else []
+    else:
+        messages = [*_describe_adjustments(entry, record), entry.missing_data]
     return [f"resources/{source_name(name)} {message}" for message in messages if message]
 
 
@@ -229,7 +231,7 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
             note = f"{attribute} stays as it is, because covey knows no earlier value"
             yield DeclaredChange(name, entry.declaration.cls, entry.key, "skip", note)
         record = declared.record_of(entry)
-        if record.halted and not record.is_restoring and record.has_unused_copy and found.action != "define":
+        if record.halted and not record.is_restoring and isinstance(record.copy, OnlyCopy) and found.action != "define":
             note = "its removal is cancelled"
             yield DeclaredChange(name, entry.declaration.cls, entry.key, "skip", note, warnings=(MAY_BE_DAMAGED,))
         if found.state == "ok":
@@ -296,7 +298,7 @@ def preview_releases(
             yield DeclaredChange(name, cls, "", "release", "")
         elif identity.id in maintained or _may_exist(after, identity.id, observation):
             record = after.records.get(identity.id) or after.new_record(name)
-            is_unlisted = record.is_new and not record.is_created and observation.is_gone(identity.id)
+            is_unlisted = record.is_new and not isinstance(record.origin, Created) and observation.is_gone(identity.id)
             yield replace(collect_release_facts(after, name, cls, identity), is_unlisted=is_unlisted)
         elif name not in after.entries and (key_change := after.record_of(entry).key_change):
             # Its resource exists under a key that no declaration has, so not even `--undefine` removes it.

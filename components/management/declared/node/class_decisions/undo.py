@@ -30,6 +30,7 @@ from ..state.entries import (
     digest,
     is_comparable,
 )
+from ..state.lifecycle import CopyRetired, Created, OptionsChanged, RemovalEnded
 from ..state.record import TURN_FAILED, Record
 from ..state.states import (
     Applying,
@@ -127,7 +128,7 @@ def _review_data_step(declared: DeclaredClass, resource_id: str) -> None:
     elif declared.verdicts.get(step.id) == "keep":
         record.data_step = None
         if _is_declared(declared, resource_id):
-            record.copy_digests = ()  # The declaration must not restore the copy again.
+            record.note(CopyRetired())  # The declaration must not restore the copy again.
 
 
 def _review_postponed_restoration(now: float, record: Record, resource_id: str, observation: Observation) -> None:
@@ -168,7 +169,8 @@ def _review_options(now: float, declared: DeclaredClass, resource_id: str, obser
     entry = declared.entry_of(resource_id)
     if entry is None or entry.declaration.tombstone or observation.problem:
         return
-    record.note_other_options()
+    record.has_had_other_options = True
+    record.note(OptionsChanged())
     may_await_removal = source_name(record.name) in declared.awaited  # It would be from before the change of options.
     if not may_await_removal:
         record.options_digest = declared.options_digest
@@ -198,8 +200,8 @@ def _note_release(declared: DeclaredClass, resource_id: str, observation: Observ
     that can now be repeated, or is None. `released_for` identifies the rollback that has dropped this resource.
     """
     record = declared.records[resource_id]
-    may_be_changed_by_covey = record.is_created or record.is_original_saved or record.has_had_other_options
-    if not may_be_changed_by_covey or observation.is_gone(resource_id):
+    is_changed_by_covey = isinstance(record.origin, Created) or record.origin.has_original
+    if not (is_changed_by_covey or record.has_had_other_options) or observation.is_gone(resource_id):
         # `--undefine` has nothing to do here. Keep the record only if a rollback could restore a removed resource.
         record.released_for = None
         return record.only_serves_rollback
@@ -325,7 +327,7 @@ class _Review:
             if self._observation.is_outstanding(self._id) or self._observation.is_settling(self._id):
                 return
             if self._observation.is_gone(self._id):  # The call has failed, but the resource needs its copy anyway.
-                record.note_removed(record.change.version)
+                record.note_removed(RemovalEnded(record.change.version))
         is_dropped = self._entry is None
         if is_dropped and isinstance(record.state, Changing):
             record.handle(self._now, ChangeAbandoned())

@@ -47,6 +47,7 @@ from ..class_decisions.reports import status_item
 from ..class_decisions.undo import note_undo, note_undo_error, undo_request
 from ..state.declared_class import DeclaredClass
 from ..state.entries import Entry, Observation
+from ..state.lifecycle import CopyRetired, NotRemoved, RemovalRejected
 from ..state.states import UNKNOWN_OUTCOME, DataStep, Restore, Reverting, SetBack
 from ..state.transitions import is_unverified
 from .surroundings import Surroundings, now
@@ -246,10 +247,10 @@ class ChangeSender:
         if change.entry.declaration.tombstone:
             await self._require_same_settings(change, observation)
             if self._is_planned_as_reversible(change) and change.gives_back_original:
-                change.note_staying(TEXTS[Cause.NOT_CREATED])  # The record has changed since the plan of a deletion.
+                change.stays = TEXTS[Cause.NOT_CREATED]  # The record has changed since the plan of a deletion.
             elif request is not None:  # A resource that is already gone, or must stay, needs no request.
                 await self._remove(change, request)
-            if self._declared.record_of(change.entry).note:
+            if change.stays:
                 async with self._declined_lock:
                     await note_declined(self._surroundings.bus, change.name)
             return
@@ -281,7 +282,7 @@ class ChangeSender:
                 raise
             change.entry.missing_data = f"is defined without its earlier data: {error.message}"
             log.warning("resources/%s %s", change.name, change.entry.missing_data)
-            record.copy_digests = ()
+            record.note(CopyRetired())
             return False
         record.note_copy_restored(change.entry.declaration.digest)
         await self._surroundings.journal.save()  # Otherwise a crash during the `set` would halt the restoration.
@@ -304,7 +305,7 @@ class ChangeSender:
         The request is an `undefine`, or for a rollback the `restore` of the saved original.
         """
         if request.what == "undefine" and await self._is_spared(change):
-            change.note_staying(TEXTS[Cause.NOT_CREATED])
+            change.stays = TEXTS[Cause.NOT_CREATED]
             return
         runner = self._surroundings.runner
         self._refuse_if_used_by_failover(change)
@@ -313,7 +314,7 @@ class ChangeSender:
         try:
             await self._request_removal(change, request)
         except ResourceStays as error:  # The controller declines, and that ends the removal without a failure.
-            change.note_staying(error.message)
+            change.stays = error.message
             # A file that stays gets its original back. For other classes, that would overwrite data unannounced.
             may_restore = request.what == "undefine" and not self._declared.restores_deleted
             if may_restore and (restore_original := change.original_request()):
@@ -332,10 +333,12 @@ class ChangeSender:
             attempts.is_unanswered = isinstance(error, Timeout | ServiceDied)
             has_controller_failed = isinstance(error, Failed | Gone | PluginError)
             # A controller may reject the `undefine` of a missing resource, which an unanswered call has then removed.
-            if has_controller_failed and request.what == "undefine" and before is None and not record.has_removal_error:
+            was_rejected = record.removal == NotRemoved(was_rejected=True)
+            if has_controller_failed and request.what == "undefine" and before is None and not was_rejected:
                 change.note_removal_result(before, None)
                 return
-            record.has_removal_error |= has_controller_failed
+            if has_controller_failed:
+                record.note(RemovalRejected(change.entry.version))
             raise
         attempts.is_unanswered = False
         change.note_removal_result(before, row.attributes if _is_restored(request, row) else None)

@@ -26,6 +26,7 @@ from ...model.actors import JOURNALS_PREFIX
 from ...model.compatibility import ReleasedJournal, upgrade_journal
 from ...model.declaration import FILE_CLASS, source_name
 from ...model.halts import HaltedStep
+from ..state.lifecycle import CopyNeeded, Created, NotRemoved, Stayed
 from ..state.record import Record, Records
 from ..state.states import UNKNOWN_OUTCOME, Applying, DataStep, Restore, Reverting
 
@@ -76,10 +77,11 @@ def decode_records(data: bytes) -> Records:
 
 
 def _infer_unused_copies(records: Records) -> None:
-    """Set `has_unused_copy`, which format 4 lacks, for the resources that are still deleted."""
+    """Mark the copies of the resources that are still deleted as their only ones, which format 4 does not."""
     for by_id in records.values():
         for record in by_id.values():
-            record.has_unused_copy = bool(record.copy_digests and record.removed) and not record.is_new
+            if record.removed and not record.is_new:
+                record.note(CopyNeeded())
 
 
 def _infer_data_steps(records: Records) -> None:
@@ -89,20 +91,22 @@ def _infer_data_steps(records: Records) -> None:
     """
     for cls in records.keys() - {FILE_CLASS}:
         for record_id, record in records[cls].items():
-            was_undone = bool(record.copy_digests) and not record.removed  # It may be settled, and still be pending.
+            was_undone = bool(record.copy.digests) and not record.removed  # It may be settled, and still be pending.
             is_removal = source_name(record.name) != record.name and (record.change is not None or was_undone)
-            is_restorable = bool(record.copy_digests) or record.is_original_saved
-            if is_removal and is_restorable and not record.note and record.data_step is None:
+            is_restorable = bool(record.copy.digests) or record.origin.has_original
+            if is_removal and is_restorable and not isinstance(record.removal, Stayed) and record.data_step is None:
                 record.begin_data_step(0.0, record_id, _infer_removal(record))
 
 
 def _infer_removal(record: Record) -> DataStep:
     """Return the attempt that 0.8.0 or older has made at an unfinished removal, as far as its record shows."""
-    problem = "an attempt has failed" if record.has_removal_error or record.change is None else UNKNOWN_OUTCOME
+    has_failed = record.removal == NotRemoved(was_rejected=True) or record.change is None
+    problem = "an attempt has failed" if has_failed else UNKNOWN_OUTCOME
     if isinstance(record.state, Applying) and record.removed == record.state.change.version:
         problem = ""
-    # Only a deletion notes `copy_digests`, so without them a rollback may be restoring the original.
-    is_restoring = not (record.copy_digests or record.is_created) or isinstance(record.state, Reverting)
+    # Only a deletion gives the copy digests, so without them a rollback may be restoring the original.
+    is_deletion = bool(record.copy.digests) or isinstance(record.origin, Created)
+    is_restoring = not is_deletion or isinstance(record.state, Reverting)
     key = record.undo.key if isinstance(record.undo, Restore) else {}
     return DataStep(key, problem, record.name, is_restoring)
 

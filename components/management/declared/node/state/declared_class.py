@@ -15,6 +15,7 @@ from ...model.declaration import Declaration, Target, declared_key, is_built_in_
 from ...model.halts import Verdict
 from ...model.units import Units, parse_quantities, with_units
 from .entries import Entry, ExpectedResult, Wait, is_comparable
+from .lifecycle import CopySaved, OnlyCopy, WasDeclared, WasReleased
 from .record import Record
 from .states import Applying, DataStep, Failure, Settled
 from .transitions import (
@@ -138,7 +139,7 @@ class DeclaredClass:
             if self.records.get(entry.id, _NO_RECORD).is_superseded_by(entry.declaration):
                 self.release(entry.id)  # A resource that is declared again is adopted as it is now.
                 if entry.declaration.tombstone:  # This node has missed that declaration, so it has adopted nothing.
-                    self.records.setdefault(entry.id, Record(name=name, is_foreign=True))
+                    self.records.setdefault(entry.id, _foreign_record(name))
             self.recall_applied(entry)
 
     def _note_rivals(self, first_name: str, second_name: str) -> None:
@@ -335,7 +336,7 @@ class DeclaredClass:
         """
         if not self.is_restorable or entry.declaration.drift != "report":
             return False
-        digests_before_deletion = self.record_of(entry).copy_digests  # The newest is last.
+        digests_before_deletion = self.record_of(entry).copy.digests  # The newest is last.
         return digests_before_deletion[-1:] == (entry.declaration.digest,)
 
     def has_copy_for(self, entry: Entry) -> bool:
@@ -347,7 +348,7 @@ class DeclaredClass:
         record = self.record_of(entry)
         if record.is_restoring:
             return True
-        if entry.declaration.digest not in record.copy_digests:
+        if entry.declaration.digest not in record.copy.digests:
             return False
         # A `File` is restored from its copy only to preserve manual edits. Other restorable classes always use theirs.
         if not self.restores_deleted and not self.keeps_edits(entry):
@@ -368,7 +369,7 @@ class DeclaredClass:
 
     def has_unused_copy(self, resource_id: str) -> bool:
         """Return whether the next removal would replace the only copy of deleted data. Files keep several copies."""
-        return self.restores_deleted and self.records.get(resource_id, _NO_RECORD).has_unused_copy
+        return self.restores_deleted and isinstance(self.records.get(resource_id, _NO_RECORD).copy, OnlyCopy)
 
     def find_halted_step(self, entry: Entry) -> DataStep | None:
         """Return the halted step that needs a verdict before a declaration or a tombstone may be carried out.
@@ -449,19 +450,19 @@ class DeclaredClass:
     def new_record(self, name: str) -> Record:
         """Return the initial record for a resource that this node has not managed before.
 
-        `is_foreign` says that this node has never had a declaration of the resource, so a removal must leave it alone.
-        `keep_record` clears the flag once there is a declaration. A file needs no such flag, because its controller
-        knows which paths covey has managed.
+        It is `Foreign` until `keep_record` sees a declaration. A file does not need that, because its controller knows
+        which paths covey has managed.
         """
         is_file = self.description is not None and is_built_in_file(self.description)
-        return Record(name=name, is_foreign=not is_file, options_digest=self.options_digest)
+        record = Record(name=name) if is_file else _foreign_record(name)
+        record.options_digest = self.options_digest
+        return record
 
     def release(self, resource_id: str) -> None:
         """Forget a resource that covey no longer manages, except that its controller has an unused copy."""
         if self.has_unused_copy(resource_id):
-            self.records[resource_id] = Record(
-                name=self.records[resource_id].name, is_foreign=True, has_unused_copy=True
-            )
+            record = self.records[resource_id] = _foreign_record(self.records[resource_id].name)
+            record.note(CopySaved((), is_needed=True))
         else:
             del self.records[resource_id]
 
@@ -474,7 +475,7 @@ class DeclaredClass:
         record = self.records[entry.id]
         tombstone = entry.declaration.tombstone
         if tombstone is None or not tombstone.needs_record:
-            record.is_foreign = False
+            record.note(WasDeclared())
             record.selector = entry.declaration.selector
         if tombstone is None and record.managed_since is None:
             record.managed_since = self.assignment.settings_version
@@ -567,6 +568,12 @@ class DeclaredClass:
         """Have the secrets of a resource sent again, since somebody else may have replaced its sensitive values."""
         # None would mean that this run has sent nothing yet. An empty mapping differs from every file's contents.
         self.entries[self.names_by_id[resource_id]].sent_secrets = {}
+
+
+def _foreign_record(name: str) -> Record:
+    record = Record(name=name)
+    record.note(WasReleased())
+    return record
 
 
 def _describe_misfit(description: ClassDescription, error: BadAttribute) -> str:

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
 from .....interfaces.resources import Origin
 from ...model.declaration import Declaration, RolloutPolicy, Trigger, source_name
-from . import transitions
+from . import lifecycle, transitions
 from .entries import digest
+from .lifecycle import Created, Deleted, Event, Foreign, Lifecycle, OnlyCopy, Unclaimed
 from .states import (
     Change,
     Changing,
@@ -38,7 +38,6 @@ from .transitions import (
     ChangeFailed,
     ChangeWithdrawn,
     Closed,
-    Event,
     Opened,
     Released,
     RemovalSeen,
@@ -86,7 +85,7 @@ class Attempts:
     """Whether the last call of a removal is in flight or has timed out, so that it may still take effect."""
 
 
-class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
+class Record(Lifecycle, kw_only=True):
     """The journal's entry for one resource: its state, which only `handle` changes, and what outlasts a change."""
 
     name: str
@@ -94,10 +93,6 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     selector: dict[str, str] = {}
     """The selector of that declaration. Another one that does not match this node releases the resource."""
     state: State = Settled()
-    is_created: bool = False
-    """Whether covey has created the resource, as opposed to having found it."""
-    is_foreign: bool = False
-    """Whether a tombstone is the first that this node has heard of the resource."""
     managed_since: int | None = None
     """The version of the settings at which this node has defined or adopted the resource."""
     options_digest: str = ""
@@ -106,32 +101,14 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """Whether those options have changed since this node has defined or adopted the resource."""
     released_for: int | None = None
     """If a rollback has released the resource, the token of the only removal that may still use this record."""
-    is_original_saved: bool = False
-    """Whether the controller has saved the resource as it was before covey's first change."""
     applied_digest: str = ""
     """The digest of the values with `drift: report` that were last applied, and that are therefore not set again.
 
     It outlasts a change that is undone, after which their declaration returns and must not overwrite an edit.
     """
-    adopted_digest: str = ""
-    """The digest of the declared values that the resource has last had, unless covey has created it.
-
-    A resource that is not restorable need only have existed while they were declared.
-    """
-    removed_digest: str = ""
-    """The `adopted_digest` of a resource that covey has removed, and whose original the controller still has.
-
-    Defining it with the same values again, as a rollback does, takes the removal back and keeps that original.
-    """
     matched_digests: tuple[str, ...] = ()
     """The digests of the declared values that a resource has had, oldest first, if it can return from a copy."""
-    copy_digests: tuple[str, ...] = ()
-    """The `matched_digests` of a resource that was saved and then deleted. Declaring any of them restores the copy."""
-    has_unused_copy: bool = False
-    """Whether covey has saved a copy in order to delete the resource, and has not restored it."""
     data_step: DataStep | None = None
-    has_removal_error: bool = False
-    """Whether the controller has reported an error for the present removal, as opposed to not having responded."""
     overwritten: dict[str, str] = {}
     """As text, what covey's first change of each attribute has replaced in an adopted resource that cannot be saved."""
     managed: tuple[str, ...] = ()
@@ -150,10 +127,6 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """When the controller returned those forms."""
     known_values: dict[str, str] = {}
     """By attribute, digests that `known_values.py` explains. An actor of 0.9.0 ignores and drops them."""
-    removed: str = ""
-    """The version of the tombstone that has been carried out. It is cleared if a discovery contradicts that."""
-    note: str = ""
-    """Why that tombstone has left the resource in place."""
     key_change: str = ""
     """The error with which `define` has reported another key. A further `define` would only create another copy."""
     unfinished_jobs: dict[str, int] = {}
@@ -175,9 +148,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
             self.unfinished_jobs = {}
         if isinstance(event, Closed | Released):
             self.replaced_secrets = ""
-            self.has_removal_error = False
-        if self.data_step:
-            self.data_step = _follow_step(self.data_step, event)
+        self.data_step = _follow_step(self.data_step, event)
         match event:
             case Opened() | ResourceChanged() | ChangeAbandoned() | UndoMade() | UndoMissed():
                 self.attempts = Attempts(now)
@@ -188,78 +159,62 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
                 self.attempts = Attempts()  # The resource has not changed, so `since` stays "long ago".
             case RemovedByHand(version):
                 self.attempts = Attempts(now)
-                self.removed = version
+                self.note(lifecycle.RemovalEnded(version))
             case UndoEnded(has_changed=True):
                 self.attempts = Attempts(now)
                 self._note_undone()
             case UndoSeen():
                 self._note_undone()
             case Released():
-                if self.removed and self.has_unused_copy:  # No undo has brought it back, so it still needs its copy.
+                if self.removed and isinstance(self.copy, OnlyCopy):  # No undo has brought it back.
                     self.matched_digests = ()
-                self.removed = ""  # If the failed change was a removal, it must be carried out again.
+                self.note(lifecycle.RemovalReset())  # If the failed change was a removal, it must be made again.
             case Closed() if self.removed:  # The removal can no longer be undone.
                 self._forget_origin()
+            case Closed():
+                self.note(lifecycle.RemovalReset())
 
     def _note_undone(self) -> None:
         """Note that the resource is as it was before the failed change."""
         if isinstance(self.undo, Undefine):
-            self.has_unused_copy |= bool(self.copy_digests)  # The file may have come from that copy.
+            self.note(lifecycle.CopyNeeded())  # The file may have come from that copy.
             self._forget_origin()
         elif isinstance(self.undo, Restore):
-            self.has_unused_copy = False
+            self.note(lifecycle.CopyRestored())
         elif self.replaced_secrets and not self.unknown_attributes:
             # The undo has set every attribute back, so the resource has its previous secrets again.
             self.secrets = self.replaced_secrets
 
     def _forget_origin(self) -> None:
-        """Forget whether covey has created or adopted the resource, because covey has now removed it.
-
-        Only `removed_digest` is kept, and only if the controller has an original. A later definition with those values
-        reuses that original, and any other change saves a new one.
-        """
-        self.removed_digest = self.adopted_digest if self.is_original_saved else ""
-        self.adopted_digest = ""
+        """Forget what is known about the resource, because covey has now removed it."""
+        self.note(lifecycle.OriginEnded())
         self.applied_digest = ""
         self.matched_digests = ()
         self.overwritten = {}
         self.known_values = {}
         self.managed_since = None
-        self.is_created = False
-        self.is_original_saved = False
         self.has_had_other_options = False
         self.forget_attributes_except(())
 
-    def note_other_options(self) -> None:
-        """Forget the creation and the original of the resource, since they may be those of another backend's."""
-        self.has_had_other_options = True
-        self.is_created = False
-        self.is_original_saved = False
-        self.removed_digest = ""
-
-    def note_removed(self, version: str) -> None:
-        """Note that the tombstone with this `version` has been carried out."""
-        self.removed = version
-        self.has_removal_error = False
+    def note_removed(self, ending: lifecycle.RemovalEnded) -> None:
+        """Note that a tombstone has been carried out."""
+        self.note(ending)
         if self.undo is None:
             self.applied_digest = ""
-        has_stayed = bool(self.note)
-        if self.copy_digests and not has_stayed:
-            self.has_unused_copy = True
+        if not ending.stays:
+            self.note(lifecycle.CopyNeeded())
 
     def note_copy_restored(self, declared: str) -> None:
         """Note that a deleted resource is back for the values with the digest `declared`. A discovery must agree."""
         self.data_step = None
-        self.has_unused_copy = False
         self.matched_digests = ()
-        if declared not in self.copy_digests:  # A user has permitted that after a failed restoration.
-            self.copy_digests = (declared, *self.copy_digests)
+        self.note(lifecycle.CopyRestored((declared,)))
 
     def begin_data_step(self, now: float, resource_id: str, step: DataStep) -> None:
         """Use up an attempt, and give it an id. What an earlier restoration has left stays suspect."""
         step_id = digest([now, resource_id, self.data_step])
         self.data_step = replace(step, id=step_id, is_restoring=step.is_restoring or self.is_restoring)
-        self.has_unused_copy |= bool(self.copy_digests)
+        self.note(lifecycle.CopyNeeded())
 
     def note_step_result(self, problem: str) -> None:
         """Halt the data step because of a `problem`, or with "" note its success. Other classes have no such step."""
@@ -272,26 +227,22 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         `digest` identifies the declared values. For a class that is not restorable, this is called as soon as the
         resource exists, whatever its values.
         """
-        self.removed_digest = ""  # This is set only while the resource is removed.
-        if self.origin is Origin.CREATED:
-            # `origin` also infers a creation from an unfinished `define`, whose result a crash may have lost.
-            self.is_created = True
-        else:  # The host already had it, or may have had it before a `define` that has not succeeded.
-            self.adopted_digest = digest
+        # That also infers a creation from an unfinished `define`, whose result a crash may have lost.
+        is_created = self.apparent_origin is Origin.CREATED
+        self.note(lifecycle.WasCreated() if is_created else lifecycle.WasFound(digest))
 
     def add_matched_digest(self, digest: str) -> None:
         """Make `digest`, which identifies the declared values now in place, the newest of the `matched_digests`.
 
-        When covey saves a copy of the resource and deletes it, the `matched_digests` become the `copy_digests`. A later
-        declaration with one of those digests restores the copy. In that case, this method moves the digests back to
-        `matched_digests`.
+        When covey saves a copy of the resource and deletes it, they become the digests of that copy. Once a
+        declaration has restored it, this method moves them back.
         """
-        has_returned = not self.matched_digests and digest in self.copy_digests
-        earlier = self.copy_digests if has_returned else self.matched_digests
+        has_returned = not self.matched_digests and digest in self.copy.digests
+        earlier = self.copy.digests if has_returned else self.matched_digests
         others = [each for each in earlier if each != digest]
         self.matched_digests = (*others, digest)[-MAX_MATCHED_DIGESTS:]
         if isinstance(self.state, Settled):  # An unfinished change may be undone, and the copy needed again.
-            self.copy_digests = ()
+            self.note(lifecycle.CopyRetired())
 
     def note_secrets_sent(self, stamp: str) -> None:
         """Note the secret files that a change has used. `stamp` identifies them by their modification times.
@@ -301,12 +252,6 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         if stamp != self.secrets and not self.replaced_secrets:
             self.replaced_secrets = self.secrets
         self.secrets = stamp
-
-    def take_removal_back(self) -> None:
-        """Note that a removed resource is about to return, so that its saved original counts again."""
-        self.is_original_saved = True
-        self.adopted_digest = self.removed_digest
-        self.removed_digest = ""
 
     def forget_attributes_except(self, declared: Collection[str]) -> None:
         """Forget the attributes that are no longer declared. If one is declared again, it has a new earlier value."""
@@ -396,13 +341,17 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         return self.state.error if isinstance(self.state, Changing | RunningActions | Reverting | GivenUp) else ""
 
     @property
-    def origin(self) -> Origin:
-        """Where the resource came from. A `define` that has not succeeded may have met somebody else's resource."""
-        if self.is_foreign:
-            return Origin.FOREIGN
-        # An original that was saved for this `define` makes it safe to assume so: a rollback restores that copy.
-        is_being_created = self.is_new and self.is_original_saved and not self.adopted_digest
-        return Origin.CREATED if self.is_created or is_being_created else Origin.ADOPTED
+    def apparent_origin(self) -> Origin:
+        """The origin that decides a fate. A `define` that has not succeeded may have met somebody else's resource."""
+        match self.origin:
+            case Foreign():
+                return Origin.FOREIGN
+            case Created():
+                return Origin.CREATED
+            # An original that was saved for this `define` makes it safe to assume so: a rollback restores that copy.
+            case Unclaimed(has_original=True) if self.is_new:
+                return Origin.CREATED
+        return Origin.ADOPTED
 
     @property
     def is_released(self) -> bool:
@@ -425,8 +374,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     @property
     def only_serves_rollback(self) -> bool:
         """Whether the resource is removed or released, and the record stays only for a later rollback."""
-        # Either kind of digest shows that covey has removed the resource, and that its controller still has a copy.
-        has_copy = bool(self.removed_digest or self.copy_digests) or (self.has_unused_copy and self.is_foreign)
+        is_only_remembered_for_copy = isinstance(self.origin, Foreign) and isinstance(self.copy, OnlyCopy)
+        has_copy = isinstance(self.origin, Deleted) or bool(self.copy.digests) or is_only_remembered_for_copy
         return isinstance(self.state, Settled) and (self.is_released or has_copy)
 
     @property
@@ -436,7 +385,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
             name=self.name,
             selector=self.selector,
             normal_at=self.normal_at,
-            note=self.note,
+            _note=self._note,
             known_values=self.known_values,
             managed_since=self.managed_since,
             options_digest=self.options_digest,
@@ -457,7 +406,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
             parts.append("the resource was newly defined, and stays unless you roll back with --undefine")
         elif self.has_something_to_undo:
             parts.append("the previous values are back")
-        if isinstance(self.undo, Undefine) and self.copy_digests:
+        if isinstance(self.undo, Undefine) and self.copy.digests:
             parts.append("its saved copy stays, but lacks anything written during this turn")
         if self.halted and isinstance(self.state, GivenUp):
             parts.append(HALTED)
@@ -471,9 +420,9 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         return "; ".join(parts)
 
 
-def _follow_step(step: DataStep, event: Event) -> DataStep | None:
+def _follow_step(step: DataStep | None, event: Event) -> DataStep | None:
     """Return a data step after an event. That of a successful removal lasts until nothing can make the removal fail."""
-    if isinstance(event, RemovedByHand):
+    if step is None or isinstance(event, RemovedByHand):
         return None
     if step.problem:
         return step

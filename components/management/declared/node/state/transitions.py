@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from ......bus.machine import ImpossibleTransition
 from ...model.declaration import RolloutPolicy, Trigger
 from .entries import ExpectedResult
+from .lifecycle import Event
 from .states import (
     Applying,
     Change,
@@ -31,10 +31,6 @@ from .states import (
     Undoing,
     Verifying,
 )
-
-
-class Event(Struct, frozen=True):
-    """Something that has happened to a resource, to its declaration or to its turn."""
 
 
 class Opened(Event, frozen=True):

@@ -26,6 +26,7 @@ from covey.components.management.declared.node.node_decisions.actions_and_checks
 from covey.components.management.declared.node.node_decisions.convergence import Convergence
 from covey.components.management.declared.node.state.declared_class import DeclaredClass
 from covey.components.management.declared.node.state.entries import Observation
+from covey.components.management.declared.node.state.lifecycle import Created
 from covey.components.management.declared.node.state.states import Restore, Settled, Undefine
 from covey.components.resources.rpc.failover_rules import ManagedResource
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
@@ -199,9 +200,9 @@ def test_a_fresh_host_gets_the_file_then_the_unit_then_the_action_and_two_checks
     host.assign(site("new"))
     host.run(1)
     assert (host.outcomes, host.items()) == ([Outcome()], {})
-    assert {(each.state, each.is_created) for records in host.records.values() for each in records.values()} == {
-        (Settled(), True)
-    }
+    assert {
+        (each.state, isinstance(each.origin, Created)) for records in host.records.values() for each in records.values()
+    } == {(Settled(), True)}
 
 
 @pytest.mark.parametrize("rollout", [POLICY, None])
