@@ -323,4 +323,7 @@ class Cluster:
             kept = await removals.give_up_removal(self, cls, key, None, lambda _: True)
         except ResourceNotFound:
             return []
-        return [host for host in self.hosts if max(host.number, 0) in kept.nodes]
+        hosts = [host for host in self.hosts if max(host.number, 0) in kept.nodes]
+        for host in hosts:
+            host.fates.forget()
+        return hosts

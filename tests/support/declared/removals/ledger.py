@@ -137,6 +137,7 @@ class Ledger:
 
     def note_change_by_hand(self, host, key):
         """Somebody has created or deleted a database, so it is no longer what an attempt has left."""
+        host.fates.forget()
         account = self.accounts[host, key]
         account.promised_rows = frozenset()
         account.is_decided = True
