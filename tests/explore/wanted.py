@@ -118,9 +118,10 @@ def optional_declarations(site: Site) -> dict[str, Any]:
     validate = ["sh", "-c", f'! grep -q {BROKEN} "$0"', "{path}"]
     variables = {"port": 8000, "password": {"file": str(site.password)}}
     limit = {"resource": "limits", "attribute": "Value"}
+    by_node = file("values", Template="{{ by_node | tojson }}", Variables={"by_node": limit | {"nodes": "all"}})
     return {
         "follower": {"class": "Setting", "values": {"Name": "follower", "Value": limit}, "on_change": reload},
-        "values": file("values", Template="{{ by_node | tojson }}", Variables={"by_node": limit | {"nodes": "all"}}),
+        "values": by_node | {"on_change": []},  # It follows each node, so one apply would cause several reloads.
         "workers": {"class": "Setting", "values": {"Name": "workers", "Value": 1}, "on_change": reload},
         "site": {
             "class": "Setting",

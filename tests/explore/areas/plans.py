@@ -82,7 +82,11 @@ class Plans(Area):
         if not world.area(Rollouts).is_broken() and await world.area(Rollouts).state() != "halted":
             await self._expect(lambda: True, lambda: self._missing_changes(baseline, planned))
         templates = {(each.node, each.key) for each in wanted_by(world.settings) if "Template" in each.values}
-        for node, key in sorted(self.changed(baseline) - planned - templates):  # Templates follow the joining nodes.
+        dependants = {
+            (node, row["key"]) for row in plan["node_changes"] if "references" in row for node in row["nodes"]
+        }
+        # Templates follow the joining nodes, and the value of a reference may be known only afterwards.
+        for node, key in sorted(self.changed(baseline) - planned - templates - dependants):
             world.report("unplanned-change/resume", f"{key} has changed on {node}: {plan['node_changes']}")
 
     async def _wait_for_rollout(self) -> None:

@@ -75,6 +75,8 @@ class ReferringHost(Host):
         self._show(request.cls, path, content)
         if request.cls == "Client":
             return self.world.note_client(self, path, content)
+        if content.startswith("good"):
+            self.world.had_good_backend.add(self.name)
         self.pick_port()
         self.seen["Backend"][self.world.ids[path]]["Port"] = shown_port
         return None
@@ -100,6 +102,7 @@ class ReferringWorld(World):
     def __init__(self, variant):
         self.serial_port = 7000
         self.variant = variant
+        self.had_good_backend = set()
         super().__init__(variant)
         self.apply(self.declarations | self._backend("good") | self._clients(), None)
         self.history = [self.declarations]
@@ -175,7 +178,8 @@ class ReferringWorld(World):
     def check_settled(self):
         super().check_settled()
         bad = [host.name for host in self.hosts if host.resources["Backend"].get("backend", "").startswith("bad")]
-        if len(bad) > 1 and not self.has_lost_host:
+        # No undo removes a backend that was created bad.
+        if len(self.had_good_backend.intersection(bad)) > 1 and not self.has_lost_host:
             raise Broken("protect", f"a backend that its probe rejects is on {bad}")
 
     def finish(self):

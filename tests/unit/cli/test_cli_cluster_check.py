@@ -123,3 +123,20 @@ def test_validators_and_templates_report_at_their_lines(tmp_path: Path) -> None:
     errors = [(line, "error") for line in (3, 5, 7, 9, 11)]
     assert [(each.line, each.severity) for each in check.findings] == [*errors, (14, "warning")]
     assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ("Template: '{{ a }}', Variables: {a: {resource: job, attribute: Name}}", []),
+        ("Owner: {resource: job, attribute: Running}", ["error"]),
+        ("Content: {resource: job, attribute: Name}", ["error"]),
+        ("Owner: {resource: elsewhere, attribute: Name}", ["warning"]),
+        ("Content: '${job.Name}'", ["warning"]),
+        ("Content: {source: text}", ["warning"]),
+    ],
+)
+def test_references_are_checked(check: Any, tmp_path: Path, values: str, expected: list[str]) -> None:
+    (tmp_path / "text").write_text("${job.Name}")
+    _, data = check(FILE.replace("failover:", f"  file: {{class: File, values: {{Path: /a, {values}}}}}\nfailover:"))
+    assert [each["severity"] for each in data["findings"] if each["line"] == 19] == expected

@@ -192,6 +192,13 @@ def test_a_dependant_follows_its_source_through_an_apply_a_discovery_and_a_rollb
     assert (world.calls[11:], drift(node), rollout(node)["state"]) == ([], [], "complete")
 
 
+def test_a_dependant_is_removed_before_its_source(world, start):
+    (node,) = start()
+    apply(node, web() | probe(Port=PORT))
+    apply(node, {}, prune=True, undefine=[("Server", "web", "n1"), ("Probe", "probe", "n1")], if_reversible=False)
+    assert world.calls[2:] == [("n1", "undefine", "probe"), ("n1", "undefine", "web")]
+
+
 def test_a_value_is_read_after_the_actions_of_its_source(world, start):
     (node,) = start()
     apply(node, web(on_change=[{"class": "Server", "key": "web", "action": "Restart"}]) | probe(Port=PORT))
