@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 MAX_REFERRED_ATTRIBUTES = 200
 """The attributes that have references with `nodes: all` or to a cluster-scoped class. A node stores them together."""
 
+_LITERAL_ONLY = {("File", "Type"), ("File", "Validate"), ("Service", "ShouldRun")}
+"""The attributes that can delete a file, run a command or stop a unit. A plan's safeguards must see their values."""
+
 _INTERPOLATION = re.compile(r"\$\{([\w.-]+)\.(\w+)\}")
 
 
@@ -132,6 +135,8 @@ def _find_target(description: ClassDescription, path: Path) -> Field:
     attribute = description.attribute(name)
     if name in description.key:
         raise BadAttribute(f"{name} is part of the key, which cannot be a reference", "declare the value itself")
+    if (description.name, name) in _LITERAL_ONLY:
+        raise BadAttribute(f"{name} cannot be a reference, because a plan must know it", "declare the value itself")
     if attribute is None or not attribute.is_definable:
         names = [each.name for each in description.attributes if each.is_definable]
         raise BadAttribute(f"{description.name} has no attribute {name!r} that can be declared", suggest(name, names))

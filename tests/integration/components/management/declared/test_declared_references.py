@@ -324,6 +324,9 @@ def test_a_template_gets_a_value_but_a_source_cannot_make_it_read_a_secret_file(
 
     with pytest.raises(InvalidFile, match="'prot' is undefined"):
         apply(node, entries("x", "{{ prot }}"))
+    maybe_absent = {"class": "File", "values": {"Path": f"{tmp_path}/conf", "Type": PORT | {"attribute": "Text"}}}
+    with pytest.raises(InvalidFile, match="Type cannot be a reference"):
+        apply(node, entries("x") | {"conf": maybe_absent})
     apply(node, entries("x"))
     assert (tmp_path / "conf").read_text() == "7001 x"
     (row,) = apply(node, entries("x", "{{ server.port }}"), plan=True)["node_changes"]
