@@ -283,10 +283,7 @@ REPRODUCTIONS = {
         wait seconds=20
         replace_disk node=n4
         """,
-        {
-            "drift-never-clean/normal-form-lost": "The registry remembers that a declaration with `drift: report` was "
-            "applied, but only the node's journal has the form in which the controller stored its values."
-        },
+        {},
     ),
     "controller-restarts-in-rollout": Reproduction(
         """

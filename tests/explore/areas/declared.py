@@ -228,14 +228,4 @@ class Declared(Area):
         drift = await self.world.query("dcm", "cluster_drift", timeout=60) or {}
         for row in drift.get("differences", ()):
             if row["kind"] == "resource":
-                suffix = "/normal-form-lost" if self._has_lost_normal_form(row["node_name"], row["message"]) else ""
-                yield Unsettled(f"drift-never-clean{suffix}", f"{row['node_name']}: {row['message']}")
-
-    def _has_lost_normal_form(self, node: str, message: str) -> bool:
-        """Whether a node that has lost its journal reports the groups that it may not set, and its controller sorts."""
-        for each in wanted_by(self.world.settings):
-            if each.node == node and message.startswith(f"resources/{each.name}: ") and "differs: Groups is" in message:
-                groups = each.values.get("Groups", [])
-                is_reported = each.declaration.get("drift") == "report"
-                return is_reported and groups != sorted(groups) and node in self.world.moved.since(0)
-        return False
+                yield Unsettled("drift-never-clean", f"{row['node_name']}: {row['message']}")

@@ -47,6 +47,8 @@ class Assignment(NamedTuple):
     """The latest version in the history of the settings."""
     verdicts: Mapping[str, Verdict] = {}
     """The users' decisions about halted steps, by the ids of those."""
+    normal_forms: Mapping[str, Mapping[str, str]] = {}
+    """`Applied.normal_forms`, which outlast the journal. With `drift: report`, no `set` could learn them again."""
     arriving: frozenset[str] = frozenset()
     """During a turn, the classes that the same apply adds to the node, so that it must wait for their controllers."""
     collected: Mapping[Reference, Collected] = {}

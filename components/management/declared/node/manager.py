@@ -512,14 +512,17 @@ class DeclaredResources:
         node is offline, `given_up_digests` shows the others whether the values that it has given up are still declared.
         """
         digests: dict[str, str] = {}
+        normal_forms: dict[str, dict[str, str]] = {}
         for declared in self.workload.classes.values():
             digests |= declared.applied_digests()
+            normal_forms.update(declared.digest_normal_forms())
         reasons = self._convergence.given_up()
         assigned = self._convergence.sources.assignment.declarations
         # Every given-up declaration is listed, but the registry keeps the reasons of only the first few.
         given_up = dict.fromkeys(reasons, "see `covey cluster drift`") | _shorten(reasons)
         return Applied(
             digests=digests,
+            normal_forms=normal_forms,
             given_up=given_up,
             given_up_digests={name: assigned[name].digest for name in reasons.keys() & assigned.keys()},
             failing=_shorten(self._convergence.failing(now())),

@@ -193,6 +193,7 @@ class DeclarationMirror:
             finishing_token=token,
             unmatched=self._unmatched,
             settings_version=version,
+            normal_forms=self.applied.normal_forms,
             verdicts=read_verdicts(self._fencing.values.get(VERDICTS_KEY)),
         )
 

@@ -197,8 +197,7 @@ def _find_differences(declared: DeclaredClass, entry: Entry, actual: Mapping[str
     for name, wanted in entry.target.values.items():
         if name not in actual or actual[name] == wanted:
             continue
-        is_normal_form = record.normal.get(name) == (wanted, actual[name])
-        if not is_normal_form:
+        if not declared.is_normal_form(entry, name, wanted, actual[name]):
             differences[name] = _describe_difference(name, actual[name], wanted)
     for name, earlier in declared.values_to_give_back(entry).items():
         if name not in actual or actual[name] != earlier:

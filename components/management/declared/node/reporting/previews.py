@@ -172,6 +172,7 @@ class NodePreview:
             declared.entries = {name: copy.copy(entry) for name, entry in running.entries.items()}
             declared.records = dict(running.records)
             declared.copying = running.copying
+            declared.normal_forms = running.normal_forms
         return declared
 
     async def _with_unlisted(

@@ -14,7 +14,7 @@ from ...model.assignment import Assignment
 from ...model.declaration import Declaration, Target, declared_key, is_built_in_file
 from ...model.halts import Verdict
 from ...model.units import Units, parse_quantities, with_units
-from .entries import Entry, ExpectedResult, Wait, is_comparable
+from .entries import Entry, ExpectedResult, Wait, digest, is_comparable
 from .lifecycle import CopySaved, OnlyCopy, WasDeclared, WasReleased
 from .record import Record
 from .states import Applying, DataStep, Failure, Settled
@@ -63,6 +63,7 @@ class DeclaredClass:
         self.watched_removals: set[str] = set()
         """The tombstones whose resources had no copy when this run first looked, so it knows all their attempts."""
         self.verdicts: Mapping[str, Verdict] = {}
+        self.normal_forms: Mapping[str, Mapping[str, str]] = {}
         self.copying: set[str] = set()
         """The ids of the resources whose data a running call saves, deletes or restores."""
         self.needs_plan = False
@@ -85,7 +86,7 @@ class DeclaredClass:
         before = self.entries
         # A renamed declaration with `drift: report` stays applied, or its values would overwrite the host's edits.
         applied_before = {**applied, **self.applied_digests()}
-        renamed = {digest for name, digest in applied_before.items() if name not in declarations}
+        renamed = {each for name, each in applied_before.items() if name not in declarations}
         self.entries = {}
         for name, declaration in sorted(declarations.items()):
             entry = before.get(name)
@@ -248,6 +249,20 @@ class DeclaredClass:
             if entry.applied and entry.declaration.drift == "report"
         }
 
+    def digest_normal_forms(self) -> Iterator[tuple[str, dict[str, str]]]:
+        """Yield the items of `Applied.normal_forms`, with those that only the registry still has."""
+        for name in self.applied_digests():
+            recorded = {each: digest(forms) for each, forms in self.record_of(self.entries[name]).normal.items()}
+            if digests := {**self.normal_forms.get(name, {}), **recorded}:
+                yield name, digests
+
+    def is_normal_form(self, entry: Entry, attribute: str, wanted: Any, actual: Any) -> bool:
+        """Return whether the controller is known to turn the declared value of an attribute into `actual`."""
+        if self.record_of(entry).normal.get(attribute) == (wanted, actual):
+            return True
+        stored = self.normal_forms.get(self.names_by_id.get(entry.id, ""), {})
+        return attribute in stored and stored[attribute] == digest((wanted, actual))
+
     def remember_applied(self, entry: Entry) -> None:
         """Record whether the values that a resource has settled on have `drift: report`."""
         if entry.target is None or entry.invalid:
@@ -255,9 +270,9 @@ class DeclaredClass:
         record = self.record_of(entry)
         if not entry.applied or not isinstance(record.state, Settled):
             return
-        digest = entry.declaration.digest if entry.declaration.drift == "report" else ""
-        if digest != record.applied_digest:
-            self.keep_record(entry).applied_digest = digest
+        applied = entry.declaration.digest if entry.declaration.drift == "report" else ""
+        if applied != record.applied_digest:
+            self.keep_record(entry).applied_digest = applied
 
     def recall_applied(self, entry: Entry) -> None:
         """Count a declaration with `drift: report` as applied if its record says so."""

@@ -68,6 +68,7 @@ class Workload:
             declared.assignment = assignment
             declared.secrets_take_turns = True
             declared.declare(since, by_class.get(cls, {}), applied)
+            declared.normal_forms = assignment.normal_forms
             declared.note_verdicts(since, assignment.verdicts)
             self.entries |= declared.entries
         self._sort()

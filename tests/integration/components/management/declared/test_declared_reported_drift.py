@@ -1,6 +1,7 @@
 """With `drift: report`, nothing but a new version overwrites an edit."""
 
 import pytest
+from covey.components.management.declared.node.execution import journal
 from covey.errors import Failed
 from covey.testing import clock, cluster
 from support.declared.stores import site
@@ -138,3 +139,26 @@ def test_a_retry_uses_a_secret_that_has_just_been_corrected(site, template, monk
     template.secret.write_text("second-secret")
     template.retry()
     assert (rollout_state(site), template.path.read_text()) == ("complete", "second-secret")
+
+
+def test_an_adjusted_value_is_no_drift_after_the_journal_is_lost(site, monkeypatch):
+    async def define(self, resource, values):
+        self.objects[resource.key["Name"]] = stored = {"Content": values["Content"].lower()}
+        return stored
+
+    def list_drift():
+        return [item["name"] for item in site.node.call("resources", "declared", fresh=True)["items"]]
+
+    monkeypatch.setattr(site.plugin.Accounts, "define", define)
+    site.apply(site.entries("new", "FIRST", ["Account"], drift="report"))
+    for _ in range(2):
+        site.node.call("dcm", "node_offline")
+        site.node.clock.advance("3s")
+        (path,) = site.node.state.rglob(journal.FILE_NAME)
+        path.unlink()
+        site.node.call("dcm", "node_online")
+        site.node.clock.advance("6s")
+        assert list_drift() == []
+    site.objects["Account"]["new"]["Content"] = "edited"
+    look(site)
+    assert (list_drift(), site.contents("new")[1]) == (["Account-new"], "edited")
