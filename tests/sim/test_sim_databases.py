@@ -156,6 +156,14 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
                 step("apply_again"),
             ],
         ),
+        (
+            23,
+            [
+                step("declare", 1),
+                step("edit_and_drop", 2351),
+                *(step("roll_back", each) for each in (2971, 3315, 2709)),
+            ],
+        ),
     ],
     ids=[
         "a declaration is dropped during its save",
@@ -176,6 +184,7 @@ def test_no_row_is_lost_unmarked(incident, scope, world):
         "a copy replaces an original whose restoration is in doubt",
         "the rollout halts before a permitted restoration is made",
         "a marked restoration asks for a retry after it has begun",
+        "a database that has stayed after a failed turn is declared again",
     ],
 )
 def test_an_episode_that_once_broke_a_promise(variant, episode, world):

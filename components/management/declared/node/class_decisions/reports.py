@@ -57,6 +57,7 @@ MAX_PROBLEM_LENGTH = 500
 
 MAY_BE_DAMAGED = "an attempt to remove it may have damaged it; its copy is restored only if that attempt deletes it"
 MAY_NOT_RETURN = "it is being created with other values, and returns from its saved copy only if that fails"
+NEVER_WORKED = "its values are set again, because the change that has created it has failed"
 MAY_BE_OTHER_COPY = "the options of its controller have changed since its deletion, so its copy may be another's"
 
 
@@ -234,9 +235,9 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
         if record.halted and not record.is_restoring and isinstance(record.copy, OnlyCopy) and found.action != "define":
             note = "its removal is cancelled"
             yield DeclaredChange(name, entry.declaration.cls, entry.key, "skip", note, warnings=(MAY_BE_DAMAGED,))
-        if found.state == "ok":
+        if found.state == "ok" and not _is_set_anew(declared, entry, record):
             continue
-        action, note = _describe_action(found)
+        action, note = ("set", NEVER_WORKED) if found.state == "ok" else _describe_action(found)
         row = replace(collect_change_facts(declared, name, entry, action), note=note)
         if row.restores_copy and declared.has_other_options(record):
             row = replace(row, warnings=(MAY_BE_OTHER_COPY,))
@@ -246,6 +247,14 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
             row = replace(row, failure=f"will fail: {problem.message}")
         diffs = _text_diffs(entry, observation) if action in ("set", "skip") else {}
         yield replace(row, diffs=diffs or UNSET)
+
+
+def _is_set_anew(declared: DeclaredClass, entry: Entry, record: Record) -> bool:
+    """Return whether a resource has stayed after its failed creation, and now gets another declaration."""
+    if not isinstance(record.state, GivenUp) or not record.is_new or not declared.writable_attributes(entry):
+        return False
+    is_unplanned = entry.grace_until is None
+    return is_unplanned or declared.is_outdated(entry.id)
 
 
 def _is_created_otherwise(entry: Entry, record: Record) -> bool:
