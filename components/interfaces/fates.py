@@ -38,6 +38,7 @@ class Cause(StrEnum):
     EDITED = auto()
     OVERWRITES = auto()
     OFFLINE = auto()
+    AWAITS_VALUE = auto()
 
 
 TEXTS: dict[str, str] = {
@@ -76,6 +77,7 @@ TEXTS: dict[str, str] = {
     Cause.EDITED: "irreversible: it returns from its saved copy, unless the previous values create it first",
     Cause.OVERWRITES: "irreversible: the saved copy replaces whatever is there",
     Cause.OFFLINE: "the node is not online, and applies the declarations when it joins",
+    Cause.AWAITS_VALUE: "it depends on a value that is not known yet",
 }
 """Clients of 0.9.0 compare the texts of `UNLISTED`, `NOT_REMOVABLE`, `KEY_DOES_NOT_FIT` and `OFFLINE`."""
 

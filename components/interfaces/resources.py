@@ -222,6 +222,8 @@ class DeclaredChange(DeclaredResource, frozen=True, omit_defaults=True):
     warnings: tuple[str, ...] = ()
     is_offline: bool = False
     """Marks a row that the planning node has made for a node that it cannot ask."""
+    awaits_value: bool = False
+    """Whether the action is `unknown` only because the value of a reference is."""
     restores_copy: Maybe[bool] = UNSET
     """Whether a `define` brings a deleted resource back from its copy. Only 0.9.0 omits it."""
     has_copy: Maybe[bool] = UNSET

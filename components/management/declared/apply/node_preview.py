@@ -328,8 +328,9 @@ class NodePreview:
 
 def _as_node_change(row: DeclaredChange, fate: Fate) -> NodeChange:
     """Convert a row of a node's response to a row of the plan. The caller fills in the list of nodes."""
-    # The `note` of a creation or a release is only for a planning node of 0.9.0.
-    note = row.failure or ("" if row.action in ("define", "release") else row.note)
+    # The `note` of a creation or a release is only for a planning node of 0.9.0. Nor is that about an awaited value
+    # shown, since a node gets a declaration's values only together, and cannot tell which of them is unknown.
+    note = row.failure or ("" if row.action in ("define", "release") or row.awaits_value else row.note)
     is_adopted = row.action == "release" and row.origin is not Origin.CREATED
     change = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, note, row.diffs, fate=fate)
     return replace(change, is_adopted=True) if is_adopted else change

@@ -55,6 +55,8 @@ def decide_fate(facts: DeclaredChange, circumstances: Circumstances) -> Fate:
             return _decide_creation(facts, circumstances)
         case "set":
             return Fate("change")
+        case "unknown" if facts.awaits_value:
+            return Fate("unknown", (Cause.AWAITS_VALUE,), is_irreversible=circumstances.may_add_data)
         case "unknown":
             causes = (Cause.OFFLINE,) if facts.is_offline else ()
             return Fate("unknown", causes, is_irreversible=circumstances.may_add_data)

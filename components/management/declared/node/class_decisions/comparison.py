@@ -68,7 +68,7 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
         return _assess_removal(declared, entry, actual)
     # Whether data return from a copy depends on the declared values.
     if entry.awaited and (actual is not None or declared.restores_deleted):
-        return Assessment("unknown", entry.describe_awaited())
+        return Assessment("unknown", entry.describe_awaited(), awaits_value=True)
     if declared.record_of(entry).is_restoring:
         return _assess_restoration(declared, entry, is_missing=actual is None)
     if actual is not None:

@@ -238,7 +238,7 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
         if found.state == "ok" and not _is_set_anew(declared, entry, record):
             continue
         action, note = ("set", NEVER_WORKED) if found.state == "ok" else _describe_action(found)
-        row = replace(collect_change_facts(declared, name, entry, action), note=note)
+        row = replace(collect_change_facts(declared, name, entry, action), note=note, awaits_value=found.awaits_value)
         if row.restores_copy and declared.has_other_options(record):
             row = replace(row, warnings=(MAY_BE_OTHER_COPY,))
         if row.restores_copy and _is_created_otherwise(entry, record):

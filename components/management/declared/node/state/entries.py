@@ -132,6 +132,8 @@ class Assessment:
     """Whether only contents differ that the controller derives from inputs that have changed. That is not drift."""
     has_other_values: bool = False
     """Whether the resource of a tombstone may be a newer one than that whose removal was confirmed."""
+    awaits_value: bool = False
+    """Whether the state is unknown only because the value of a reference is."""
     kept_contents: Mapping[str, str] | None = None
     """Set if drift is repaired while changed secrets wait for a turn. It has the contents to set as they were found."""
 
