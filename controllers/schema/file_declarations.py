@@ -10,6 +10,9 @@ from .catalog import FILE_CLASS
 ABSENT = {"Type": "absent"}
 """The values of an *absence*, which declares that a path must not exist."""
 
+UNKNOWN_VALUE = {"file": "/unknown"}
+"""Stands for a reference in the `Variables` that the validator gets. It makes up a value, as for a secret."""
+
 
 def is_absence(cls: str, values: Mapping[str, Any]) -> bool:
     """Return whether a declaration is a `File` with `Type: absent`, which means that its path must not exist."""

@@ -14,7 +14,7 @@ import signal
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterable, Iterator, MappingView
+from collections.abc import Callable, Iterable, Iterator, MappingView, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache, wraps
 from pathlib import Path
@@ -41,6 +41,8 @@ class Job(NamedTuple):
     context: dict[str, Any]
     is_ansible: bool
     stand_ins: list[str] | None
+    untyped: Sequence[str] = ()
+    """The stand-ins whose real values may be of any type, and so may have any field."""
 
 
 class _SortedSet(set[Any]):
@@ -356,12 +358,14 @@ def _parse(job: Job) -> nodes.Template:
 
 
 def _may_be_due_to_stand_ins(error: Exception, job: Job) -> bool:
-    """Once a stand-in has been used for more than printing, only a name that no branch guards is surely undefined."""
+    """Once a stand-in has been used for more than printing, only a name outside all branches is surely undefined."""
     if not job.stand_ins or isinstance(error, TemplateSyntaxError):
         return False
     tree, last_line = _parse(job), _line_of(error, job) or sys.maxsize
     outputs = [each for output in tree.find_all(nodes.Output) for each in output.nodes]
-    printed = {id(each.node if isinstance(each, nodes.Getattr) else each) for each in outputs}
+    owners = [each.node for each in outputs if isinstance(each, nodes.Getattr)]
+    typed_owners = [each for each in owners if isinstance(each, nodes.Name) and each.name not in job.untyped]
+    printed = {id(each) for each in (*outputs, *typed_owners)}
     lines = [
         each.lineno for each in tree.find_all(nodes.Name) if each.name in job.stand_ins and id(each) not in printed
     ]
@@ -371,7 +375,8 @@ def _may_be_due_to_stand_ins(error: Exception, job: Job) -> bool:
     branches = [*tree.find_all((nodes.If, nodes.CondExpr, nodes.Or, nodes.And))]
     branches += [loop for loop in tree.find_all(nodes.For) if loop.test]
     conditional = {(name.name, name.lineno) for branch in branches for name in branch.find_all(nodes.Name)}
-    return undefined is None or (undefined[1], _line_of(error, job)) in conditional
+    assigned = {name.name for branch in branches for name in branch.find_all(nodes.Name) if name.ctx == "store"}
+    return undefined is None or undefined[1] in assigned or (undefined[1], _line_of(error, job)) in conditional
 
 
 def _run(job: Job, cpu_seconds: float, max_bytes: int) -> tuple[str | None, str | None, list[str]]:

@@ -14,6 +14,7 @@ from typing import Any
 from ....config.fields.field_types import read_secret_file
 from ...api.base import Failed, Member, Node, Retry
 from ...runtime.lifecycle import WARNING_PREFIX
+from ...schema.file_declarations import UNKNOWN_VALUE
 from .location import Signature, read_signature
 from .spec import Spec
 
@@ -169,8 +170,9 @@ class Templates:
                 continue
             context = spec.variables(lambda _: PLACEHOLDER)
             secrets = [name for name, value in context.items() if value != spec.values["Variables"][name]]
+            untyped = [name for name in secrets if spec.values["Variables"][name] == UNKNOWN_VALUE]
             made_up = _node_variables(spec, _STAND_IN_MEMBERS[0], _STAND_IN_MEMBERS)
-            jobs[index] = json.dumps([source, context | made_up, spec.is_ansible, [*secrets, *made_up]])
+            jobs[index] = json.dumps([source, context | made_up, spec.is_ansible, [*secrets, *made_up], untyped])
         for index, (result, warnings) in zip(jobs, _render_jobs(list(jobs.values())), strict=True):
             lines = [f"{WARNING_PREFIX}Template: {each}" for each in warnings]
             messages[index] = result.message if isinstance(result, Failed) else "\n".join(lines)

@@ -16,6 +16,7 @@ from .....config.utilities.suggestions import format_some
 from .....controllers.runtime.interface import call_controller
 from .....controllers.runtime.lifecycle import VALIDATION_SECONDS, WARNING_PREFIX
 from .....controllers.schema.classes import ClassDescription
+from .....controllers.schema.file_declarations import UNKNOWN_VALUE
 from .....controllers.schema.queries import AssignedResource
 from .....errors import CoveyError, Timeout
 from ..model.declaration import Declaration, interpret, is_built_in_file, split_by_node
@@ -80,9 +81,9 @@ def list_candidates(description: ClassDescription, declarations: Mapping[str, De
 
 
 def _with_stand_ins(declaration: Declaration) -> Declaration:
-    """Give a template a secret file for each reference. Its validator makes up such a value, and checks all else."""
+    """Give a template a stand-in for each reference, so that its validator can check all else."""
     variables = find_references({VARIABLES: declaration.values.get(VARIABLES)})
-    return declaration.resolve({reference: {"file": "/unknown"} for _, reference in variables})
+    return declaration.resolve({reference: UNKNOWN_VALUE for _, reference in variables})
 
 
 def as_problems(
