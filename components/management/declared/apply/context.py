@@ -15,7 +15,7 @@ from ..model.actors import Actors, actor_definitions, assign_to_actors
 from ..model.declaration import Declaration, declared_key
 from ..model.removals import Removal
 from ..model.selectors import LabelsByNode, bind_selectors
-from ..rollouts.state import Change
+from ..rollouts.state import Change, Progress
 
 Classes = Mapping[str, Sequence[ClassDescription]]
 """Every known version of each class."""
@@ -71,6 +71,7 @@ class Apply:
         """The names that the present rollout has not finished."""
         self.open_changes: Mapping[str, Change] = {}
         """The changes of that rollout, unless it has nothing left to do."""
+        self.progress = Progress()
         self.stopped: set[str] = set()
         """Those that a failure has stopped: the parked ones, and in a failed rollout all of each unfinished owner."""
 

@@ -13,7 +13,7 @@ from ..model.declaration import Declaration
 from ..store.content_values import resolve_contents, warn_about_secrets
 from .file_modes import find_private_sources
 from .parsing import as_declarations, parse_section
-from .reference_checks import warn_of_near_misses, with_sources
+from .reference_checks import with_near_misses, with_sources
 from .resource_checks import ClassVersion, find_problems
 from .validation import warn_about_octal_numbers
 from .validators import as_problems, list_candidates
@@ -38,7 +38,6 @@ def check_declarations(file: ClusterFile, contents: Mapping[str, bytes], validat
         *warn_about_secrets(resolved, file.sources),
         # An apply accepts such an entry if the cluster already has it.
         *(each._replace(severity="warning") for each in find_private_sources(entries, file.sources)),
-        *warn_of_near_misses(resolved.entries, entries, {**contents, **resolved.texts}),
         *_check_against_classes(declarations, descriptions),
         *warn_about_octal_numbers(entries, {cls: [each] for cls, each in descriptions.items()}),
     ]
@@ -49,7 +48,7 @@ def check_declarations(file: ClusterFile, contents: Mapping[str, bytes], validat
         if candidates := list_candidates(description, valid):
             messages = validate(description, [each.resource for each in candidates], {**contents, **resolved.texts})
             problems += as_problems(candidates, messages, declarations)
-    return parsed.findings(problems)
+    return parsed.findings(with_near_misses(problems, resolved.entries, entries, {**contents, **resolved.texts}))
 
 
 def _check_against_classes(

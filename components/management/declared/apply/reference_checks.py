@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from .....config.utilities.suggestions import format_some
 from .....controllers.schema.classes import NUMERIC, ClassDescription, Field
 from .....errors import BadAttribute
-from ....interfaces.declarations import attributes_by_node, list_places
+from ....interfaces.declarations import Place, attributes_by_node, list_places
 from ..model.declaration import Declaration
-from ..model.references import ALL_NODES, Path, Reference, find_mappings, find_references, parse_reference
+from ..model.references import ALL_NODES, VARIABLES, Path, Reference, find_mappings, find_references, parse_reference
 from .context import Classes
 from .parsing import Entries, problem_at
 from .validation import suggest
@@ -28,6 +28,7 @@ _LITERAL_ONLY = {("File", "Type"), ("File", "Validate"), ("Service", "ShouldRun"
 """The attributes that can delete a file, run a command or stop a unit. A plan's safeguards must see their values."""
 
 _INTERPOLATION = re.compile(r"\$\{([\w.-]+)\.(\w+)\}")
+_EXPRESSION = re.compile(r"\{\{ *([\w.-]+)\.(\w+) *(?:\|[^{}]*)?\}\}")
 
 
 def with_sources(entry: dict[str, Any], among: Collection[str] | None = None) -> dict[str, Any]:
@@ -37,18 +38,46 @@ def with_sources(entry: dict[str, Any], among: Collection[str] | None = None) ->
     return entry | {"sources": sources} if sources else entry
 
 
-def warn_of_near_misses(entries: Entries, names: Collection[str], contents: Mapping[str, bytes]) -> Iterator[Problem]:
-    """Warn of what is no reference, but seems meant as one to the `names`. `contents` has the bytes of each content."""
+def with_near_misses(
+    problems: Sequence[Problem], entries: Entries, names: Collection[str], contents: Mapping[str, bytes]
+) -> list[Problem]:
+    """Add a warning for what is no reference, but seems meant as one to the `names`.
+
+    `contents` has the bytes of each content. If the attribute has an error, or the template that gets it as a variable,
+    that error begins with the likely cause instead.
+    """
+    result = list(problems)
+    errors = {each.path: index for index, each in enumerate(problems) if each.severity == "error"}
     for place in list_places(entries):
-        for path, mapping in find_mappings({place.attribute: place.value}):
-            if str(mapping.get("resource")) in names and not parse_reference(mapping):
-                message = f"{'.'.join(map(str, path))} is no reference, and is used as it stands"
-                yield place.problem(message, "a reference has only `resource`, `attribute` and `nodes`", "warning")
-        text = str(place.value)
-        for match in _INTERPOLATION.finditer(contents[text].decode(errors="replace") if text in contents else text):
-            if match[1] in names:
-                hint = f"write {{resource: {match[1]}, attribute: {match[2]}}} as a value, or in a Template's Variables"
-                yield place.problem(f"{match[0]} is not replaced, and is used as it stands", hint, "warning")
+        user = place._replace(node="", attribute="Template") if place.attribute == VARIABLES else place
+        for message, hint in _find_near_misses(place, names, contents):
+            index = errors.get(user.problem(message).path)
+            if index is None:
+                result.append(place.problem(message, hint, "warning"))
+            else:
+                error = problems[index]
+                result[index] = error._replace(message=f"{message}; {error.message}", hint=error.hint or hint)
+    return result
+
+
+def _find_near_misses(place: Place, names: Collection[str], contents: Mapping[str, bytes]) -> Iterator[tuple[str, str]]:
+    """Yield the message and the hint for each."""
+    for path, mapping in find_mappings({place.attribute: place.value}):
+        keys = {str(key).lower().removesuffix("s"): str(value) for key, value in mapping.items()}
+        candidates = keys.values() if "attribute" in keys else [keys.get("resource", "")]
+        if not parse_reference(mapping) and any(each in names for each in candidates):
+            hint = "a reference has the keys `resource` and `attribute`, and may have `nodes`; "
+            hint += f"this has {format_some([f'`{key}`' for key in mapping])}"
+            yield f"{'.'.join(map(str, path))} is no reference, and is used as it stands", hint
+    text = str(place.value)
+    if text in contents:  # In a content, `{{ … }}` is for a template, whether covey's or another program's.
+        matches = list(_INTERPOLATION.finditer(contents[text].decode(errors="replace")))
+    else:
+        matches = [*_INTERPOLATION.finditer(text), *_EXPRESSION.finditer(text)]
+    for match in matches:
+        if match[1] in names:
+            hint = f"write {{resource: {match[1]}, attribute: {match[2]}}} as a value, or in a Template's Variables"
+            yield f"{match[0]} is not replaced, and is used as it stands", hint
 
 
 def check_references(

@@ -14,10 +14,11 @@ from .....config.utilities.secret_text import hide_private_keys
 from .....errors import CoveyError
 from ....client.registry.listing import read_prefix
 from ..model.declaration import Declaration, has_secret_file
+from ..model.linked_secrets import with_shared_rollouts
 from ..model.order import list_successors
-from ..model.references import Reading, Reference
-from ..rollouts.readings import collect
-from ..rollouts.state import Node
+from ..model.references import Collected, Reading, Reference
+from ..rollouts.readings import collect, list_unfinished
+from ..rollouts.state import Node, Rollout
 from ..rollouts.stored import CLUSTER_PREFIXES, read_members
 from ..store.actors import with_actors
 from .context import Apply
@@ -33,32 +34,55 @@ Read = Callable[[str, list[Reference]], Awaitable[dict[str, Reading]]]
 
 
 async def predict_values(apply: Apply, read: Read) -> dict[str, Values]:
-    """Return the known values for each node and actor. That of a source which is about to change is not known."""
+    """Return the known values for each node and actor.
+
+    The value of a source that is about to change is known only if the source declares it, and has it already. A
+    controller may normalise any other declared value.
+    """
     sources = {name: each.sources for name, each in apply.after.items()}
     reconfigured = {name for name, each in apply.after.items() if each.cls in apply.file.classes}
-    changing = list_successors(sources, apply.changed | apply.unfinished | reconfigured)
-    references = {reference for each in apply.after.values() for reference in each.references}
-    references = {each for each in references if each.resource not in changing}
+    readable = {name for name, each in apply.before.items() if name in sources and each.cls == apply.after[name].cls}
+    readable -= reconfigured
+    references = {ref for each in apply.after.values() for ref in each.references if ref.resource in readable}
     if not references:
         return {}
+    changing = list_successors(sources, apply.changed | apply.unfinished | reconfigured)
+    rollout = Rollout(with_shared_rollouts(apply.enforced), apply.open_changes, apply.progress)
+    # These may change even on a node that has finished the present rollout.
+    everywhere = apply.changed | reconfigured | {name for name in changing if _has_remote_source(apply, name)}
 
-    async def with_present_readings(node: Node) -> Node:
+    async def with_lasting_readings(node: Node) -> Node:
         own = [each for each in references if apply.after[each.resource].concerns(node.name)]
+        readings = node.readings
         if own and node.is_online:
             with suppress(CoveyError):
-                return node._replace(readings=await read(node.name, own))
-        return node
+                readings = await read(node.name, own)
+        finished = rollout.changes.keys() - list_unfinished(rollout, [node._replace(is_online=True)])
+        changing_here = list_successors(sources, everywhere | (apply.unfinished - finished))
+        lasting = {}
+        for each in own:
+            reading = readings.get(each.text, Reading())
+            declared = apply.after[each.resource].for_node(node.name).values.get(each.attribute)
+            if each.resource not in changing_here or reading == Reading(declared):
+                lasting[each.text] = reading
+        return node._replace(readings=lasting)
 
     entries = with_actors(await read_prefix(apply.bus, CLUSTER_PREFIXES), apply.actors)
     members = read_members(entries, apply.online, apply.wanted)
-    nodes = await asyncio.gather(*(with_present_readings(member.node) for member in members))
+    nodes = await asyncio.gather(*(with_lasting_readings(member.node) for member in members))
     collected = collect(references, apply.wanted, nodes)
+    collected |= {ref: Collected() for ref, each in collected.items() if each.left_out and ref.resource in changing}
     predicted = {}
     for node in nodes:
         values = {each: node.readings.get(each.text, Reading()).value for each in references}
         values |= {reference: each.value for reference, each in collected.items()}
         predicted[node.name] = {each: value for each, value in values.items() if _is_usable(value)}
     return predicted
+
+
+def _has_remote_source(apply: Apply, name: str) -> bool:
+    references = apply.after[name].references if name in apply.after else ()
+    return any(each.nodes or apply.after[each.resource].has_actor for each in references)
 
 
 def _is_usable(value: Any) -> bool:

@@ -65,7 +65,7 @@ from .parsing import as_declarations, parse_section, problem_at
 from .pending_plan import PendingRemovals
 from .protection import refuse_protected_dependants, refuse_protected_removals
 from .redeclarations import find_last_undeclared
-from .reference_checks import warn_of_near_misses
+from .reference_checks import with_near_misses
 from .removal_plan import RemovalUpdate, bind_to_appliers, plan_removals
 from .review import Review, as_written
 from .rollout_plan import plan_rollout
@@ -128,7 +128,7 @@ class DeclarationSection(SectionPlanner):
         wanted = assign_to_actors(as_declarations(after), actors)
         problems += warn_of_unmatched(bind_selectors(wanted, labels), revised, labels)
         problems += await self._require_references(changed)
-        problems += warn_of_near_misses(changed, after, {**self._contents.staged, **resolved.texts})
+        problems = with_near_misses(problems, changed, after, {**self._contents.staged, **resolved.texts})
         written = {name: entry for name, entry in entries.items() if name in changed}
         needs_mode = await self._find_missing_modes(written, file)
         problems = [*needs_mode, *resolved.problems, *review.problems, *problems]  # The first at each place counts.
@@ -323,11 +323,11 @@ async def _note_left_alone(apply: Apply) -> None:
 
 
 async def _note_open_changes(apply: Apply) -> None:
-    """Fill in `apply.open_changes` and `apply.stopped`."""
+    """Fill in `apply.progress`, `apply.open_changes` and `apply.stopped`."""
     if not apply.unfinished:
         return
     # Each key is the whole prefix, which leaves "".
-    progress = decode_progress((await read_stored(apply.bus, PROGRESS_KEY)).values.get(""))
+    progress = apply.progress = decode_progress((await read_stored(apply.bus, PROGRESS_KEY)).values.get(""))
     if progress.is_open:
         changes = apply.open_changes = decode_changes((await read_stored(apply.bus, CHANGES_KEY)).values.get(""))
         has_failed = progress.state in FAILED_STATES

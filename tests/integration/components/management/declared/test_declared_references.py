@@ -6,8 +6,11 @@ import importlib
 import sys
 from typing import Any
 
+import msgspec
 import pytest
 import yaml
+from covey.components.client.operations.removals import require_known_resources, resources_to_undefine
+from covey.components.interfaces.cluster_file import Applied
 from covey.components.management.declared.apply import review, section
 from covey.errors import InvalidFile
 from covey.testing import clock, cluster
@@ -370,6 +373,93 @@ def test_a_plan_refuses_invalid_references_and_warns_of_interpolation(world, sta
     monkeypatch.setattr(section, "REFERENCES", "unannounced")
     with pytest.raises(InvalidFile, match="needs all nodes upgraded"):
         apply(node, probe(Ports=PORTS))
+
+
+@pytest.mark.parametrize("source", ["web", "renamed"])
+def test_undefine_accepts_a_changed_dependant_whose_value_is_known_after_apply(world, start, source):
+    (node,) = start()
+    other = {"other": {"class": "Server", "values": {"Name": "other"}}}
+    known = PORT | {"resource": "other"}
+    spare = {"spare": {"class": "Server", "values": {"Name": "spare"}}}
+    version = apply(node, web() | other | spare | probe(Extra=[known, PORT]))["current_version"]
+    entries = {source: web("b")["web"]} | other | probe(Extra=[known, PORT | {"resource": source}], Timeout=1)
+    planned = msgspec.convert(apply(node, entries, 0, prune=True, plan=True), Applied)
+    require_known_resources(planned)
+    assert resources_to_undefine(planned) == {("Server", "spare", "n1")}
+    (row,) = [each for each in planned.node_changes if each.name == "probe"]
+    assert (row.action, row.note) == ("unknown", "it depends on a value that is not known yet")
+    assert [name for name, value in row.references.items() if value == "known after apply"] == [f"{source}.Port"]
+    apply(node, entries, prune=True, undefine=[("Server", "spare", "n1")], if_reversible=False)
+    assert ("n1", "undefine", "spare") in world.calls
+    require_known_resources(msgspec.convert(node.call("dcm", "cluster_rollback", version=version, plan=True), Applied))
+
+
+def test_a_plan_knows_a_declared_value_of_a_changing_source_only_if_the_resource_has_it(world, start):
+    first, _ = start(2)
+    text = PORT | {"attribute": "Text"}
+    dependant = probe(Extra=[text, text | {"nodes": "all"}], Timeout=1)
+    apply(first, web())
+    changed = web()
+    changed["web"]["values"]["Extra"] = 1
+    shown = {"web.Text": '"a"', "web.Text on all nodes": '{"n1": "a", "n2": "a"}'}
+    assert plan(first, changed | dependant) == [("define", ["n1", "n2"], shown)]
+    assert plan(first, web(per_node={"n2": {"Text": "b"}}) | dependant) == [
+        ("define", ["n1"], shown | {"web.Text on all nodes": "known after apply"}),
+        ("define", ["n2"], dict.fromkeys(shown, "known after apply")),
+    ]
+
+
+def test_a_plan_knows_the_values_on_the_nodes_that_have_finished_a_halted_rollout(world, start):
+    first, _ = start(2)
+    world.rejected.add(2)
+    source = probe(Port=1, entry={"on_change": RELOAD, "per_node": {"n2": {"Port": 2}}})
+    apply(first, source, 12)
+    assert rollout(first)["state"] == "halted"
+    world.resources["n1", "Probe", "probe"]["Timeout"] = 5
+    drift(first)  # This takes a new discovery.
+    timeout = {"resource": "probe", "attribute": "Timeout"}
+    assert plan(first, source | {"web": {"class": "Server", "values": {"Name": "web", "Extra": timeout}}}) == [
+        ("define", ["n1"], {"probe.Timeout": "5"}),
+        ("define", ["n2"], {"probe.Timeout": "known after apply"}),
+    ]
+
+
+def conf(tmp_path, template, value):
+    values = {"Path": f"{tmp_path}/conf", "Template": template, "Variables": {"v": value}}
+    return {"conf": {"class": "File", "values": values}}
+
+
+def test_a_template_may_use_a_reference_as_a_value_of_any_type(world, start, tmp_path):
+    (node,) = start(file={})
+    apply(node, web() | conf(tmp_path, "{{ v.n1 }} {{ v.n1 + 1 }}", PORTS))
+    assert (tmp_path / "conf").read_text() == "7001 7002"
+    guarded = "{% if v.n1 is defined %}{% set port = v.n1 %}{% endif %}\n{{ port }}"
+    (row,) = apply(node, web() | conf(tmp_path, guarded, PORTS), 0, plan=True)["node_changes"]
+    assert "+7001" in row["diffs"]["Template"]
+    (row,) = apply(node, web() | conf(tmp_path, "{{ v.Port }}", PORT), 0, plan=True)["node_changes"]
+    assert "'int object' has no attribute 'Port'" in row["note"]
+    for value in ({"port": PORT}, {"file": "/secret"}):
+        with pytest.raises(InvalidFile, match="has no attribute 'prot'"):
+            apply(node, web() | conf(tmp_path, "{{ v.prot }}", value), plan=True)
+
+
+def test_a_misspelt_reference_is_named_before_the_error_that_it_causes(world, start, tmp_path):
+    (node,) = start(file={})
+    for value in [
+        {"resource": "web", "atribute": "Port"},
+        {"resource": "web"},
+        {"resources": "web", "attribute": "Port"},
+        {"resorce": "web", "attribute": "Port"},
+        {"Resource": "web", "Attribute": "Port"},
+    ]:
+        with pytest.raises(InvalidFile, match=r"Variables.v is no reference, .*; Template: line 1: a mapping"):
+            apply(node, web() | conf(tmp_path, "{{ v }}", value), plan=True)
+    with pytest.raises(InvalidFile, match="Port is no reference"):
+        apply(node, web() | probe(Port={"resource": "web"}), plan=True)
+    planned = apply(node, web() | conf(tmp_path, "{{ v }}", "{{ web.Port }}"), 0, plan=True)
+    assert "{{ web.Port }} is not replaced" in str(planned)
+    unrelated = conf(tmp_path, "{% set web = v %}{{ web.source }}", {"source": "web"})
+    assert "as it stands" not in str(apply(node, web() | unrelated, 0, plan=True))
 
 
 def test_a_mapping_that_was_stored_as_a_value_stays_one(world, start, monkeypatch):
