@@ -20,6 +20,9 @@ HURRIED_STEP_SECONDS = 2.0
 LEFTOVER_SECONDS = 5.0
 """How long the tasks and threads that handlers have left may take to end, once the app has stopped."""
 
+MAX_BLOCKED_SECONDS = 120.0
+"""How long the event loop of a ready app may be blocked. Long work that ends is slow, but no reason to exit."""
+
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 Running = Callable[[], AbstractAsyncContextManager[object]]
@@ -63,6 +66,7 @@ async def _run(running: Running) -> None:
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
     is_ready = False
+    signals: list[int] = []
 
     async def serve() -> None:
         nonlocal is_ready
@@ -91,9 +95,20 @@ async def _run(running: Running) -> None:
         else:
             hurry()
 
+    def exit_if_hung(seconds: float) -> None:
+        is_hung = is_ready and seconds >= MAX_BLOCKED_SECONDS
+        is_hurried = len(signals) > 1 and seconds >= LEFTOVER_SECONDS
+        if is_hung or is_hurried:
+            log.error("exiting, because the app's event loop has been blocked for %g s", seconds)
+            os._exit(1)
+
+    watching = asyncio.create_task(covey.CodeWatch("the app", ()).run(exit_if_hung))
     app = asyncio.create_task(serve())
     for number in STOP_SIGNALS:
         loop.add_signal_handler(number, on_signal, number)
+        # This handler runs even while the loop is blocked. The loop still gets the signal, by its wakeup descriptor.
+        signal.signal(number, lambda received, _: signals.append(received))
     await asyncio.wait([app])
+    watching.cancel()
     if not (app.cancelled() and app.cancelling()):  # A CancelledError that no signal has caused is a failure.
         app.result()

@@ -247,8 +247,11 @@ def _to_covey_error(error: Exception) -> CoveyError:
     if isinstance(error, OSError):
         prefix = f"{error.filename}: " if error.filename else ""
         return CoveyError(f"{prefix}{error.strerror}" if error.strerror else str(error))
+    from ..bus.stacks import format_location, lines_of_error, package_of
+
+    location = format_location(line for line in lines_of_error(error) if package_of(line[0]) != "click")
     return InternalError(
-        f"internal error: {type(error).__name__}: {error}",
+        f"internal error: {type(error).__name__}: {error}{location}",
         "this is a bug; set COVEY_DEBUG=1 for a traceback, and check `covey log show`",
     )
 

@@ -51,7 +51,7 @@ security: {mode}
 """
 
 _NODE_TEMPLATE = """\
-# Lab node {number}. Changes take effect at the next `covey lab start {number}`.
+# Lab node {number}. `covey reload` on this node applies changes, and names those that need a restart.
 # Do not change state_dir, adapters or port. The lab commands depend on them.
 node:
   name: n{number}

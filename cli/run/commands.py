@@ -7,6 +7,7 @@ import logging
 import os
 import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -55,6 +56,7 @@ def command(target: str, reload: bool, log_level: str, log_format: str) -> int:
         options = ["--log-level", log_level, "--log-format", log_format, *(["--cluster", cluster] if cluster else [])]
         run_with_reload(["run", target, *options])
         return 0
+    from ...controllers.commands.orphans import kill_descendants_at_exit
     from ...plugins import log_handlers
 
     try:
@@ -63,6 +65,8 @@ def command(target: str, reload: bool, log_level: str, log_format: str) -> int:
         finally:
             if log_format == "json":  # A handler that prints would make each line a warning of the logger `stderr`.
                 log_handlers.restore()
+        with suppress(OSError):  # A container may have no shell.
+            kill_descendants_at_exit(owns_group=False)
         app.run(cluster=cluster)
     except CoveyError as error:
         _prepare_failure(error.exit_code)

@@ -193,7 +193,7 @@ def play(file: str, program: tuple[str, ...], select: str, speed: float, node: s
 
     --into publishes the events on a running node with the source replay@NODE, and requires the admin role. It skips
     the topics of components, because the cluster would act on them, and fails unless it has skipped only covey's own
-    events and published others.
+    events and published others. A durable event is replayed as a plain one, so it adds no job.
     """
     if program and into is not None:
         raise click.UsageError("PROGRAM and --into cannot be used together")

@@ -32,6 +32,8 @@ CHECKS_BETWEEN_REPORTS = 20
 GIVE_UP_SECONDS = 20.0
 """How much longer the failure of a vital task may go unread. The program may be awaiting its tasks one by one."""
 
+_DEBUGGERS = ("bdb", "pydevd", "_pydevd_bundle")
+
 _current: ContextVar[CodeWatch | None] = ContextVar("code_watch", default=None)
 
 
@@ -77,18 +79,21 @@ class CodeWatch:
         with _current.set(self):
             yield
 
-    async def run(self) -> None:
-        """Watch until cancelled. Raises the exception of a vital task that has died, because only a restart helps."""
+    async def run(self, on_blocked: Callable[[float], object] | None = None) -> None:
+        """Watch until cancelled. Raises the exception of a vital task that has died, because only a restart helps.
+
+        While any code but a debugger blocks the loop, another thread calls `on_blocked` each second with the duration.
+        """
         stopped = threading.Event()
         if not debugger.is_enabled():  # A stop at a breakpoint looks like a hang.
-            arguments = (threading.get_ident(), stopped)
+            arguments = (threading.get_ident(), stopped, on_blocked)
             threading.Thread(target=self._watch_loop, args=arguments, name="covey-watch", daemon=True).start()
         try:
             await self._failure
         finally:
             stopped.set()
 
-    def _watch_loop(self, thread: int, stopped: threading.Event) -> None:
+    def _watch_loop(self, thread: int, stopped: threading.Event, on_blocked: Callable[[float], object] | None) -> None:
         responded = threading.Event()
         responded.set()
         missed = 0
@@ -101,6 +106,8 @@ class CodeWatch:
             missed += 1
             if missed % CHECKS_BETWEEN_REPORTS == MAX_MISSED_CHECKS:
                 self._report_stall(thread, missed * CHECK_SECONDS)
+            if on_blocked and not any(package_of(frame) in _DEBUGGERS for frame, _ in lines_of_thread(thread)):
+                on_blocked(missed * CHECK_SECONDS)
 
     def _report_stall(self, thread: int, seconds: float) -> None:
         lines = lines_of_thread(thread)

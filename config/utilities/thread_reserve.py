@@ -3,12 +3,25 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+
+class Job(Future[T]):
+    """The result of a call. A job is *abandoned* once its caller has cancelled it, although its thread runs on."""
+
+    is_abandoned = False
+    started_at = 0.0
+
+    def cancel(self) -> bool:
+        """Cancel the job unless it has started."""
+        self.is_abandoned = True
+        return super().cancel()
 
 
 class PoolWithReserve(ThreadPoolExecutor):
@@ -16,12 +29,13 @@ class PoolWithReserve(ThreadPoolExecutor):
 
     def __init__(self, max_workers: int | None = None) -> None:
         super().__init__(max_workers)
+        self.running: dict[threading.Thread, Job[Any]] = {}
         self._reserve = ThreadPoolExecutor(1, "reserve")
         self._reserve.submit(lambda: None)
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule a call, which runs at most once."""
-        result: Future[T] = Future()
+        result: Job[T] = Job()
         claim = threading.Lock()
 
         def run() -> None:
@@ -29,10 +43,13 @@ class PoolWithReserve(ThreadPoolExecutor):
             if not claim.acquire(blocking=False):
                 return
             if result.set_running_or_notify_cancel():
+                result.started_at = time.monotonic()
+                self.running[threading.current_thread()] = result
                 try:
                     result.set_result(function(*args, **kwargs))
                 except BaseException as error:
                     result.set_exception(error)
+                del self.running[threading.current_thread()]
 
         def pass_cancellation(job: Future[None]) -> None:
             """Cancel the caller's future, `result`, if the pool has cancelled its own future for the job."""

@@ -1,6 +1,6 @@
-"""Ends the processes that a controller has started without `run_command`, as with `subprocess.run`.
+"""Ends the processes that a plugin or an app has started without `run_command`, as with `subprocess.run`.
 
-A process that has started its own session is meant to outlive the controller, and is left alone.
+A process that has started its own session is meant to outlive its parent, and is left alone.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from .subprocesses import start_reader
 
 OWNER_VARIABLE = "COVEY_OWNER"
-"""The environment variable that marks the descendants of a controller's process."""
+"""The environment variable that marks the descendants of a plugin's or an app's process."""
 
 _WATCHDOG_SCRIPT = r"""
 mark=$1 session=$2 group=$3 owner=$4

@@ -16,6 +16,7 @@ import covey
 import pytest
 from covey.apps.testing import clear_node
 from covey.testing import Cluster, Node
+from support.running import is_running
 from support.waiting import TIMEOUT_SECONDS, block_until
 
 pytestmark = pytest.mark.cluster
@@ -457,3 +458,33 @@ async def hang():
     program.wait_for_log("is ready", 2)
     process.terminate()
     assert process.wait(TIMEOUT_SECONDS) == 0
+
+
+@pytest.mark.parametrize("is_signalled", [False, True], ids=["patience", "two-signals"])
+def test_an_app_whose_loop_stays_blocked_exits_with_its_subprocess(
+    node: Node, program: Program, is_signalled: bool
+) -> None:
+    program.write(f"""
+import subprocess
+from covey.apps import process
+from covey.components.client import code_watch
+code_watch.CHECK_SECONDS = 0.05
+process.{"LEFTOVER_SECONDS" if is_signalled else "MAX_BLOCKED_SECONDS"} = 1
+
+@app.method
+async def block():
+    child = subprocess.Popen(["sleep", "100"])
+    note("child", child.pid)
+    child.wait()
+""")
+    process = program.start(node)
+    program.wait_for_log("is ready")
+    with covey.connect_sync(node.state) as bus, pytest.raises((covey.Timeout, covey.ServiceDied)):
+        bus.call("shop", "block", timeout=1)
+    child = int(block_until(lambda: program.notes("child"))[0].split()[1])
+    if is_signalled:
+        process.terminate()
+        process.send_signal(signal.SIGINT)
+    assert process.wait(TIMEOUT_SECONDS) == 1
+    assert "exiting, because the app's event loop has been blocked" in program.log
+    block_until(lambda: not is_running(child), "the subprocess to end")

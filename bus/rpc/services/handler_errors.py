@@ -6,6 +6,7 @@ import asyncio
 import errno
 import logging
 import traceback
+from pathlib import Path
 from typing import Any
 
 from ....errors import (
@@ -184,7 +185,7 @@ def report_failure(envelope: Envelope, error: BaseException) -> CoveyError:
         )
     log.error("%s failed", envelope.topic, exc_info=error)
     frames = traceback.extract_tb(error.__traceback__)
-    location = f" ({frames[-1].name}, line {frames[-1].lineno})" if frames else ""
+    location = f" ({frames[-1].name}, {Path(frames[-1].filename).name}:{frames[-1].lineno})" if frames else ""
     return InternalError(
         f"'{envelope.topic}' failed: {type(error).__name__}: {error}{location}",
         "this is a bug; the service's log has the traceback",

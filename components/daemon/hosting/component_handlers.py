@@ -109,7 +109,7 @@ class ComponentHandlers:
 
     @verb(Role.COMPONENT)
     def component_troubled(self, *, component: str, reason: str) -> None:
-        """Record that a plugin component has blocked its event loop, or that one of its tasks has died."""
+        """Record that a plugin component has blocked its event loop or its threads, or has lost a task."""
         self._host.troubled(component, reason)
 
     @verb(Role.COMPONENT)

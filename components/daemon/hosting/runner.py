@@ -22,6 +22,7 @@ from ...client.context import ComponentContext
 from ...dcm.plugins.declaration import Declaration
 from ...dcm.plugins.loading import load_options_model, parse_options
 from .middleware import attach_middleware, is_component_work
+from .thread_pool import THREAD_COUNT, ComponentPool
 
 
 class Assignment(Result, frozen=True):
@@ -43,7 +44,7 @@ class _HostMethods(Protocol):
 _call_host = Interface("dcm", _HostMethods)
 
 
-async def run_plugin(base: component_context.ComponentContext) -> None:
+async def run_plugin(base: component_context.ComponentContext, *, own_loop: bool) -> None:
     """Run a component until it is cancelled. Any other end is reported to the DCM and raised as an exception."""
     bus, name = base.bus, base.name
     assert isinstance(bus, Connection)
@@ -60,7 +61,7 @@ async def run_plugin(base: component_context.ComponentContext) -> None:
         step = "main"
         await _call_host(bus).component_started(component=name)
         context = ComponentContext(name, bus, base.local, base.kept, options)
-        await (main(context) if declaration.is_built_in else _run_watched(main, context, declaration))
+        await (main(context) if declaration.is_built_in else _run_watched(main, context, declaration, own_loop))
         raise PluginError("it returned, but must run until it is cancelled")
     except BaseException as error:
         log_handlers.restore()
@@ -84,9 +85,12 @@ async def run_plugin(base: component_context.ComponentContext) -> None:
 
 
 async def _run_watched(
-    main: Callable[[ComponentContext], Coroutine[Any, Any, None]], context: ComponentContext, declaration: Declaration
+    main: Callable[[ComponentContext], Coroutine[Any, Any, None]],
+    context: ComponentContext,
+    declaration: Declaration,
+    own_loop: bool,
 ) -> None:
-    """Run a third party's `main`, and end it with the exception of a vital task that has died."""
+    """Run a third party's `main`, and end it with an exception if a vital task has died or its threads are stuck."""
 
     async def send(reason: str) -> None:
         with suppress(CoveyError):  # The log has the problem already.
@@ -99,8 +103,13 @@ async def _run_watched(
 
     watch = CodeWatch(f"component {context.name}", [declaration.main.partition(":")[0]], report)
     async with asyncio.TaskGroup() as tasks:
-        watching = tasks.create_task(watch.run())
+        watchers = [tasks.create_task(watch.run())]
+        if own_loop:
+            pool = ComponentPool(THREAD_COUNT)
+            asyncio.get_running_loop().set_default_executor(pool)
+            watchers.append(tasks.create_task(pool.watch(context.name, report)))
         await asyncio.sleep(0)  # The watch must start before `main` can block the loop.
         with watch.adopting():
             await main(context)
-        watching.cancel()
+        for watcher in watchers:
+            watcher.cancel()

@@ -224,9 +224,9 @@ def component_main(bus_endpoint: str, plugins: PluginManager, name: str) -> None
         # Cached bytecode would hide an edit made within the same second.
         sys.dont_write_bytecode = True
         rescan()
-    if name.startswith("controller:"):
+    if is_third_party(name, plugins):
         kill_descendants_at_exit(owns_group=True)
-    run_until_terminated(run_connected(bus_endpoint, plugins, name, own_process=True))
+    run_until_terminated(run_connected(bus_endpoint, plugins, name, own_loop=True))
 
 
 def is_plugin(name: str) -> bool:
@@ -234,20 +234,26 @@ def is_plugin(name: str) -> bool:
     return name not in (*CORE, "broker", "controllers")
 
 
-async def run_connected(bus_endpoint: str, plugins: PluginManager, name: str, *, own_process: bool = False) -> None:
+def is_third_party(name: str, plugins: PluginManager) -> bool:
+    """Return whether a process runs a controller or a component that does not come with covey."""
+    shipped = (plugin.name for plugin in plugins.loadable("covey.components") if plugin.shipped)
+    return is_plugin(name) and name not in shipped
+
+
+async def run_connected(bus_endpoint: str, plugins: PluginManager, name: str, *, own_loop: bool = False) -> None:
     """Connect to the bus and run a component. A plugin is looked up again, since it may be new or changed."""
     async with opened(Connection(bus_endpoint, name, component=True)) as bus:
-        await run_component(name, bus, PluginManager() if is_plugin(name) else plugins, own_process=own_process)
+        await run_component(name, bus, PluginManager() if is_plugin(name) else plugins, own_loop=own_loop)
 
 
-async def run_component(name: str, bus: Client, plugins: PluginManager, *, own_process: bool = False) -> None:
+async def run_component(name: str, bus: Client, plugins: PluginManager, *, own_loop: bool = False) -> None:
     """Run a component, restarting it with fresh configuration for each new run (see `ComponentRuns`).
 
-    `own_process` means that nothing else runs in this process.
+    `own_loop` means that nothing else runs on this event loop. A controller then also has its own process.
     """
     bus.relays_errors = not is_plugin(name)
     bus.inherits_headers = is_plugin(name)
-    main = _entry_point(name, plugins, own_process)
+    main = _entry_point(name, plugins, own_loop)
     retained: dict[str, Any] = {}
     while True:
         context = ComponentContext(name, bus, await _fetch_local_config(bus), retained)
@@ -267,12 +273,12 @@ async def run_component(name: str, bus: Client, plugins: PluginManager, *, own_p
 
 
 def _entry_point(
-    name: str, plugins: PluginManager, own_process: bool
+    name: str, plugins: PluginManager, own_loop: bool
 ) -> Callable[[ComponentContext], Coroutine[Any, Any, None]]:
     if name == "controllers" or name.startswith("controller:"):
-        return partial(_run_controllers, plugins=plugins, name=name.partition(":")[2], alone=own_process)
+        return partial(_run_controllers, plugins=plugins, name=name.partition(":")[2], alone=own_loop)
     if is_plugin(name):
-        return run_plugin
+        return partial(run_plugin, own_loop=own_loop)
     # No plugin can replace or change a core component, so its declaration is read directly.
     module, _, function = import_module(f"covey.components.{name}").covey_component().main.partition(":")
     main: Callable[[ComponentContext], Coroutine[Any, Any, None]] = getattr(import_module(module), function)

@@ -30,6 +30,7 @@ from .child import (
     bus_endpoint_of,
     flatten_exceptions,
     is_plugin,
+    is_third_party,
     run_connected,
     set_up_logging,
     summarize_failure,
@@ -93,10 +94,10 @@ class TaskSpawner:
     async def _run(self, name: str) -> None:
         reason = "it returned"
         try:
-            if self._socket and name.startswith("controller:"):  # Without a socket, the process belongs to a test.
+            if self._socket and is_third_party(name, self._plugins):  # Without a socket, the process is a test's.
                 kill_descendants_at_exit(owns_group=False)
             if self._socket and is_plugin(name) and not name.startswith("controller:"):
-                await self._threads.run(name, partial(run_connected, self._socket, self._plugins, name))
+                await self._threads.run(name, partial(run_connected, self._socket, self._plugins, name, own_loop=True))
             else:
                 await run_connected(self._endpoint, self._plugins, name)
         except Exception as error:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from contextlib import suppress
 
 import psutil
 import pytest
+from support.running import is_running
 from support.waiting import block_until
 
 PROGRAM = """
@@ -19,12 +19,6 @@ for options in [{"start_new_session": True}, {"process_group": 0}, {"env": {} if
     print(subprocess.Popen(["/bin/sleep", "100"], stdout=subprocess.DEVNULL, **options).pid, flush=True)
 os.kill(os.getpid(), 9)
 """
-
-
-def is_running(pid: int) -> bool:
-    with suppress(psutil.NoSuchProcess):
-        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-    return False
 
 
 @pytest.mark.slow

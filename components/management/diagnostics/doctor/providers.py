@@ -14,7 +14,7 @@ from ....interfaces.limits import check_limit
 
 TIMEOUT_SECONDS = 1.5
 
-HINT = "it is stopped, or a handler blocks its event loop; it gets requests again as soon as it answers"
+HINT = "it is stopped, or its own log names the line that blocks its event loop; it gets requests once it answers"
 
 
 async def check_providers(caller: Caller, node: int | None, node_name: str) -> tuple[Finding, ...]:

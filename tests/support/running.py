@@ -1,0 +1,13 @@
+"""Tells whether a process still runs."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import psutil
+
+
+def is_running(pid: int) -> bool:
+    with suppress(psutil.NoSuchProcess):
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    return False
