@@ -248,7 +248,7 @@ async def test_a_rejection_fails_every_request_of_a_batch(server: Server) -> Non
 async def test_handler_exceptions_and_unsendable_results_become_errors(server: Server) -> None:
     server.call("fail", {"how": "covey"}, {"how": "bug"}, {"how": "object"}, {"how": "large"})
     assert server.errors() == [errors.ReadOnly, errors.InternalError, errors.CoveyError, errors.TooLarge]
-    assert "ValueError: oops (fail, line" in server.responses[1][2].message
+    assert "ValueError: oops (fail, test_bus_request_dispatch.py:" in server.responses[1][2].message
     server.call("cancelled", {}, ids=(9,))
     await asyncio.sleep(0.001)
     assert server.responses[-1][:2] == (9, Kind.ERROR)
