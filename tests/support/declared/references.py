@@ -61,7 +61,7 @@ class ReferringHost(Host):
 
     def run(self):
         super().run()
-        self.readings = self.convergence.sources.list_readings(self.readings)
+        self.readings = self.convergence.sources.list_readings(self.readings, self.convergence.on_trial)
 
     def _change(self, request):
         if request.cls not in ("Backend", "Client"):

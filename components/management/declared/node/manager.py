@@ -331,7 +331,8 @@ class DeclaredResources:
     def _update_readings(self) -> None:
         """Note the values that other nodes need. Each write of `Applied` stores them."""
         stored = self.mirror.applied.readings_of(self._identity.definition_id)
-        self.mirror.readings = self._convergence.sources.list_readings(stored | self.mirror.readings)
+        known = stored | self.mirror.readings
+        self.mirror.readings = self._convergence.sources.list_readings(known, self._convergence.on_trial)
 
     def _update_view(self) -> None:
         """Tell the controllers the declarations, with the values that their references have now."""
@@ -376,8 +377,8 @@ class DeclaredResources:
             self._progressed.clear()
             if self._convergence.follow_sources(now()):
                 self._update_view()
-            self._update_readings()
             step = Step() if self.mirror.held else self._convergence.step(now())
+            self._update_readings()  # The step may end a turn, whose report must follow its readings.
             for reconciler in self._reconcilers.values():
                 if reconciler.declared.needs_plan:
                     reconciler.wake.set()

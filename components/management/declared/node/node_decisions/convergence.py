@@ -56,6 +56,11 @@ class Convergence:
     def _names_in_turn(self) -> frozenset[str]:
         return self._turn.names if self._turn else frozenset()
 
+    @property
+    def on_trial(self) -> frozenset[str]:
+        """The declarations of a guarded turn that has no outcome yet."""
+        return self._turn.names if self._turn and self._turn.is_guarded and not self._turn.is_over else frozenset()
+
     # --- assignments ---
 
     def assign(

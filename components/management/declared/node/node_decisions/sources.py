@@ -8,7 +8,7 @@ left alone. They keep the last known value meanwhile, so that an unchanged value
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import msgspec
@@ -161,11 +161,22 @@ class Sources:
             return Reading()
         return Reading((observation.attributes(entry.id) or {}).get(attribute.name))
 
-    def list_readings(self, stored: Mapping[str, Reading]) -> dict[str, Reading]:
-        """Return what other nodes need to know. A `stored` value stays until another one is known."""
+    def _read_passed(self, reference: Reference, on_trial: Collection[str]) -> Reading | None:
+        """Like `read`, but without the value of a change that may yet be undone, or of a creation that has failed."""
+        name = reference.resource
+        is_needed_in_turn = any(reference in self._references.get(each, ()) for each in on_trial)
+        if name not in self._workload.entries or (reference.nodes and is_needed_in_turn):
+            return self.read(reference)  # The turn cannot pass before its own dependant has the value.
+        record = self._workload.record_of(name)
+        if name in on_trial or record.check:
+            return None
+        return Reading() if record.has_failed and record.is_new else self.read(reference)
+
+    def list_readings(self, stored: Mapping[str, Reading], on_trial: Collection[str]) -> dict[str, Reading]:
+        """Return what other nodes need to know. A `stored` value stays until another one is known to work."""
         readings = {}
         for reference in self.assignment.reported:
-            reading = self.read(reference)
+            reading = self._read_passed(reference, on_trial)
             if reading and len(msgspec.json.encode(reading.value)) > MAX_STORED_VALUE_BYTES:
                 reading = Reading()
             elif reading is None or reading == Reading():
