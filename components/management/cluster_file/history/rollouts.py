@@ -12,11 +12,13 @@ from msgspec.structs import replace
 
 from .....bus.rpc.client import Client
 from .....errors import CoveyError
+from ....client.registry.listing import read_prefix
 from ....interfaces.cluster_file import VersionSummary
 from ....interfaces.resources import call_resources
+from ....interfaces.rollouts import RolloutStatus
 from ....sections.plan import ClusterFile, Plan
-from ...declared.model.declaration import SECTION
-from ...declared.model.endings import ENDINGS_KEY
+from ...declared.model.declaration import PREFIX, SECTION
+from ...declared.model.endings import ENDINGS_KEY, Sources
 from ...declared.store.removals import read_endings
 from .recorder import SettingsHistory
 
@@ -31,7 +33,14 @@ async def plan_endings(bus: Client, history: SettingsHistory, file: ClusterFile,
         read_endings(bus), history.summaries(), call_resources(bus).rollout_status()
     )
     plan.compare[ENDINGS_KEY] = revision
-    plan.put[ENDINGS_KEY] = msgspec.to_builtins(endings.after_apply(summaries, status, changed, file.is_rollback))
+    endings = endings.after_apply(summaries, status, changed, file.is_rollback, await _read_sources(bus, status))
+    plan.put[ENDINGS_KEY] = msgspec.to_builtins(endings)
+
+
+async def _read_sources(bus: Client, status: RolloutStatus) -> Sources:
+    """Return the sources of the stored declarations. They matter only while some declaration is unfinished."""
+    entries = await read_prefix(bus, PREFIX) if status.unfinished or status.unchecked else []
+    return {each.key.removeprefix(PREFIX): each.value["sources"] for each in entries if "sources" in each.value}
 
 
 async def with_rollouts(bus: Client, summaries: list[VersionSummary]) -> list[VersionSummary]:
@@ -43,7 +52,7 @@ async def with_rollouts(bus: Client, summaries: list[VersionSummary]) -> list[Ve
     except CoveyError:
         return summaries  # The history must stay readable without the Resource Manager.
     endings, _ = await read_endings(bus)
-    states = endings.describe(summaries, status)
+    states = endings.describe(summaries, status, await _read_sources(bus, status))
     return [
         replace(
             each,

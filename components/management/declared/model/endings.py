@@ -4,24 +4,29 @@ A version's *ending* is the final state of its rollout, such as "complete", "ski
 
 The cluster has only one rollout, which takes over the unfinished declarations of earlier versions. At first, a
 version's state is therefore derived from the status of that rollout. A later apply stores the version's ending, once
-it finds the version's declarations finished or changes an unfinished one.
+it finds the version's declarations finished or changes an unfinished one. A source is unfinished while one of
+its dependants is.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
 from ....interfaces.cluster_file import VersionSummary
 from ....interfaces.rollouts import FAILED_STATES, RolloutStatus
 from .declaration import SECTION
+from .order import list_successors
 from .removals import Removal
 
 ENDINGS_KEY = "/declared-endings"
 
 MAX_SKIPPING_VERSIONS = 5
 """Skipped removals are kept for only this many versions, so that the endings fit in one registry value."""
+
+Sources = Mapping[str, Collection[str]]
+"""The sources of each declaration that has references."""
 
 
 class Endings(msgspec.Struct, frozen=True):
@@ -50,15 +55,20 @@ class Endings(msgspec.Struct, frozen=True):
         latest = sorted(skipped, key=int)[-MAX_SKIPPING_VERSIONS:]
         return Endings(self.since, states, {version: skipped[version] for version in latest})
 
-    def describe(self, summaries: Sequence[VersionSummary], status: RolloutStatus) -> dict[int, str]:
+    def describe(self, summaries: Sequence[VersionSummary], status: RolloutStatus, sources: Sources) -> dict[int, str]:
         """Return the ending or the present state of each version for which that is known."""
         return {
-            version: self.states.get(str(version)) or self._present_state(version, names, status)
+            version: self.states.get(str(version)) or self._present_state(version, names, status, sources)
             for version, names in self._changed_names_by_version(summaries).items()
         }
 
     def after_apply(
-        self, summaries: Sequence[VersionSummary], status: RolloutStatus, changed: Collection[str], is_rollback: bool
+        self,
+        summaries: Sequence[VersionSummary],
+        status: RolloutStatus,
+        changed: Collection[str],
+        is_rollback: bool,
+        sources: Sources,
     ) -> Endings:
         """Return the endings to store with an apply. `changed` names the declarations that the apply changes.
 
@@ -68,8 +78,8 @@ class Endings(msgspec.Struct, frozen=True):
         known = self._changed_names_by_version(summaries)
         states = {}
         for version, names in known.items():
-            state = self._present_state(version, names, status)
-            unfinished = _unfinished(names, status)
+            state = self._present_state(version, names, status, sources)
+            unfinished = _unfinished(names, status, sources)
             if str(version) in self.states:
                 states[str(version)] = self.states[str(version)]
             elif unfinished and unfinished.isdisjoint(changed):
@@ -80,9 +90,9 @@ class Endings(msgspec.Struct, frozen=True):
                 states[str(version)] = state
         return Endings(since=min(known, default=0), states=states, skipped=self.skipped)
 
-    def _present_state(self, version: int, names: set[str], status: RolloutStatus) -> str:
+    def _present_state(self, version: int, names: set[str], status: RolloutStatus, sources: Sources) -> str:
         """Derive the state of a version from the rollout's status. `names` are the version's changed declarations."""
-        if _unfinished(names, status):
+        if _unfinished(names, status, sources):
             return status.state
         return "skipped" if str(version) in self.skipped or status.find_skipped_removals(names) else "complete"
 
@@ -99,5 +109,10 @@ class Endings(msgspec.Struct, frozen=True):
         return {version: names for version, names in changed.items() if version >= since}
 
 
-def _unfinished(names: set[str], status: RolloutStatus) -> set[str]:
-    return names & {*(status.unfinished or ()), *(status.unchecked or ())}
+def _unfinished(names: set[str], status: RolloutStatus, sources: Sources) -> set[str]:
+    """Return the unfinished ones among some declarations and their dependants."""
+    affected = list_successors(sources, names)
+    found = affected & {*(status.unfinished or ()), *(status.unchecked or ())}
+    while new := affected.intersection(source for name in found for source in sources.get(name, ())) - found:
+        found |= new
+    return found
