@@ -66,7 +66,7 @@ class Apply:
         """The stored ones in that form. They have the same actors, so a change of scope releases no resource."""
         self.changed = {change.name for change in self.plan.changes}
         self.left_alone: set[str] = set()
-        """The names that the apply must not retry: those that it omits and keeps, and those of other owners."""
+        """The names that the apply must not retry: those of other owners, and those omitted with their sources."""
         self.unfinished: set[str] = set()
         """The names that the present rollout has not finished."""
         self.open_changes: Mapping[str, Change] = {}

@@ -46,6 +46,7 @@ from ....sections.section import Section, SectionPlanner, StoredSections
 from ....sections.service import read_stored
 from ..model.actors import assign_to_actors
 from ..model.declaration import GUARD_KEY, PREFIX, SECTION
+from ..model.order import with_dependants
 from ..model.selectors import LabelsByNode, bind_selectors
 from ..rollouts.driver import RolloutDriver, list_online
 from ..rollouts.stored import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
@@ -245,7 +246,10 @@ class DeclarationSection(SectionPlanner):
         file = apply.file
         status = await self._rollouts.status()
         apply.unfinished.update(status.unfinished or ())
-        if not file.is_rollback:
+        if file.is_rollback:
+            dependants = with_dependants(apply.wanted, apply.changed) - apply.changed - apply.left_alone
+            apply.plan.unfinished[SECTION] = sorted(dependants & apply.unfinished)
+        else:
             # If the apply changes nothing, the method `applied` retries these: the unfinished declarations that the
             # file covers, and those whose class has changed its scope.
             covered = {name for name in apply.unfinished - apply.left_alone if file.prune or name in apply.after}
@@ -315,7 +319,8 @@ async def _note_left_alone(apply: Apply) -> None:
     file = apply.file
     names = apply.left_alone
     declared = apply.stored.keys() | apply.wanted.keys()
-    names.update(apply.plan.kept.get(SECTION, ()))
+    kept = set(apply.plan.kept.get(SECTION, ()))
+    names.update(kept - with_dependants(apply.wanted, apply.wanted.keys() - kept))
     names.update(name for name in declared if not file.may_change(file.owner_of(SECTION, name)))
     if file.prune and not file.is_rollback:  # Only such an apply retries the pending removals.
         removals, _ = await read_removals(apply.bus)

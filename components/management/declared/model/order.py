@@ -51,6 +51,11 @@ def list_successors(predecessors: Mapping[str, Collection[str]], names: Iterable
     return found
 
 
+def with_dependants(declarations: Mapping[str, Declaration], names: Iterable[str]) -> set[str]:
+    """Return some names together with the declarations that refer to them, directly or not."""
+    return list_successors({name: each.sources for name, each in declarations.items() if each.sources}, names)
+
+
 def _graph(declarations: Mapping[str, Declaration], depends: Depends) -> dict[_Vertex, list[_Vertex]]:
     """Return the predecessors of each vertex.
 

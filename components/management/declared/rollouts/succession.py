@@ -18,6 +18,7 @@ from typing import Literal, NamedTuple
 from msgspec.structs import replace
 
 from ..model.declaration import Declaration, source_name
+from ..model.order import with_dependants
 from .blame import find_failed_changes, find_stopped_changes
 from .readings import find_queued, list_unfinished
 from .services import Service, services_of
@@ -50,8 +51,8 @@ def successor(
     """Return the rollout that leads from what the nodes have now to `wanted`, with its first turns given out.
 
     If `wanted` is what the present rollout wants, this is a retry. `start` has the new id and the time. Of the changes
-    that have failed, only the `listed` ones are retried, or all for None. The others are parked. A change that
-    `owners` omits keeps its owner.
+    that have failed, only the `listed` ones and the dependants of changed sources are retried, or all for None. The
+    others are parked. A change that `owners` omits keeps its owner.
     """
     present_labels = {node.id: node.labels for node in nodes}
     nodes = [_with_trial_labels(present, wanted, node) for node in nodes]
@@ -127,7 +128,9 @@ class _Succession:
         self._parked: dict[str, Failure] = {}
         if listed is not None:
             retried = self.changed | {name for name in wanted if source_name(name) in listed}
-            self._parked = _park(present, nodes, retried, {self._owners.get(name) for name in retried})
+            acting_owners = {self._owners.get(name) for name in retried}
+            retried |= with_dependants(wanted, self.changed)
+            self._parked = _park(present, nodes, retried, acting_owners)
             # What a node has given up and is not retried must give it no turn.
             nodes = [each._replace(given_up=dict.fromkeys(retried & {*each.given_up}, _NO_REASON)) for each in nodes]
         self.nodes = [_with_its_removals(node, wanted) for node in nodes]
@@ -288,7 +291,7 @@ def _park(
     A cluster file cannot list a removal. So a removal is retried when a change with the same failure is, unless one of
     its companions stays parked. If it has no recorded companions, any declaration may be one.
 
-    The `acting_owners` are those of the retried changes. What a failure of any other owner has stopped stays stopped.
+    The `acting_owners` are those who ask for the retry. What a failure of any other owner has stopped stays stopped.
     """
     failures = find_failed_changes(present, nodes)
     all_owners = acting_owners | {change.owner for change in present.changes.values()}

@@ -12,7 +12,7 @@ import yaml
 from covey.components.client.operations.removals import require_known_resources, resources_to_undefine
 from covey.components.interfaces.cluster_file import Applied
 from covey.components.management.declared.apply import review, section
-from covey.errors import InvalidFile
+from covey.errors import Failed, InvalidFile
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package
 
@@ -21,6 +21,7 @@ __all__ = ["clock", "cluster"]  # fixtures
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 CODE = """\
+import asyncio
 import itertools
 
 import covey
@@ -65,9 +66,11 @@ class Ports(covey.Controller):
 
     @covey.action("Probe", "Reload")
     async def reload(self, resource):
-        port = resources[self.node.name, "Probe", resource.key["Name"]].get("Port")
+        values = resources[self.node.name, "Probe", resource.key["Name"]]
+        port = values.get("Port")
         calls.append((self.node.name, "reload", port))
-        if port in rejected:
+        if port in rejected or "bad" in str(values.get("Extra")):
+            await asyncio.sleep(1)  # A value that is stored too early reaches other nodes meanwhile.
             raise covey.Failed("bad port")
 """
 
@@ -473,3 +476,72 @@ def test_a_mapping_that_was_stored_as_a_value_stays_one(world, start, monkeypatc
     node.call("dcm", "cluster_rollback", version=version)
     node.clock.advance("4s")
     assert world.resources["n1", "Probe", "probe"]["Extra"] == PORT | {"resource": "elsewhere"}
+
+
+def apply_and_wait(node, directory, entries):
+    (directory / "cluster.yaml").write_text(yaml.safe_dump({"covey": 1, "resources": entries}))
+    return node.run(node.bus.cluster.apply(directory / "cluster.yaml", timeout=120))
+
+
+def roll_back_and_wait(node, version):
+    return node.run(node.bus.cluster.rollback(version, yes=True, timeout=120))
+
+
+def endings(node):
+    return [each["rollout"] for each in node.call("dcm", "cluster_history") if "rollout" in each]
+
+
+@pytest.mark.parametrize(("attempts", "pace"), [(2, {}), (1, {"rollout": {"at_once": 1}})], ids=["twice", "paced"])
+def test_a_changed_source_retries_its_failed_dependant_and_gets_its_outcome(world, start, tmp_path, attempts, pace):
+    first, _ = start(2)
+    texts = PORTS | {"attribute": "Text"}
+    dependant = probe(Extra=texts, entry={"nodes": ["n2"], "on_change": RELOAD, **pace})
+    apply_and_wait(first, tmp_path, web("good") | dependant)
+    good = first.call("dcm", "cluster_history")[-1]["version"]
+    for _ in range(attempts):
+        with pytest.raises(Failed, match="resources/probe"):
+            apply_and_wait(first, tmp_path, web("bad"))
+    assert endings(first) == ["complete", "halted"]
+    roll_back_and_wait(first, good)
+    assert (rollout(first)["state"], endings(first)) == ("complete", ["complete", "halted", "complete"])
+    assert world.resources["n2", "Probe", "probe"]["Extra"] == {"n1": "good", "n2": "good"}
+    with pytest.raises(Failed, match="resources/probe"):
+        roll_back_and_wait(first, good + 1)
+    apply_and_wait(first, tmp_path, web("better"))
+    assert world.resources["n2", "Probe", "probe"]["Extra"] == {"n1": "better", "n2": "better"}
+    assert endings(first)[3:] == ["halted", "complete"]
+
+
+def test_other_nodes_get_the_value_after_an_undo_but_not_that_of_the_failed_change(world, start):
+    first, _ = start(2)
+    local = probe(Port=PORT, entry={"on_change": RELOAD, "nodes": ["n1"]})
+    balancer = {"balancer": probe("Balancer", Ports=PORTS)["probe"]}
+    apply(first, web(nodes=["n1"]) | local | balancer, 8)
+    world.rejected.add(7002)
+    apply(first, web("b", nodes=["n1"]), 12)
+    assert rollout(first)["state"] == "halted"
+    assert [ports for _, cls, ports in world.calls if cls == "Balancer"] == [{"n1": 7001}, {"n1": 7003}]
+
+
+def test_a_new_source_that_has_failed_is_left_out_until_it_passes(world, start):
+    first, _ = start(2)
+    entries = probe(Port=PORT, entry={"on_change": RELOAD}) | {"balancer": probe("Balancer", Ports=PORTS)["probe"]}
+    apply(first, entries | web(nodes=["n1"]) | probe(Port=PORT, entry={"on_change": RELOAD, "nodes": ["n1"]}), 8)
+    world.rejected.add(7002)
+    apply(first, entries | web(), 12)
+    assert (rollout(first)["state"], world.resources["cluster", "Balancer", "probe"]["Ports"]) == (
+        "halted",
+        {"n1": 7001},
+    )
+    world.rejected.clear()
+    first.call("resources", "rollout_retry")
+    first.clock.advance("8s")
+    assert world.resources["cluster", "Balancer", "probe"]["Ports"] == ports_of(world)
+
+
+def test_a_dependant_in_the_turn_of_its_source_is_checked_with_the_new_mapping(world, start):
+    (node,) = start()
+    dependant = probe(Port=PORT, Extra=PORTS | {"attribute": "Text"}, entry={"on_change": RELOAD})
+    apply(node, web() | dependant, 8)
+    apply(node, web("bad"), 12)
+    assert (rollout(node)["state"], world.resources["n1", "Server", "web"]["Text"]) == ("halted", "a")
