@@ -31,10 +31,12 @@ def test_a_node_offers_a_connection_commands_and_waits_that_time_out(reusable: C
 
 
 def test_a_leaked_process_is_reported_and_killed(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
+    # With another process group and environment, the node does not recognise it as the controller's.
+    leak = 'subprocess.Popen(["/bin/sleep", "600"], process_group=0, env={})'
     put_controller(
         tmp_path,
         "stray",
-        'open(os.environ["STRAY"], "x").write(str(subprocess.Popen(["sleep", "600"]).pid)); return []',
+        f'open(os.environ["STRAY"], "x").write(str({leak}.pid)); return []',
         before="import subprocess",
     )
     pid_file = tmp_path / "pid"
