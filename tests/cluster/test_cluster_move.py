@@ -99,7 +99,7 @@ def test_a_node_moves_back_and_forth_without_restarting_its_processes(nodes: Clu
     second.define(first, number=8)
     unforced = first.covey("-o", "json", "node", "move", "--to", "B")
     assert unforced.code == 5
-    assert "lose its quorum" in unforced.error["message"]
+    assert "is the only registry server" in unforced.error["message"]
     assert first.call("dcm", "node_move", to="B", force=True, timeout=60.0)["to"] == "B"
     # It is still in A, which has no quorum.
     refused = third.covey("-o", "json", "node", "move", "--to", "A")
