@@ -482,9 +482,8 @@ async def block():
     with covey.connect_sync(node.state) as bus, pytest.raises((covey.Timeout, covey.ServiceDied)):
         bus.call("shop", "block", timeout=1)
     child = int(block_until(lambda: program.notes("child"))[0].split()[1])
-    if is_signalled:
-        process.terminate()
-        process.send_signal(signal.SIGINT)
+    if is_signalled:  # Two signals at once may be merged, or reach a thread that is not blocked.
+        block_until(lambda: process.terminate() or process.poll() is not None, "the signals to end the app")
     assert process.wait(TIMEOUT_SECONDS) == 1
     assert "exiting, because the app's event loop has been blocked" in program.log
     block_until(lambda: not is_running(child), "the subprocess to end")
