@@ -97,6 +97,7 @@ def test_no_node_erases_itself_when_etcd_loses_its_definition(nodes: Callable[..
         assert files and files <= set(second.state.glob("*/configuration/*"))
 
 
+@pytest.mark.extended
 def test_wiped_servers_wait_until_the_data_in_etcd_is_adopted(nodes: Callable[..., Cluster]) -> None:
     with running_etcd() as etcd:
         lab = nodes(2)
@@ -133,6 +134,7 @@ def test_wiped_servers_wait_until_the_data_in_etcd_is_adopted(nodes: Callable[..
         assert etcd.ctl("get", "--prefix", "/covey/", "--keys-only").count("/keys/cluster/definition") == 1
 
 
+@pytest.mark.extended
 def test_backup_and_restore_move_a_cluster_between_the_engines(nodes: Callable[..., Cluster]) -> None:
     lab = nodes(2, servers=2)
     lab.up()

@@ -121,6 +121,7 @@ def no_manual_start_runs_on_a_node_that_cannot_reach_the_registry(flags: Flags) 
     assert "n2.a" not in flags.active
 
 
+@pytest.mark.extended
 def test_a_node_that_is_out_of_touch_neither_keeps_nor_starts_a_service(start_flags) -> None:
     flags = start_flags(2)
     hung_daemon_loses_its_service_in_time(flags)
@@ -215,6 +216,7 @@ def force_frees_the_resources_of_an_undefined_service(flags: Flags) -> None:
     flags.wait(first, "running", "n1", "www")
 
 
+@pytest.mark.extended
 def test_an_undefined_or_renamed_service_keeps_its_resources_until_its_stop_is_known(start_flags) -> None:
     flags = start_flags(2)
     undefined_service_is_stopped_when_its_owner_returns(flags)

@@ -112,6 +112,7 @@ def commands_say_what_is_unknown_while_the_owner_is_cut_off(flags: Flags) -> Non
     assert (removal.code, removal.data) == (1, {"name": "web", "stopped": False})
 
 
+@pytest.mark.extended
 def test_takeovers_and_commands_rest_on_evidence(start_flags) -> None:
     """Each scenario continues from the one before it."""
     flags = start_flags(2)
@@ -123,6 +124,7 @@ def test_takeovers_and_commands_rest_on_evidence(start_flags) -> None:
 
 
 @pytest.mark.parametrize("recovery", ["restore", pytest.param("force", marks=pytest.mark.extended)])
+@pytest.mark.extended
 def test_after_a_recovery_a_service_waits_for_the_holder_that_the_registry_has_forgotten(
     start_flags, recovery: str, tmp_path: Path
 ) -> None:

@@ -100,6 +100,7 @@ def takeover_waits_only_for_the_lease_once_the_device_is_removed(flags: Flags, d
     assert not devices.is_off("n2")
 
 
+@pytest.mark.extended
 def test_only_a_lost_host_is_fenced_and_only_while_it_has_a_device(start_flags, tmp_path: Path) -> None:
     """Each scenario continues from the one before it."""
     flags, devices = start_flags(2), Devices(tmp_path)
@@ -157,6 +158,7 @@ def daemon_that_is_stopped_before_it_has_rejoined_stops_its_service(flags: Flags
     assert flags.journal() == ["stop n2.b", "stop n2.a"]
 
 
+@pytest.mark.extended
 def test_a_node_that_drops_out_stops_its_service_only_when_it_is_stopped(start_flags, tmp_path: Path) -> None:
     flags = start_flags(2)
     node_that_drops_out_keeps_its_service_and_hands_it_over_when_it_leaves(flags, Devices(tmp_path))

@@ -141,6 +141,7 @@ def kill_false_is_reported_and_a_failed_stop_then_blocks(flags: Flags) -> None:
 
 
 @needs_cgroups
+@pytest.mark.extended
 def test_processes_that_outlast_their_stop_are_killed_unless_that_is_forbidden(start_flags) -> None:
     """Each scenario continues from the one before it."""
     flags = start_daemon_service(start_flags, stop_timeout="1s", monitor="500ms")
@@ -241,6 +242,7 @@ def only_force_lifts_the_block_of_an_absent_node(flags: Flags) -> None:
 
 
 @pytest.mark.skipif(not Path("/usr/lib/ocf/resource.d/heartbeat").is_dir(), reason="needs the package resource-agents")
+@pytest.mark.extended
 def test_a_changed_controller_waits_for_the_next_start_and_a_missing_one_blocks(start_flags) -> None:
     """Each scenario continues from the one before it."""
     flags = start_flags(2)

@@ -84,6 +84,7 @@ def codes(node: Node) -> set[str]:
     return {result["code"] for result in node.covey("doctor", "-o", "json").data}
 
 
+@pytest.mark.extended
 def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
     lab = nodes(2, "inline")
     one, two = lab

@@ -57,6 +57,7 @@ def test_nodes_rejoin_with_the_secret_although_their_files_list_removed_servers(
     assert old_server.call("registry", "get", key="/app/kept")["value"] == "1"
 
 
+@pytest.mark.extended
 def test_without_a_secret_the_advice_of_doctor_brings_the_node_back(nodes: ClusterFactory) -> None:
     old, lost, new = nodes(3)
     for node in (old, lost, new):

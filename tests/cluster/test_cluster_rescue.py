@@ -88,6 +88,7 @@ def test_a_backup_restores_the_cluster_on_another_host(nodes: ClusterFactory) ->
     assert [node["state"] for node in two.covey("-o", "json", "node", "ls").data] == ["online", "online"]
 
 
+@pytest.mark.extended
 def test_surviving_nodes_continue_with_a_restored_registry(cluster: Any) -> None:
     """Their views and node 2's group requests are newer than the backup."""
     lab: Cluster = cluster(3, isolation="inline")
@@ -155,6 +156,7 @@ def test_an_abandoned_registry_generation_never_leads_again(cluster: Any) -> Non
         assert set(read_all(node)) == {"/app/two"}
 
 
+@pytest.mark.extended
 def test_the_doctor_recommends_a_forced_recovery_if_most_replicas_are_corrupt(cluster: Any) -> None:
     """With two of three replicas corrupt there is no primary to rebuild them, so waiting or restarting cannot help."""
     lab: Cluster = cluster(4, isolation="inline")

@@ -26,6 +26,7 @@ def apply(node: Node, directory: Path, entry: str, *options: str) -> Answer:
     return node.covey("cluster", "apply", str(file), *options, "-o", "json", timeout=90)
 
 
+@pytest.mark.extended
 def test_a_bad_change_reaches_one_node_even_if_that_node_is_lost(
     nodes: Callable[..., Cluster], environment: dict[str, str], tmp_path: Path
 ) -> None:

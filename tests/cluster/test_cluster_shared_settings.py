@@ -6,6 +6,7 @@ import shlex
 import subprocess
 from pathlib import Path
 
+import pytest
 from covey.testing import running_cluster
 from support.waiting import block_until
 
@@ -34,6 +35,7 @@ failover:
 """
 
 
+@pytest.mark.extended
 def test_one_file_brings_a_class_and_its_service_which_keeps_the_settings_that_it_started_with(tmp_path: Path) -> None:
     with running_cluster(hardware=True) as cluster:
         node, file = cluster[1], tmp_path / "cluster.yaml"

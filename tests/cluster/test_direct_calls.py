@@ -276,6 +276,7 @@ def test_threads_that_come_and_go_share_a_few_sockets(bus, peer, direct_requests
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_responses_on_a_call_socket_do_not_fill_the_connections_window(bus, peer):
     with peer.serve("source", {"read": lambda size: b"\0" * size}):
         for size in [1_000_000] * 40 + [1] * WINDOW_MESSAGES:

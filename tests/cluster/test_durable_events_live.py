@@ -22,6 +22,7 @@ from support.waiting import TIMEOUT_SECONDS, block_until
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.extended
 def test_each_queue_handles_each_acknowledged_event_through_restarts_and_a_kill() -> None:
     rng = random.Random(0)
     with running_site("embedded", pace_seconds=0.08, kind=EventSite) as site:

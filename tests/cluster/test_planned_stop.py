@@ -13,6 +13,7 @@ from support.nodes.workload import Workload
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.extended
 def test_a_primary_hands_over_first_and_serves_jobs_until_its_service_has_stopped(nodes) -> None:
     cluster = nodes(3, servers=3, hardware=True)
     flags = Flags(cluster)

@@ -108,6 +108,7 @@ def test_a_task_that_reaches_its_hard_time_limit_in_an_outage_runs_again(cluster
 
 
 @pytest.mark.skipif(VERSION < (5, 7), reason="Celery forgets its time limits when it reconnects")
+@pytest.mark.extended
 def test_a_hard_time_limit_that_a_reconnection_has_put_off_fails_no_task(cluster, step, tmp_path):
     """While Celery reconnects, it runs no timers. One task has done its work by then, and the other has not."""
     finished = (step.si("first", waits=True).set(time_limit=12) | step.si("second")).delay()

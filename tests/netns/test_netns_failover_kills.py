@@ -42,6 +42,7 @@ def units(*names: str) -> list[dict[str, str]]:
 
 
 @pytest.mark.skipif(not Path("/usr/lib/ocf/resource.d/heartbeat").is_dir(), reason="needs the package resource-agents")
+@pytest.mark.extended
 def test_restarting_units_and_busy_mounts_do_not_outlast_a_kill(systemd_shell: SystemdShell) -> None:
     shell = systemd_shell
     shell.add_units(UNITS)

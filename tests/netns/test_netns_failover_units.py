@@ -24,6 +24,7 @@ def start_service(shell: SystemdShell, *units: str) -> None:
 
 
 @pytest.mark.parametrize("two_hosts", ["inline"], indirect=True)
+@pytest.mark.extended
 def test_a_unit_that_survives_its_stop_is_killed_before_it_moves(two_hosts: list[SystemdShell], tmp_path: Path) -> None:
     # Both hosts lock the same file, as two databases would write to shared storage.
     script = tmp_path / "stubborn.sh"

@@ -111,6 +111,7 @@ def primary_that_cannot_send_is_replaced(cluster: NetCluster, load: Workload) ->
     load.wait_for_writes()
 
 
+@pytest.mark.extended
 def test_registry_stays_linearizable_through_partitions(cluster: NetCluster) -> None:
     """The scenarios share one cluster, because its start takes longer than any of them."""
     for scenario in (

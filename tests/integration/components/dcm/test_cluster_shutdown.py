@@ -40,6 +40,7 @@ def bring_online(*nodes):
         node.wait("failover", bool, ask=("failover", "ls"))
 
 
+@pytest.mark.extended
 def test_a_slow_service_stops_in_place_and_a_late_owner_is_not_fenced(pumps, cluster, tmp_path):
     first, second, third = three_servers(cluster, "pumps")
     devices = Devices(tmp_path)

@@ -279,6 +279,7 @@ def test_a_mode_is_repaired_without_the_secret_that_has_halted_the_rollout(clust
     assert sorted((tmp_path / "checks").read_text().split()) == ["n1", "n1", "n2", "n2"]
 
 
+@pytest.mark.extended
 def test_a_damaged_file_is_not_repaired_with_the_secret_that_has_halted_the_rollout(cluster, tmp_path):
     renewal = Renewal(cluster, tmp_path)
     keys = {"rollout": renewal.rollout}

@@ -312,6 +312,7 @@ def test_a_plan_warns_of_an_action_that_only_failover_may_run(sites):
         assert any("will be refused" in warning for warning in warnings) == is_refused
 
 
+@pytest.mark.extended
 def test_a_change_to_a_stopped_service_is_checked_by_its_next_start(sites):
     define_stopped_service(sites)
     sites.apply(sites.file("shop", "typo"))

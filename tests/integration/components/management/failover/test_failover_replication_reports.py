@@ -45,6 +45,7 @@ def findings(node):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_a_broken_stream_is_an_alert_until_it_is_back_but_planned_work_is_not(ledger, cluster):
     ledger.create("n1", ["a"])
     node, _ = define(cluster, SERVICE + "conditions: {service-down: {for: 3s}, service-degraded: {for: 3s}}", size=3)
