@@ -74,6 +74,8 @@ class Activity:
             self._open.pop(call, None)
             self._queue_starts.observe(call)
             self._queue[call] = self._jobs.read(call)
+            if any(job.outcome == "started" for job in self._queue[call]):
+                self._queue.move_to_end(call)  # The job may have been added after the worker had asked.
         self._show_ready(record.at)
 
     def until(self, at: float) -> None:

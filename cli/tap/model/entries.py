@@ -10,7 +10,7 @@ from ....config.utilities.node_names import NodeFormatter
 from ....config.utilities.timestamps import format_time
 from ....config.utilities.trace_ids import short_trace_id
 from .calls import Call, reports_failed_event
-from .jobs import JobStep
+from .jobs import JobStep, find_time
 from .routine import is_expected
 
 Unanswered = Literal["waiting", "no answer", "answer unseen"]
@@ -31,6 +31,10 @@ class Entry:
         if self.job:
             return "job"
         return "event" if self.call.request.kind == "event" else "call"
+
+    @property
+    def at(self) -> float:
+        return find_time(self.call.request, self.call.response, self.job)
 
     @property
     def recipient(self) -> str:
@@ -96,7 +100,7 @@ class Entry:
     def data(self, node_names: NodeFormatter) -> dict[str, Any]:
         """Return it in the format of `tap --brief` in `core/schemas.yaml`, without payloads."""
         request = self.call.request
-        line: dict[str, Any] = {"at": format_time(request.at, "microseconds"), "type": self.type}
+        line: dict[str, Any] = {"at": format_time(self.at, "microseconds"), "type": self.type}
         line |= {"from": self.sender, "to": self.recipient, "what": self.subject}
         line |= {"outcome": self.outcome, "failed": self.has_failed}
         line |= {"trace": short_trace_id(self.cause), "cause": self.cause}

@@ -68,6 +68,11 @@ class JobStep:
         return f"job {random_id['start'] if random_id else self.id}"
 
 
+def find_time(request: Record, response: Record | None, job: JobStep | None) -> float:
+    """Return when a call or its step began. A worker asks for jobs before it gets them, even before they are added."""
+    return response.at if response and job and job.outcome == "started" else request.at
+
+
 class _NewJob(msgspec.Struct):
     queue: str
     id: str

@@ -43,8 +43,8 @@ class BriefLines:
 
     def print(self, entry: Entry, depth: int | None = None) -> None:
         """Print an entry. `depth` is its level in a trace."""
-        view, request = self._view, entry.call.request
-        self.first_at = self.first_at or request.at
+        view = self._view
+        self.first_at = self.first_at or entry.at
         counted_as = "failure" if reports_failed_event(entry.call.response) else entry.type
         self._counts[counted_as] += bool(entry.job) or entry.call not in self._counted
         if not entry.job:
@@ -57,7 +57,7 @@ class BriefLines:
             view.stream.line(line | ({} if depth is None else {"depth": depth}), [])
             return
         sender, recipient = self._shorten(entry.sender), self._shorten(recipient)
-        clock, trace = format_clock(request.at), short_trace_id(entry.cause)
+        clock, trace = format_clock(entry.at), short_trace_id(entry.cause)
         row = Row(clock, sender, recipient, entry.subject, _format_outcome(entry), entry.seconds, trace, depth or 0)
         view.stream.line({}, [format_row(row, terminal_width()), *self._format_reason(entry), *payload_rows])
 

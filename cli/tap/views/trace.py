@@ -22,7 +22,7 @@ from ....config.utilities.routine import COMPONENTS
 from ....config.utilities.trace_ids import is_short_trace_id
 from ....errors import NoService, UsageError
 from ...core.output import print_note
-from ..model.jobs import JOB_TOPICS, JobStep
+from ..model.jobs import JOB_TOPICS, JobStep, find_time
 from ..model.processes import ANONYMOUS, Processes, is_from_broker, service_of
 from ..model.routine import is_expected
 from ..model.work import Selected, Work, needs_all_traces
@@ -50,8 +50,7 @@ class Span:
 
     @property
     def at(self) -> float:
-        """When it began. A worker asks for jobs before it gets them, and even before they are added."""
-        return self.response.at if self.response and self.job and self.job.outcome == "started" else self.first.at
+        return find_time(self.first, self.response, self.job)
 
     @property
     def target(self) -> str:

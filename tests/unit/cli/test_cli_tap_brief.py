@@ -134,6 +134,27 @@ def test_a_failed_job_is_an_error_of_its_queue(covey: Any, bus: Any) -> None:
     assert "covey-queue.exchange" in tap.attached[0]["payload_topics"]
 
 
+@pytest.mark.parametrize("words", [[], ["--topic", "job a"]])
+def test_a_job_starts_after_it_is_added_although_its_worker_had_asked_before(
+    covey: Any, bus: Any, words: list[str]
+) -> None:
+    def carry(number: int, topic: str, times: tuple[float, float], *bodies: Any) -> list[dict[str, Any]]:
+        service = topic.partition(".")[0]
+        asked, answered = map(msgspec.msgpack.encode, bodies)
+        request = record(number, at=times[0], topic=topic, destination=service, body=asked)
+        reply = {"kind": "reply", "at": times[1], "source": f"{service}@1", "destination": "client-1@1"}
+        return [request, request | reply | {"body": answered}]
+
+    now = time.time()
+    job = {"id": "a", "claim": 1, "attempt": 1, "attempts": 1, "body": None, "headers": {}, "timeout": None}
+    exchange = carry(1, "covey-queue.exchange", (now, now + 0.3), {"queue": "mail"}, {"jobs": [job], "lost": []})
+    put = carry(2, "registry.add_job", (now + 0.1, now + 0.2), {"queue": "mail", "id": "a"}, True)
+    FakeTap([exchange[0], *put, exchange[1]]).put_on(bus)
+    added, started, _ = read_objects(covey, *words)
+    assert (added["outcome"], started["outcome"]) == ("added", "started")
+    assert added["at"] < started["at"]
+
+
 def read_objects(covey: Any, *words: str) -> list[dict[str, Any]]:
     """Return what `covey tap` prints with `--brief -o json`, which must have the published format."""
     arguments = ["tap", *words, "--brief", "-o", "json"]
