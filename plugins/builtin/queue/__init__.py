@@ -10,8 +10,9 @@ import covey
 from covey.components.interfaces.queue import FORMAT_FEATURE, PREFIX, SERVICE
 
 FINDINGS = {
-    "doctor.events_not_durable": "In the last ten minutes, a queue has missed plain events of a topic that it has "
-    "subscribed to, because they came too fast, were lost or found no room. Publish them with `durable=True`.",
+    "doctor.events_not_durable": "In the last ten minutes, a queue may have missed plain events of a topic that it has "
+    "subscribed to: they came too fast, were lost, found no room, or came while the registry's primary changed. "
+    "Publish them with `durable=True`.",
     "doctor.jobs_failed": "A queue has jobs that will not be tried again. They are kept until you retry or remove "
     "them. See `covey queue ls QUEUE --failed`.",
     "doctor.jobs_failing": "A queue has jobs that are still being retried after three or more attempts, and whose last "

@@ -59,11 +59,11 @@ def check_queues(stats: Stats) -> list[covey.Finding]:
 
 
 def report_plain_events(losses: Mapping[str, str]) -> list[covey.Finding]:
-    """Return a warning for each of the first subscribed patterns whose plain events were missed, with the reason."""
+    """Return a warning for each of the first subscribed patterns that may lack plain events, with the reason."""
     hint = "publish them with `durable=True`, or see `covey queue unsubscribe`"
     findings = []
     for pattern, reason in sorted(losses.items())[:MAX_NAMED_QUEUES]:
-        message = f"the subscribed queues have missed plain events of {pattern!r}: {reason}"
+        message = f"the subscribed queues may have missed plain events of {pattern!r}: {reason}"
         findings.append(covey.Finding("doctor.events_not_durable", "warning", None, message, hint, subject=pattern))
     return findings
 

@@ -55,9 +55,14 @@ class PlainEvents:
         self._started: dict[str, asyncio.Event] = {}
         self._losses: dict[str, Loss] = {}
         self._paced_until = -math.inf
+        self._dispatcher: Dispatcher | None = None
+        self._inherited_at: dict[str, float] = {}  # For an earlier term's patterns, until their first plain event.
 
     def watch(self, dispatcher: Dispatcher, patterns: Collection[str]) -> None:
         """Watch exactly these patterns from now on."""
+        if dispatcher is not self._dispatcher:
+            self._dispatcher = dispatcher
+            self._inherited_at = dict.fromkeys(patterns, self._clock())
         for pattern in self._watchers.keys() - patterns:
             self._watchers.pop(pattern).cancel()
             self._started.pop(pattern).set()
@@ -109,6 +114,9 @@ class PlainEvents:
                     return
 
     async def _store(self, dispatcher: Dispatcher, pattern: str, events: list[covey.Event]) -> None:
+        # Only a plain event shows that the pattern has a publisher whose events the change may have lost.
+        if self._inherited_at.pop(pattern, -math.inf) > self._clock() - REPORT_SECONDS:
+            self._note(pattern, "nothing stored them while the queues' dispatcher changed")
         publications = []
         for event in events:
             try:
@@ -125,7 +133,7 @@ class PlainEvents:
 
     def _note(self, pattern: str, reason: str) -> None:
         if pattern not in self.list_recent():
-            log.warning("the queues have missed plain events of %r: %s", pattern, reason)
+            log.warning("the queues may have missed plain events of %r: %s", pattern, reason)
         self._losses[pattern] = Loss(reason, self._clock())
 
 

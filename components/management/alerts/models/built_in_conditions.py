@@ -138,7 +138,7 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
     "events-not-durable": {
         "class": "Finding",
         "event": 'Code == "doctor.events_not_durable"',
-        "summary": "Queues have missed plain events of a topic that they have subscribed to.",
+        "summary": "Queues may have missed plain events of a topic that they have subscribed to.",
     },
     "jobs-failed": {
         "class": "Finding",

@@ -219,6 +219,21 @@ async def test_a_flood_of_plain_events_is_reported_for_a_while_and_stops_no_dura
 
 
 @on_node
+async def test_a_change_of_the_dispatcher_is_reported_only_for_a_topic_with_plain_events(node):
+    bus = node.bus
+    for topic in ("plain", "durable"):
+        await bus.queue("q").subscribe(topic)
+    await bus.call("dcm", "plugin_restart", name="covey-queue")
+    await bus.publish("durable", 1, durable=True)
+    await asyncio.sleep(1)
+    await bus.publish("durable", 2, durable=True)
+    await bus.publish("plain", 3)
+    await asyncio.sleep(1)
+    (finding,) = await read_findings(bus, "doctor.events_not_durable")
+    assert finding.subject == "plain" and "dispatcher changed" in finding.message
+
+
+@on_node
 async def test_an_abandoned_subscription_is_reported_with_the_command_that_ends_it(node):
     await node.bus.queue("audit").subscribe("order.*")
     await node.bus.publish("order.placed", None, durable=True)
