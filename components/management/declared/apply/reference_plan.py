@@ -63,7 +63,7 @@ async def predict_values(apply: Apply, read: Read) -> dict[str, Values]:
         for each in own:
             reading = readings.get(each.text, Reading())
             declared = apply.after[each.resource].for_node(node.name).values.get(each.attribute)
-            if each.resource not in changing_here or reading == Reading(declared):
+            if each.resource not in changing_here or reading.value == declared:
                 lasting[each.text] = reading
         return node._replace(readings=lasting)
 

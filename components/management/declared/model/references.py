@@ -43,6 +43,9 @@ class Reading(msgspec.Struct, frozen=True, omit_defaults=True):
     value: Any = None
     is_exempt: bool = False
     """Whether the node lacks the source's class, and so is not expected to have a value."""
+    cls: str = ""
+    key: dict[str, Any] = {}
+    """A stored reading has the class and the declared key of its resource, by which it outlasts a rename."""
 
 
 class Collected(NamedTuple):

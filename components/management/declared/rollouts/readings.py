@@ -13,7 +13,23 @@ from ..model.assignment import Assignment
 from ..model.declaration import Declaration
 from ..model.order import list_successors
 from ..model.references import Collected, Reading, Reference
-from .state import ACTIVE, HALTING, Node, Rollout, concerns, may_precede_check
+from .state import ACTIVE, HALTING, Change, Node, Rollout, concerns, may_precede_check
+
+
+def find_reading(readings: Mapping[str, Reading], reference: Reference, source: Declaration) -> Reading | None:
+    """Return a node's reading for a reference, which it may have stored under a former name of the source.
+
+    `source` has that node's own values.
+    """
+
+    def is_of_source(reading: Reading) -> bool:
+        return reading.cls == source.cls and all(source.values.get(name) == each for name, each in reading.key.items())
+
+    named = readings.get(reference.text)
+    if named and is_of_source(named):
+        return named
+    candidates = (each for text, each in readings.items() if text.endswith(f".{reference.attribute}"))
+    return next(filter(is_of_source, candidates), named)
 
 
 def collect(
@@ -25,7 +41,11 @@ def collect(
         source = wanted.get(reference.resource)
         if source is None or not (reference.nodes or source.has_actor):
             continue
-        readings = {node.name: node.readings.get(reference.text, Reading()) for node in nodes if concerns(source, node)}
+        readings = {
+            node.name: find_reading(node.readings, reference, source.for_node(node.name)) or Reading()
+            for node in nodes
+            if concerns(source, node)
+        }
         values = {name: each.value for name, each in sorted(readings.items()) if each.value is not None}
         left_out = tuple(name for name, each in readings.items() if name not in values and not each.is_exempt)
         if not reference.nodes:
@@ -56,17 +76,18 @@ def list_unfinished(rollout: Rollout, nodes: Sequence[Node]) -> set[str]:
 
 
 def find_queued(
-    wanted: Mapping[str, Declaration], changes: Collection[str], unfinished: Collection[str], nodes: Sequence[Node]
+    wanted: Mapping[str, Declaration], changes: Mapping[str, Change], unfinished: Collection[str], nodes: Sequence[Node]
 ) -> set[str]:
     """Return those of the `changes` that wait for the `unfinished` ones or for readings, and all that follow them."""
 
-    def is_awaited(reference: Reference) -> bool:
+    def is_awaited(name: str, reference: Reference) -> bool:
         if reference.resource in unfinished:
-            return True
+            # An unchanged declaration follows the values that the nodes have, also those of a parked source.
+            return changes[name].previous != wanted[name] or not changes[reference.resource].parked
         silent = [node for node in nodes if node.is_online and reference.text not in node.readings]
         return any(concerns(wanted[reference.resource], node) for node in silent if reference.resource in wanted)
 
-    waiting = {name for name in changes if any(is_awaited(each) for each in wanted[name].references if each.nodes)}
+    waiting = {name for name in changes for each in wanted[name].references if each.nodes and is_awaited(name, each)}
     if not waiting:
         return set()
     after = {name: each.after for name, each in wanted.items() if each.after}

@@ -6,8 +6,8 @@ keeps until its turn, and to what it returns after a failure. Changes that have 
 are either retried or parked. `state.py` defines the terms.
 
 A node has *given up* a declaration if that has failed there outside a turn, and the node no longer tries it. It is
-*awaiting* one whose secret file has changed there. The *companions* of a removal are the declarations that its apply
-has changed, one of which may replace the removed resource.
+*awaiting* one whose secret file or source has changed there. The *companions* of a removal are the declarations that
+its apply has changed, one of which may replace the removed resource.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ def needs_secret_rollout(present: Rollout, node: Node) -> bool:
         return False
     # `pending` lists a node's changes even after its turn, when no further one is to come for them.
     upcoming = frozenset() if present.turn_state(node) == "done" else present.pending(node)
-    return bool(node.awaiting - upcoming - present.parked.keys())
+    return bool(node.awaiting - upcoming - present.sidelined)
 
 
 class _Position(NamedTuple):

@@ -314,7 +314,7 @@ class Convergence:
     def awaiting_turn(self) -> list[str]:
         """Return the declarations for which this node needs a turn, because their secrets or sources have changed."""
         with_new_secrets = {name for name, entry in self.workload.entries.items() if entry.awaits_turn}
-        return sorted(with_new_secrets | self.sources.awaiting_turn())
+        return sorted(with_new_secrets | self.sources.awaiting_turn() | self.sources.list_failing())
 
     def finished_removals(self) -> list[str]:
         """Return the tombstones that are carried out for good: closed, and not part of the present turn.

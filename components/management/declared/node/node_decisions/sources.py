@@ -12,13 +12,16 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from ...model.assignment import Assignment
 from ...model.declaration import Declaration, has_secret_file
 from ...model.order import list_successors
-from ...model.references import Reading, Reference
+from ...model.references import Collected, Reading, Reference
+from ...rollouts.readings import find_reading
 from ..state.entries import CLOCK_TICK_SECONDS, Wait
 from ..state.states import Changing
+from ..state.transitions import RetryAllowed
 from ..state.workload import Workload
 
 MAX_STORED_VALUE_BYTES = 4096
@@ -35,9 +38,8 @@ class Sources:
         self._workload = workload
         self._references: dict[str, list[Reference]] = {}
         """Those of each declaration that has some."""
-        self._values: dict[Reference, Any] = {}
-        self._paced: dict[str, dict[Reference, Any]] = {}
-        """The collected values in use by each declaration that limits `at_once`. Only a turn replaces them."""
+        self._values: dict[str, dict[Reference, Any]] = {}
+        """The last known values of each of those declarations."""
         self._acted_at: dict[str, float] = {}
         """When the last action or undo of each source has ended. It is infinite until then."""
 
@@ -47,7 +49,10 @@ class Sources:
         self._references = {name: each.references for name, each in declarations.items() if each.sources}
         used = {reference for references in self._references.values() for reference in references}
         self.names = {reference.resource for reference in used | assignment.reported}
-        self._values = {reference: value for reference, value in self._values.items() if reference in used}
+        self._values = {
+            name: {each: value for each, value in self._values.get(name, {}).items() if each in references}
+            for name, references in self._references.items()
+        }
         self._acted_at = {name: at for name, at in self._acted_at.items() if name in self.names}
         if (turn := assignment.turn) and used:
             local = {
@@ -58,24 +63,32 @@ class Sources:
             assignment = assignment._replace(turn=turn._replace(names=frozenset(list_successors(local, turn.names))))
         self.assignment = assignment
 
+    @property
+    def _names_in_turn(self) -> frozenset[str]:
+        return self.assignment.turn.names if self.assignment.turn else frozenset()
+
     def resolve(self) -> Assignment:
         """Return the assignment with the last known values."""
         declarations = self.assignment.declarations
-        self._paced = {name: self._keep_paced(name) for name in self._references if _has_pace(declarations[name])}
-        resolved = {
-            name: declarations[name].resolve(self._values | self._paced.get(name, {})) for name in self._references
-        }
+        resolved = {name: declarations[name].resolve(values) for name, values in self._values.items()}
         return self.assignment._replace(declarations=declarations | resolved)
-
-    def _keep_paced(self, name: str) -> dict[Reference, Any]:
-        turn = self.assignment.turn
-        kept = {} if turn and name in turn.names else self._paced.get(name, {})
-        known = self.assignment.collected.keys() & self._values.keys() & {*self._references[name]}
-        return {reference: kept.get(reference, self._values[reference]) for reference in known}
 
     def awaiting_turn(self) -> set[str]:
         """Return the declarations that need a turn to get a new value."""
-        return {name for name, kept in self._paced.items() if any(self._values[each] != kept[each] for each in kept)}
+        return {name for name, values in self._values.items() for each in values if self._is_withheld(name, each)}
+
+    def _is_withheld(self, name: str, reference: Reference) -> bool:
+        """Return whether a collected value has changed, and a declaration that limits `at_once` must await its turn."""
+        if name in self._names_in_turn or not _has_pace(self.assignment.declarations[name]):
+            return False
+        newest = self.assignment.collected.get(reference, Collected()).value
+        return newest is not None and newest != self._values[name].get(reference, newest)
+
+    def list_failing(self) -> set[str]:
+        """Return the declarations that keep failing with their values outside a turn. Only a turn can report that."""
+        entries = {name: self._workload.entries[name] for name in self._references.keys() - self._names_in_turn}
+        failed = {name for name, entry in entries.items() if entry.standing == "failed" and not entry.applied}
+        return {name for name in failed if not self._workload.record_of(name).has_failed}  # The others are given up.
 
     def update_values(self, now: float) -> bool:
         """Read all values again, and return whether one has changed."""
@@ -85,18 +98,32 @@ class Sources:
             elif self._acted_at.get(name) == math.inf:
                 self._acted_at[name] = now
                 self._request_plan(name)
-        before = dict(self._values)
-        for references in self._references.values():
+        before = {name: dict(values) for name, values in self._values.items()}
+        for name, references in self._references.items():
+            self._retry_after_undo(now, name)
             for reference in references:
-                if (reading := self._look_up(reference)) and reading.value is not None:
-                    self._values[reference] = reading.value
+                if (reading := self._look_up(name, reference)) and reading.value is not None:
+                    self._values[name][reference] = reading.value
         return self._values != before
+
+    def _retry_after_undo(self, now: float, name: str) -> None:
+        """Let a dependant that was undone with a turn follow its sources again, once that turn is over.
+
+        The undo of a source need not bring its old values back, so the dependant may need the very ones that it had.
+        """
+        record = self._workload.record_of(name)
+        if name in self._names_in_turn or not record.failed_turn or not record.has_something_to_undo:
+            return
+        has_local_source = any(each not in self.assignment.collected for each in self._references[name])
+        if has_local_source and record.change and record.change.version:
+            record.handle(now, RetryAllowed())
+            self._request_plan(name)
 
     def update_waits(self) -> None:
         """Note in each entry which value it lacks. Sources go first, since they may lack one themselves."""
         for name in filter(self._references.__contains__, self._workload.linked):
             entry = self._workload.entries[name]
-            waits = filter(None, map(self._wait_for, self._references[name]))
+            waits = filter(None, (self._wait_for(name, each) for each in self._references[name]))
             awaited = max(waits, key=lambda wait: wait.is_stuck, default=None)
             if awaited != entry.awaited:
                 entry.awaited = awaited
@@ -105,10 +132,11 @@ class Sources:
 
     def is_current(self, name: str) -> bool:
         """Return whether no discovery has changed a value of a declaration since `update_values`."""
-        return all(self._look_up(each) == Reading(self._values.get(each)) for each in self._references.get(name, ()))
+        values = self._values.get(name, {})
+        return all(self._look_up(name, each) == Reading(values.get(each)) for each in self._references.get(name, ()))
 
-    def _wait_for(self, reference: Reference) -> Wait | None:
-        reading = self._look_up(reference)
+    def _wait_for(self, name: str, reference: Reference) -> Wait | None:
+        reading = self._look_up(name, reference)
         if reading is None:
             return Wait(reference.text, "busy")
         return Wait(reference.text, "unknown") if reading.value is None else None
@@ -130,13 +158,29 @@ class Sources:
         changed_at = max(entry.changed_at, self._acted_at.get(name, -math.inf))
         return max(entry.declared_at, changed_at + CLOCK_TICK_SECONDS)
 
-    def _look_up(self, reference: Reference) -> Reading | None:
-        if collected := self.assignment.collected.get(reference):
-            reading: Reading | None = Reading(collected.value)
-        else:
+    def _look_up(self, name: str, reference: Reference) -> Reading | None:
+        """Return the value that a declaration is to have now, or None if a change or a discovery is about to tell."""
+        collected = self.assignment.collected.get(reference)
+        if collected is None:
             reading = self.read(reference)
+        elif self._is_withheld(name, reference):
+            reading = Reading(self._values[name][reference])
+        elif reference.nodes and self._names_in_turn >= {name, reference.resource}:
+            reading = self._with_own_value(reference, collected)
+        else:
+            reading = Reading(collected.value)
         # Whoever can change the source must not be able to make this node read a secret file.
         return Reading() if reading and has_secret_file(reading.value) else reading
+
+    def _with_own_value(self, reference: Reference, collected: Collected) -> Reading | None:
+        """Return the values of all nodes with this one's newest, which the others get once its turn has passed."""
+        own = self.read(reference)
+        if own is None:
+            return None
+        if own.value is None:
+            return Reading(collected.value)
+        values = {**(collected.value or {}), self._workload.node_name: own.value}
+        return Reading(dict(sorted(values.items())))
 
     def read(self, reference: Reference) -> Reading | None:
         """Return what this node's own resource has, or None if a change or a discovery is about to tell."""
@@ -149,10 +193,14 @@ class Sources:
         record = self._workload.record_of(name)
         observation = self._workload.observe(entry.declaration.cls)
         description = observation.description
-        if description is None or observation.problem or entry.standing == "unknown" or entry.invalid:
-            return Reading()
+        if description is None or observation.problem:
+            return Reading()  # The class cannot be discovered.
+        if entry.invalid:
+            return Reading()  # The declaration does not say which resource is meant.
+        if entry.standing == "unknown":
+            return Reading()  # The resource cannot be compared with it, or keeps changing.
         if record.error or isinstance(record.state, Changing):
-            return Reading()
+            return Reading()  # Its change is unfinished.
         if self._is_acting(name) or observation.listed_at < self.readable_from(name):
             return None
         # This node may have another version of the class than the plan has seen.
@@ -164,13 +212,18 @@ class Sources:
     def _read_passed(self, reference: Reference, on_trial: Collection[str]) -> Reading | None:
         """Like `read`, but without the value of a change that may yet be undone, or of a creation that has failed."""
         name = reference.resource
-        is_needed_in_turn = any(reference in self._references.get(each, ()) for each in on_trial)
-        if name not in self._workload.entries or (reference.nodes and is_needed_in_turn):
-            return self.read(reference)  # The turn cannot pass before its own dependant has the value.
+        if name not in self._workload.entries:
+            return Reading()
         record = self._workload.record_of(name)
         if name in on_trial or record.check:
             return None
-        return Reading() if record.has_failed and record.is_new else self.read(reference)
+        reading = Reading() if record.has_failed and record.is_new else self.read(reference)
+        if reading is None or reading.value is None:
+            return reading
+        entry = self._workload.entries[name]
+        assert entry.target is not None
+        key = {each: entry.declaration.values.get(each) for each in entry.target.key}
+        return replace(reading, cls=entry.declaration.cls, key=key)
 
     def list_readings(self, stored: Mapping[str, Reading], on_trial: Collection[str]) -> dict[str, Reading]:
         """Return what other nodes need to know. A `stored` value stays until another one is known to work."""
@@ -180,7 +233,8 @@ class Sources:
             if reading and len(msgspec.json.encode(reading.value)) > MAX_STORED_VALUE_BYTES:
                 reading = Reading()
             elif reading is None or reading == Reading():
-                reading = stored.get(reference.text, reading)
+                source = self.assignment.declarations.get(reference.resource)
+                reading = (find_reading(stored, reference, source) if source else stored.get(reference.text)) or reading
             if reading:
                 readings[reference.text] = reading
         return readings

@@ -6,14 +6,16 @@ import importlib
 import sys
 from typing import Any
 
+import covey
 import msgspec
 import pytest
 import yaml
 from covey.components.client.operations.removals import require_known_resources, resources_to_undefine
 from covey.components.interfaces.cluster_file import Applied
 from covey.components.management.declared.apply import review, section
-from covey.errors import Failed, InvalidFile
+from covey.errors import Denied, Failed, InvalidFile
 from covey.testing import clock, cluster
+from support.bus.other_users import AS_OPERATOR, other_users
 from support.nodes.fake_packages import put_package
 
 __all__ = ["clock", "cluster"]  # fixtures
@@ -27,6 +29,7 @@ import itertools
 import covey
 
 resources, calls, silent, rejected = {}, [], set(), set()
+refused, had_bad_value = set(), set()
 ports = itertools.count(7001)
 
 
@@ -51,7 +54,11 @@ class Ports(covey.Controller):
     async def set(self, resource, values):
         cls, place = resource.class_name, self._place(resource.class_name)
         values = {name: value for name, value in values.items() if name not in ("Name", "Password")}
-        if cls in ("Server", "Address"):
+        if any(text in str(values.get("Extra")) for text in refused):
+            raise covey.Failed("refused")
+        if "bad" in str(values):
+            had_bad_value.add((place, resource.key["Name"]))
+        if cls in ("Server", "Address") and values.get("Text") != "keeps its port":
             values["Port"] = next(ports)  # Only a discovery shows it.
         resources.setdefault((place, cls, resource.key["Name"]), {}).update(values)
         calls.append((place, cls, values.get("Ports") or values.get("Port")))
@@ -342,6 +349,38 @@ def test_a_template_gets_a_value_but_a_source_cannot_make_it_read_a_secret_file(
     assert (tmp_path / "conf").read_text() == "7001 x" and "the value of web.Extra" in str(drift(node))
 
 
+def test_a_reference_lets_an_operator_neither_read_nor_set_more_than_its_role_permits(world, start, tmp_path):
+    (node,) = start(file={})
+    (tmp_path / "secret").touch(0o600)
+    (tmp_path / "secret").write_text("hunter22")
+    source = web()
+    source["web"]["values"]["Password"] = {"file": f"{tmp_path}/secret"}
+    checked = {"rollout": {"check": ["true"]}}
+    apply(node, source | conf(tmp_path, "for admins {{ v }}", PORT))
+
+    async def apply_as_operator(entries, **options):
+        async with covey.connect(node.state, name=AS_OPERATOR) as bus:
+            text = yaml.safe_dump({"covey": 1, "resources": entries})
+            return await bus.call("dcm", "cluster_apply", text=text, timeout=60, **options)
+
+    with other_users():
+        for reference, message in [
+            (PORT | {"attribute": "Password"}, "web.Password is sensitive"),
+            (PORTS | {"attribute": "Password"}, "web.Password is sensitive"),
+            ({"resource": "conf", "attribute": "Template"}, "conf.Template is a content"),
+        ]:
+            with pytest.raises(InvalidFile, match=message):
+                node.run(apply_as_operator(probe(Extra=reference), plan=True))
+        for entries in (conf(tmp_path, "for admins {{ v }}", PORTS), probe(Port=PORT, entry=checked)):
+            with pytest.raises(Denied):
+                node.run(apply_as_operator(entries))
+        node.run(apply_as_operator(probe(Port=PORT)))
+        node.clock.advance("4s")
+        planned = node.run(apply_as_operator(conf(tmp_path, "{{ v }}", PORT), plan=True))
+    assert "for admins 7001" not in str(planned)
+    assert (ports_of(world, "Probe"), (tmp_path / "conf").read_text()) == ({"n1": 7001}, "for admins 7001")
+
+
 def test_a_plan_refuses_invalid_references_and_warns_of_interpolation(world, start, monkeypatch):
     node, _ = start(2)
     cycle = {"web": {"class": "Server", "values": {"Name": "web", "Extra": PORT | {"resource": "probe"}}}}
@@ -539,9 +578,72 @@ def test_a_new_source_that_has_failed_is_left_out_until_it_passes(world, start):
     assert world.resources["cluster", "Balancer", "probe"]["Ports"] == ports_of(world)
 
 
-def test_a_dependant_in_the_turn_of_its_source_is_checked_with_the_new_mapping(world, start):
+def test_only_a_dependant_in_the_turn_of_its_source_gets_the_mapping_before_the_checks(world, start):
+    first, _ = start(2)
+    texts = PORTS | {"attribute": "Text"}
+    dependant = probe(Port=PORT, Extra=texts, entry={"on_change": RELOAD})
+    other = {"other": {"class": "Probe", "values": {"Name": "other", "Extra": texts}}}
+    apply(first, web() | dependant | other, 8)
+    apply(first, web("bad"), 12)
+    assert world.had_bad_value == {("n1", "web"), ("n1", "probe")}
+    assert (rollout(first)["state"], "bad" in str(world.resources)) == ("halted", False)
+    apply(first, web("b"), 8)
+    extras = [values["Extra"] for (_, cls, _), values in world.resources.items() if cls == "Probe"]
+    assert (rollout(first)["state"], extras) == ("complete", [{"n1": "b", "n2": "b"}] * 4)
+
+
+@pytest.mark.parametrize("cls", ["Server", "Address"])
+def test_a_dependant_that_keeps_failing_makes_the_version_of_its_source_stuck(world, start, tmp_path, cls):
     (node,) = start()
-    dependant = probe(Port=PORT, Extra=PORTS | {"attribute": "Text"}, entry={"on_change": RELOAD})
-    apply(node, web() | dependant, 8)
+    dependant = probe(Extra=(PORTS if cls == "Server" else PORT) | {"attribute": "Text"})
+    apply_and_wait(node, tmp_path, web("good", cls) | dependant)
+    world.refused.update(["bad", "worse"])
+    with pytest.raises(Failed, match="resources/probe"):
+        apply_and_wait(node, tmp_path, web("bad", cls))
+    assert endings(node) == ["complete", "stuck"]
+    apply_and_wait(node, tmp_path, web("better", cls))
+    assert endings(node) == ["complete", "stuck", "complete"]
+    apply(node, web("worse", cls), 20)
+    assert endings(node)[3:] == ["stuck"]
+    world.refused.clear()
+    node.clock.advance("30s")
+    assert (endings(node)[3:], drift(node)) == (["complete"], [])
+
+
+def test_a_dependant_gets_the_value_that_the_undo_of_its_source_has_left(world, start):
+    (node,) = start()
+    entries = {"web": {"class": "Server", "values": {"Name": "web", "Text": "keeps its port"}}}
+    rejecting = probe(Extra=PORT | {"attribute": "Text"}, entry={"on_change": RELOAD})
+    other = {"other": {"class": "Probe", "values": {"Name": "other", "Port": PORT}}}
+    world.resources["n1", "Server", "web"] = {"Text": "keeps its port", "Port": 1}
+    apply(node, entries | rejecting | other)
     apply(node, web("bad"), 12)
-    assert (rollout(node)["state"], world.resources["n1", "Server", "web"]["Text"]) == ("halted", "a")
+    assert world.resources["n1", "Server", "web"] == {"Text": "keeps its port", "Port": 7001}
+    assert (rollout(node)["state"], world.resources["n1", "Probe", "other"]["Port"]) == ("halted", 7001)
+
+
+def test_a_dependant_with_a_pace_gets_the_value_that_the_undo_of_its_source_has_left(world, start):
+    (node,) = start()
+    balancer = {"balancer": probe("Balancer", Ports=PORTS, entry={"rollout": {"at_once": 1}})["probe"]}
+    apply(node, web() | probe(Port=PORT, entry={"on_change": RELOAD}) | balancer, 8)
+    world.rejected.add(7002)
+    apply(node, web("b"), 15)
+    halted = rollout(node)
+    node.clock.advance("12s")
+    assert (halted["state"], rollout(node)["id"]) == ("halted", halted["id"])
+    assert world.resources["cluster", "Balancer", "probe"]["Ports"] == {"n1": 7003}
+
+
+def test_a_node_that_is_down_keeps_its_entry_when_the_source_is_renamed(world, start):
+    first, _, third = start(3)
+    apply(first, web() | probe(Ports=PORTS, entry={"nodes": ["n1"]}), 8)
+    third.call("dcm", "node_offline")
+    first.clock.advance("3s")
+    world.calls.clear()
+    dependant = probe(Ports=PORTS | {"resource": "renamed"}, entry={"nodes": ["n1"]})
+    apply(first, {"renamed": web()["web"]} | dependant, 8, prune=True)
+    assert (world.calls, drift(first), rollout(first)["state"]) == ([], [], "complete")
+    world.silent.add("n3")
+    third.call("dcm", "node_online")
+    first.clock.advance("8s")
+    assert (world.calls, drift(first)) == ([], [])
