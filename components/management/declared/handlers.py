@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
@@ -207,14 +208,12 @@ class DeclaredHandlers:
 
 def _differences_without_messages(status: DeclaredStatus) -> DeclaredStatus:
     """A message may quote a declared value or a found one. So may a key that no resource has yet."""
-    replace = msgspec.structs.replace
     items = [replace(each, key="", message=f"{each.state}; {WITHHELD}", hint="") for each in status.items]
     corrected = [replace(each, message=WITHHELD) for each in status.corrected]
     return DeclaredStatus(status.count, items, corrected)
 
 
 def _rollout_without_messages(status: RolloutStatus) -> RolloutStatus:
-    replace = msgspec.structs.replace
     nodes = [replace(each, message=withhold(each.message)) for each in status.nodes]
     message = f"the state of the rollout is {status.state}; {WITHHELD}"
     return replace(status, nodes=nodes, message=message, hint=OPERATOR_HINT, failures=msgspec.UNSET)

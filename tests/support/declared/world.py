@@ -14,7 +14,6 @@ from covey.components.management.declared.model.removals import Removal, Removal
 from covey.components.management.declared.rollouts import blame, succession, turns
 from covey.components.management.declared.rollouts.state import Progress, Rollout
 from covey.components.management.declared.rollouts.status import describe_rollout
-from covey.components.management.declared.rollouts.stored import Member
 from msgspec.structs import replace
 
 from support.declared.failover import Failover
@@ -168,8 +167,7 @@ class World:
 
     @property
     def status(self):
-        members = [Member(host.number, node, False) for host, node in zip(self.hosts, self._nodes(), strict=True)]
-        return describe_rollout(self.rollout, members, 0)
+        return describe_rollout(self.rollout, self._nodes())
 
     @property
     def site(self):

@@ -19,7 +19,7 @@ from ..model.order import list_successors
 from ..model.references import Collected, Reading, Reference
 from ..rollouts.readings import collect, list_unfinished
 from ..rollouts.state import Node, Rollout
-from ..rollouts.stored import CLUSTER_PREFIXES, read_members
+from ..rollouts.stored import CLUSTER_PREFIXES, read_nodes
 from ..store.actors import with_actors
 from .context import Apply
 
@@ -68,8 +68,8 @@ async def predict_values(apply: Apply, read: Read) -> dict[str, Values]:
         return node._replace(readings=lasting)
 
     entries = with_actors(await read_prefix(apply.bus, CLUSTER_PREFIXES), apply.actors)
-    members = read_members(entries, apply.online, apply.wanted)
-    nodes = await asyncio.gather(*(with_lasting_readings(member.node) for member in members))
+    members = read_nodes(entries, apply.online, apply.wanted)
+    nodes = await asyncio.gather(*(with_lasting_readings(node) for node in members))
     collected = collect(references, apply.wanted, nodes)
     collected |= {ref: Collected() for ref, each in collected.items() if each.left_out and ref.resource in changing}
     predicted = {}

@@ -74,8 +74,8 @@ async def plan_rollout(apply: Apply, removals: RemovalUpdate, halted: Sequence[N
     rollout.set_progress(replace(rollout.progress, arriving=arriving))
     _write_rollout(plan, rollout)
     plan.rely_on(stored, PROGRESS_KEY)
-    _add_repeated_actions(file, plan, rollout, [member.node for member in cluster.members])
-    state = describe_rollout(present, cluster.members, revision=0).state
+    _add_repeated_actions(file, plan, rollout, cluster.nodes)
+    state = describe_rollout(present, cluster.nodes).state
     if state in FAILED_STATES:
         carried_over = (rollout.changes.keys() & present.wanted.keys()) - changed.keys()
         own = {name for name in carried_over if file.may_change(rollout.changes[name].owner)}

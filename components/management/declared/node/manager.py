@@ -502,7 +502,7 @@ class DeclaredResources:
         while self._convergence.awaiting_turn():
             await asyncio.sleep(SECRET_DELAY_SECONDS)
             try:
-                await self.rollouts.roll_out_secrets()
+                await self.rollouts.continue_rollout()
             except CoveyError as error:
                 log.info("cannot start a rollout of the changed secrets yet: %s", error)
 

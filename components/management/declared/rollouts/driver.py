@@ -50,16 +50,7 @@ from .readings import can_dequeue
 from .services import Service, read_services
 from .state import Node, Progress, Report, Rollout, RolloutState
 from .status import as_continuing, describe_rollout
-from .stored import (
-    CHANGES_KEY,
-    CLUSTER_PREFIXES,
-    PROGRESS_KEY,
-    REPORTS_PREFIX,
-    Member,
-    encode_rollout,
-    read_members,
-    read_owners,
-)
+from .stored import CHANGES_KEY, CLUSTER_PREFIXES, PROGRESS_KEY, REPORTS_PREFIX, encode_rollout, read_nodes, read_owners
 from .succession import Identify, needs_secret_rollout, successor
 from .turns import advance
 
@@ -93,7 +84,7 @@ MAX_RETRY_ATTEMPTS = 8
 class Cluster(NamedTuple):
     """The defined nodes, the failover services, and the owners of the declarations."""
 
-    members: list[Member]
+    nodes: list[Node]
     services: list[Service]
     owners: dict[str, str | None]
 
@@ -148,9 +139,9 @@ class RolloutDriver:
 
     async def status(self) -> RolloutStatus:
         """Describe the last rollout. Raises CoveyError unless that is known to be current."""
-        members = (await self._fetch_cluster()).members
-        status = self._describe(members)
-        if not self.is_held and has_held_up_changes(self._mirror.rollout, [member.node for member in members]):
+        nodes = (await self._fetch_cluster()).nodes
+        status = self._describe(nodes)
+        if not self.is_held and has_held_up_changes(self._mirror.rollout, nodes):
             status = as_continuing(status)
         for index, row in enumerate(status.nodes):
             if controller := controller_of(row.name):  # An actor gets the number of the node that plays it, or 0.
@@ -162,14 +153,14 @@ class RolloutDriver:
         rows = [replace(row, other_cluster=clusters.get(row.number, UNSET)) for row in status.nodes]
         return replace(status, nodes=rows)
 
-    def _describe(self, members: list[Member]) -> RolloutStatus:
+    def _describe(self, nodes: list[Node]) -> RolloutStatus:
         """Return the status. During a hold, what would be running is waiting, since no node changes anything."""
         declarations_revision = self._mirror.revision(GUARD_KEY)  # Each change of a declaration rewrites that key.
-        status = describe_rollout(self._mirror.rollout, members, declarations_revision)
+        status = describe_rollout(self._mirror.rollout, nodes, declarations_revision)
         if not (self._mirror.held and status.is_open):
             return status
-        nodes = [replace(row, state="waiting") if row.state == "applying" else row for row in status.nodes]
-        status = replace(status, nodes=nodes, hint="see `covey cluster resume --plan`")
+        rows = [replace(row, state="waiting") if row.state == "applying" else row for row in status.nodes]
+        status = replace(status, nodes=rows, hint="see `covey cluster resume --plan`")
         if status.state in ("running", "waiting"):
             return replace(status, state="waiting", message=f"the rollout waits: {HELD}")
         return status
@@ -186,7 +177,7 @@ class RolloutDriver:
         if not changing:
             return {}
         settled = {name: declaration for name, declaration in present.wanted.items() if name not in changing}
-        cluster.members.sort(key=lambda member: member.node.name not in nodes)  # This moves `nodes` to the front.
+        cluster.nodes.sort(key=lambda node: node.name not in nodes)  # This moves `nodes` to the front.
         return encode_rollout(next_rollout(Rollout(settled, {}, Progress()), present.wanted, cluster))
 
     def withheld(self, node_name: str) -> list[DeclaredDifference]:
@@ -201,11 +192,11 @@ class RolloutDriver:
 
     async def findings(self) -> list[Finding]:
         """Report a rollout that cannot continue, and the nodes that keep failing."""
-        members = (await self._fetch_cluster()).members
-        status = self._describe(members)
-        findings = list(_find_failing_nodes(self._mirror.rollout, members))
-        findings += _describe_halted(await read_halted(self._bus), members)
-        findings += _find_standstill(self._mirror.rollout, members, status)
+        nodes = (await self._fetch_cluster()).nodes
+        status = self._describe(nodes)
+        findings = list(_find_failing_nodes(self._mirror.rollout, nodes))
+        findings += _describe_halted(await read_halted(self._bus), nodes)
+        findings += _find_standstill(self._mirror.rollout, nodes, status)
         return findings
 
     async def retry(self, *states: RolloutState, names: Collection[str] | None = None) -> bool:
@@ -216,11 +207,10 @@ class RolloutDriver:
         for _ in range(MAX_RETRY_ATTEMPTS):
             cluster = await self._fetch_cluster()
             present = self._mirror.rollout
-            revision = self._mirror.revision(PROGRESS_KEY)
             has_parked = any(names is None or source_name(name) in names for name in present.parked)
-            if describe_rollout(present, cluster.members, revision=0).state not in states and not has_parked:
+            if describe_rollout(present, cluster.nodes).state not in states and not has_parked:
                 return False
-            if await self._store_rollout(revision, next_rollout(present, present.wanted, cluster, listed=names)):
+            if await self._store_rollout(next_rollout(present, present.wanted, cluster, listed=names)):
                 return True
         raise Busy("the rollout keeps changing; nothing was retried", "try again")
 
@@ -230,35 +220,38 @@ class RolloutDriver:
         Raises CoveyError, such as Busy.
         """
         for _attempt in range(MAX_RETRY_ATTEMPTS):
-            entries, _ = await asyncio.gather(read_prefix(self._bus, CLUSTER_PREFIXES), self._catch_up())
+            cluster = await self._fetch_cluster(actors)
             present = self._mirror.rollout
-            revision = self._mirror.revision(PROGRESS_KEY)
-            cluster = read_cluster(with_actors(entries, actors), self._table, present)
             wanted = {**present.wanted, **with_shared_rollouts(assign_to_actors(self._mirror.written, actors))}
             values, obsolete = list_writes(self._mirror.actors, actors)
             values |= encode_rollout(next_rollout(present, wanted, cluster, listed=()))
-            if await self._store(revision, values, obsolete if CHANGES_KEY in values else [*obsolete, CHANGES_KEY]):
+            if await self._store(values, [*obsolete, CHANGES_KEY]):
                 return
         raise Busy("the rollout keeps changing, so the declarations have not followed their classes' scopes")
 
-    async def roll_out_secrets(self) -> None:
-        """Start a rollout for the nodes with changed secrets, if this node needs one and none is running.
+    async def continue_rollout(self) -> None:
+        """Store a successor if queued changes, those of owners that have not failed, or this node need turns.
 
-        No failed declaration is retried. The caller asks again while the secrets wait. Raises CoveyError.
+        No failed declaration is retried. The caller asks again while the need lasts. Raises CoveyError.
         """
         cluster = await self._fetch_cluster()
         present = self._mirror.rollout
-        revision = self._mirror.revision(PROGRESS_KEY)
         if self._mirror.held:
-            return  # The secrets wait until the hold ends.
-        for member in cluster.members:
-            if member.number == self._node and needs_secret_rollout(present, member.node):
-                await self._store_rollout(revision, next_rollout(present, present.wanted, cluster, listed=()))
+            return  # The changes wait until the hold ends.
+        needs_turn = any(needs_secret_rollout(present, node) for node in cluster.nodes if node.number == self._node)
+        if needs_turn or needs_continuation(present, cluster.nodes) or can_dequeue(present, cluster.nodes):
+            rollout = next_rollout(present, present.wanted, cluster, listed=())
+            rollout.set_progress(replace(rollout.progress, arriving=present.progress.arriving))
+            await self._store_rollout(rollout)
 
-    async def _fetch_cluster(self) -> Cluster:
-        """Read the nodes and the failover services, and wait until the mirror is current too. Raises CoveyError."""
+    async def _fetch_cluster(self, actors: Actors | None = None) -> Cluster:
+        """Read the nodes and the failover services, and wait until the mirror is current too. Raises CoveyError.
+
+        `actors` are to replace the stored ones.
+        """
         entries, _ = await asyncio.gather(read_prefix(self._bus, CLUSTER_PREFIXES), self._catch_up())
-        return read_cluster({entry.key: entry.value for entry in entries}, self._table, self._mirror.rollout)
+        values = {entry.key: entry.value for entry in entries} if actors is None else with_actors(entries, actors)
+        return read_cluster(values, self._table, self._mirror.rollout)
 
     async def _catch_up(self) -> None:
         """Wait until this node's copy of the rollout is current. Raises CoveyError, such as Timeout."""
@@ -310,7 +303,7 @@ class RolloutDriver:
         if key in self._entries and msgspec.convert(self._entries[key], Report) == report:
             return
         value = msgspec.to_builtins(report)
-        if await self._store(self._mirror.revision(PROGRESS_KEY), {key: value}, obsolete=[]):
+        if await self._store({key: value}):
             self._entries[key] = value
 
     async def _advance(self) -> None:
@@ -322,12 +315,12 @@ class RolloutDriver:
             self._first_seen = {}  # No node changes anything until `covey cluster resume`, so no turn runs out.
             return
         numbers = list_online(self._table, self._mirror.actors, rollout.progress.arriving)
-        members = read_members(self._entries, numbers, rollout.wanted)
-        ages = self._measure_turns(rollout.progress, members, now)
-        online = [member.number for member in members if member.node.is_online and not member.node.is_actor]
+        nodes = read_nodes(self._entries, numbers, rollout.wanted)
+        ages = self._measure_turns(rollout.progress, nodes, now)
+        online = [node.number for node in nodes if node.is_online and not node.is_actor]
         if self._node not in online:
             return  # This node does not know yet who is online, or it is an actor, which only stores its reports.
-        nodes = self._excuse_short_absences([member.node for member in members], rollout.progress, now)
+        excused = self._excuse_short_absences(nodes, rollout.progress, now)
         services = self._end_long_vacancies(read_services(self._entries), now)
 
         # The delay applies twice: before this node computes a step, and again before it stores one.
@@ -337,12 +330,12 @@ class RolloutDriver:
         if now < self._progress_seen.since + delay:
             return  # Computing a step is costly, and another node is still making them.
         reports = {key: value for key, value in self._entries.items() if key.startswith(REPORTS_PREFIX)}
-        progress = advance(rollout, nodes, msgspec.convert(list(reports.values()), list[Report]), ages, services)
+        progress = advance(rollout, excused, msgspec.convert(list(reports.values()), list[Report]), ages, services)
         if progress == rollout.progress:
             self._step_due = None
             self._progress_seen = _Sighting(revision, now)
-            if needs_continuation(rollout, nodes) or can_dequeue(rollout, nodes):
-                await self._continue_held_up_changes()
+            if needs_continuation(rollout, excused) or can_dequeue(rollout, excused):
+                await self.continue_rollout()
             return
         if self._step_due is None or self._step_due.revision != revision:
             self._step_due = _Sighting(revision, now)
@@ -354,33 +347,22 @@ class RolloutDriver:
         previous_state = rollout.progress.state
         # A complete rollout keeps only its progress.
         obsolete = [] if progress.is_open else [CHANGES_KEY, *reports]
-        is_stored = await self._store(revision, {PROGRESS_KEY: msgspec.to_builtins(progress)}, obsolete)
+        is_stored = await self._store({PROGRESS_KEY: msgspec.to_builtins(progress)}, obsolete)
         # This node or another has replaced that revision, so no further step is due for it.
         self._step_due = _Sighting(revision, math.inf)
         # Only the node that has stored the step logs it, and only if the rollout has stopped running.
         if is_stored and progress.state not in (previous_state, "running"):
-            await self._log_new_state(rollout, progress, members)
+            await self._log_new_state(rollout, progress, nodes)
 
-    async def _continue_held_up_changes(self) -> None:
-        """Store a successor that goes on with the queued changes, or with those of the owners that have not failed."""
-        cluster = await self._fetch_cluster()
-        present = self._mirror.rollout
-        revision = self._mirror.revision(PROGRESS_KEY)
-        nodes = [member.node for member in cluster.members]
-        if needs_continuation(present, nodes) or can_dequeue(present, nodes):
-            rollout = next_rollout(present, present.wanted, cluster, listed=())
-            rollout.set_progress(replace(rollout.progress, arriving=present.progress.arriving))
-            await self._store_rollout(revision, rollout)
-
-    def _measure_turns(self, progress: Progress, members: list[Member], now: float) -> dict[str, float]:
+    def _measure_turns(self, progress: Progress, nodes: list[Node], now: float) -> dict[str, float]:
         """Return the seconds since this node first saw each turn, by the turn's id. Former turns are forgotten.
 
         Copying data may take longer than a turn's limit, so a turn without a failure starts to age only after that.
         """
         self._first_seen = {each.id: self._first_seen.get(each.id, now) for each in progress.turns.values()}
-        for member in members:
-            turn = progress.turns.get(member.node.id)
-            if member.is_copying and turn and turn.state == "applying":
+        for node in nodes:
+            turn = progress.turns.get(node.id)
+            if node.is_copying and turn and turn.state == "applying":
                 self._first_seen[turn.id] = now
         return {turn: now - seen for turn, seen in self._first_seen.items()}
 
@@ -398,24 +380,25 @@ class RolloutDriver:
         overdue = {name for name, since in self._vacant_since.items() if now > since + VACANCY_SECONDS}
         return [each._replace(state="stopped", owner="") if each.name in overdue else each for each in services]
 
-    async def _store_rollout(self, revision: int, rollout: Rollout) -> bool:
-        """Put a rollout in place of the present one if the progress still has `revision`. Return whether it had."""
-        values = encode_rollout(rollout)
+    async def _store_rollout(self, rollout: Rollout) -> bool:
+        """Put a rollout in place of the mirror's, unless that is outdated. Return whether it was stored."""
         # A rollout in which no node needs a turn is complete at once, and has no changes to overwrite the old ones.
-        obsolete = [] if CHANGES_KEY in values else [CHANGES_KEY]
-        return await self._store(revision, values, obsolete)
+        return await self._store(encode_rollout(rollout), obsolete=[CHANGES_KEY])
 
-    async def _store(self, revision: int, values: Mapping[str, Any], obsolete: list[str]) -> bool:
-        """Write `values` and delete the `obsolete` keys if the progress still has `revision`. Return whether it had."""
+    async def _store(self, values: Mapping[str, Any], obsolete: Iterable[str] = ()) -> bool:
+        """Write `values` and delete the other `obsolete` keys. Return False if the mirror's progress is outdated.
+
+        The caller must have awaited nothing since it has read that progress.
+        """
         puts = [Operation("put", key, value) for key, value in values.items()]
-        deletions = [Operation("delete", key) for key in obsolete]
-        compare = (Comparison(PROGRESS_KEY, revision), *self._mirror.guards)
+        deletions = [Operation("delete", key) for key in obsolete if key not in values]
+        compare = (Comparison(PROGRESS_KEY, self._mirror.revision(PROGRESS_KEY)), *self._mirror.guards)
         result = await call_registry(self._bus).txn(compare=compare, then=(*puts, *deletions))
         return result.succeeded
 
-    async def _log_new_state(self, rollout: Rollout, progress: Progress, members: list[Member]) -> None:
+    async def _log_new_state(self, rollout: Rollout, progress: Progress, nodes: list[Node]) -> None:
         """Write a new state of the rollout to the log and the audit trail."""
-        message = describe_rollout(Rollout(rollout.wanted, rollout.changes, progress), members, revision=0).message
+        message = describe_rollout(Rollout(rollout.wanted, rollout.changes, progress), nodes).message
         log.log(logging.WARNING if progress.is_open else logging.INFO, "%s", message)
         details = {"rollout": progress.id, "message": message}
         no_user = -1  # The step is covey's own, so there is no uid to record.
@@ -430,34 +413,34 @@ def _only_notes_successes(before: Progress, after: Progress) -> bool:
     return all(record.state == "done" for record in changed) and any(map(after.active_turn, after.turns))
 
 
-def _find_failing_nodes(rollout: Rollout, members: Iterable[Member]) -> Iterator[Finding]:
+def _find_failing_nodes(rollout: Rollout, nodes: Iterable[Node]) -> Iterator[Finding]:
     """Yield an error for each online node that keeps retrying a declaration outside a turn."""
-    for member in members:
-        names = member.failing.keys() & rollout.wanted.keys()
-        if member.node.is_online and names:
+    for node in nodes:
+        names = node.failing.keys() & rollout.wanted.keys()
+        if node.is_online and names:
             name = min(names)  # One is enough, and it should be the same each time.
-            message = f"resources/{source_name(name)} keeps failing on {member.node.name}: {member.failing[name]}"
-            number = None if member.node.is_actor else member.number
+            message = f"resources/{source_name(name)} keeps failing on {node.name}: {node.failing[name]}"
+            number = None if node.is_actor else node.number
             yield Finding("doctor.rollout", "error", number, message, "see `covey cluster drift`")
 
 
-def _describe_halted(halted: Iterable[tuple[int, HaltedStep]], members: Iterable[Member]) -> Iterator[Finding]:
+def _describe_halted(halted: Iterable[tuple[int, HaltedStep]], nodes: Iterable[Node]) -> Iterator[Finding]:
     """Yield an error for each halted step, given with the number of its node."""
-    names = {member.number: member.node.name for member in members}
+    names = {node.number: node.name for node in nodes}
     for number, step in halted:
         if number in names:
             message = f"on {names[number]}, {step.describe()}"
             yield Finding("doctor.rollout", "error", number if number > 0 else None, message, step.hint)
 
 
-def _find_standstill(rollout: Rollout, members: list[Member], status: RolloutStatus) -> Iterator[Finding]:
+def _find_standstill(rollout: Rollout, nodes: list[Node], status: RolloutStatus) -> Iterator[Finding]:
     """Yield a finding if the rollout cannot go on by itself, or has left a failed change behind."""
     if status.state in FAILED_STATES:
         yield Finding("doctor.rollout", "error", None, status.message, status.hint)
     elif rollout.parked:  # The alert lasts while other changes are rolled out.
         # Without the present turns, the description is only about the failure of the parked changes.
         without_turns = Rollout(rollout.wanted, rollout.changes, Progress(state="halted"))
-        halted = describe_rollout(without_turns, members, revision=0)
+        halted = describe_rollout(without_turns, nodes)
         yield Finding("doctor.rollout", "error", None, halted.message, halted.hint)
     elif status.state == "waiting":
         yield Finding("doctor.rollout", "warning", None, status.message, status.hint)
@@ -478,7 +461,7 @@ def read_cluster(
 ) -> Cluster:
     """Interpret the values under `CLUSTER_PREFIXES`. An apply may bring further classes, which are `arriving`."""
     online = list_online(table, read_actors(values), {*arriving, *present.progress.arriving})
-    return Cluster(read_members(values, online, present.wanted), read_services(values), read_owners(values))
+    return Cluster(read_nodes(values, online, present.wanted), read_services(values), read_owners(values))
 
 
 def next_rollout(
@@ -493,6 +476,5 @@ def next_rollout(
     Of the failed changes, only the `listed` ones are retried, or all for None. `identify` tells the resource of a
     declaration, so that a renamed one is recognised. By default, none is.
     """
-    nodes = [member.node for member in cluster.members]
     start = Progress(id=secrets.token_hex(6), started=current_timestamp())
-    return successor(present, wanted, nodes, start, identify, cluster.services, listed, cluster.owners)
+    return successor(present, wanted, cluster.nodes, start, identify, cluster.services, listed, cluster.owners)

@@ -38,7 +38,7 @@ from ..store.leftovers import LEFTOVERS_KEY
 from .readings import collect, with_readings
 from .services import values_under
 from .state import Node, Progress, Report, Rollout
-from .stored import CHANGES_KEY, PROGRESS_KEY, Applied, decode_changes, decode_progress, read_members, read_owners
+from .stored import CHANGES_KEY, PROGRESS_KEY, Applied, decode_changes, decode_progress, read_nodes, read_owners
 
 FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, ACTORS_PREFIX, failover.SERVICES, failover.STATES)
 """The keys whose revisions show whether the copy is current, besides the node's definition with its labels.
@@ -46,6 +46,8 @@ FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, ACTORS_PREF
 `GUARD_KEY` stands for all declarations, since each apply that changes one rewrites it. It is unrelated to guarded
 changes. `REMOVALS_KEY` is also a prefix of `VERDICTS_KEY`.
 """
+
+OTHER_PREFIXES = (CHANGES_KEY, OWNERS_KEY, LEFTOVERS_KEY, NODES_PREFIX, APPLIED_PREFIX)
 
 MAX_MESSAGE_LENGTH = 1000
 """The characters of a failure that a rollout keeps."""
@@ -88,14 +90,12 @@ class DeclarationMirror:
         self._caught_up_key = f"{CAUGHT_UP_PREFIX}{node}"
         self._caught_up = RegistryMirror[CaughtUp](self._caught_up_key, CaughtUp)
         self._prerequisites = RegistryMirror[Prerequisites](PREREQUISITES_PREFIX, Prerequisites)
-        self._others = RegistryMirror[Any]((OWNERS_KEY, LEFTOVERS_KEY, NODES_PREFIX))
-        self._members = RegistryMirror[Any]((NODES_PREFIX, APPLIED_PREFIX, ACTORS_PREFIX))
+        self._others = RegistryMirror[Any](OTHER_PREFIXES)
         self._collected: Mapping[Reference, Collected] = {}  # At the last assignment.
         self._history = RegistryMirror[Head](HEAD_KEY, Head)
         self._unmatched: tuple[Declaration, ...] = ()  # At the last assignment.
         self.removals: dict[str, Removal] = {}
         """One of the pending removals that each tombstone stands for, by its name."""
-        self._changes = RegistryMirror[str](CHANGES_KEY, str)
         self._applied = RegistryMirror[Applied](self._applied_key, Applied)
         self.settled = False
         """Whether the copy is loaded, and its follower has handled the last change."""
@@ -201,7 +201,7 @@ class DeclarationMirror:
         """Return all nodes and actors with their readings, or none if no reference needs those."""
         if not self.rollout.shared_references:
             return []
-        return [member.node for member in read_members(self._members.values, (), self.rollout.wanted)]
+        return read_nodes(self._fencing.values | self._others.values, (), self.rollout.wanted)
 
     def _has_other_readings(self) -> bool:
         """Return whether a value that this node takes from others has changed since its last assignment."""
@@ -239,16 +239,13 @@ class DeclarationMirror:
 
         `on_change` is awaited after each batch that may concern this node. Its argument is true for the first one.
         """
-        shared_keys = (CHANGES_KEY, OWNERS_KEY, LEFTOVERS_KEY, HEAD_KEY, APPLIED_PREFIX)
-        prefixes = (PREFIX, *shared_keys, PREREQUISITES_PREFIX, self._caught_up_key, *FENCING_PREFIXES, NODES_PREFIX)
+        prefixes = (PREFIX, HEAD_KEY, PREREQUISITES_PREFIX, self._caught_up_key, *FENCING_PREFIXES, *OTHER_PREFIXES)
         is_first = True
         async for batch in RegistryWatch(self._bus, prefixes, poll=POLL_SECONDS).batches():
             self.settled = False
             self._declarations.apply(batch)
             self._fencing.apply(batch)
-            self._changes.apply(batch)
-            self._others.apply(batch)
-            has_new_members = self._members.apply(batch)
+            has_other_keys = self._others.apply(batch)
             self._history.apply(batch)
             self._caught_up.apply(batch)
             self._prerequisites.apply(batch)
@@ -259,7 +256,7 @@ class DeclarationMirror:
             has_other_applied = (
                 replace(self.applied, is_copying=written.is_copying, readings=written.readings) != written
             )
-            if self._update_rollout(batch) or has_other_applied or (has_new_members and self._has_other_readings()):
+            if self._update_rollout(batch) or has_other_applied or (has_other_keys and self._has_other_readings()):
                 await on_change(is_first)
             is_first = False
             self.settled = True
@@ -323,5 +320,5 @@ class DeclarationMirror:
         tombstones = removals.tombstones()
         own_id = self._definition_id
         self.tombstones = {name: each.for_node(own_id) for name, each in tombstones.items() if own_id in each.nodes}
-        changes = decode_changes(self._changes.values.get(""))  # The key is the whole prefix, which leaves "".
+        changes = decode_changes(self._others.values.get(CHANGES_KEY))
         self.rollout = Rollout(with_shared_rollouts(self.declarations) | tombstones, changes, progress)

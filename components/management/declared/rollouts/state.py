@@ -67,6 +67,10 @@ class Node(NamedTuple):
     labels: Mapping[str, str] = {}
     readings: Mapping[str, Reading] = {}
     """What it has stored for the references of other nodes, by their `text`."""
+    number: int = 0
+    failing: Mapping[str, str] = {}
+    """Why it keeps retrying some declarations outside a turn."""
+    is_copying: bool = False
 
     @property
     def is_actor(self) -> bool:

@@ -16,7 +16,6 @@ from ....interfaces.rollouts import OwnerFailure, RolloutNode, RolloutStatus
 from ..model.declaration import source_name
 from .blame import find_failed_changes
 from .state import ACTIVE, HALTING, Node, Rollout, RolloutState, TurnRecord
-from .stored import Member
 
 UNDEFINED_NODE = "an undefined node"
 
@@ -28,14 +27,13 @@ HINTS = {
 }
 
 
-def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int) -> RolloutStatus:
+def describe_rollout(rollout: Rollout, nodes: Sequence[Node], revision: int = 0) -> RolloutStatus:
     """Return the status of a rollout. It also counts as halted while a change is parked, or a node has given one up.
 
-    `revision` is that of the declarations. It is only copied into the status, so a caller that does not show it passes
-    0.
+    `revision` is that of the declarations. It is only copied into the status.
     """
     progress = rollout.progress
-    rows = _node_rows(rollout, members)
+    rows = _node_rows(rollout, nodes)
     failed = [row for row in rows if row.state == "failed"]
     state = progress.state
     # A failed row may stand for a parked or given-up change, which the stored state need not show.
@@ -51,7 +49,7 @@ def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int)
         hint = "the change is checked when its failover service starts on a node that has it"
         if progress.skipped:  # Such a change has no failover service whose start would check it.
             hint = "it is checked by the next apply or `covey cluster rollout retry` at which its check can run"
-    unfinished = _source_names(unfinished_changes(rollout, [member.node for member in members]))
+    unfinished = _source_names(unfinished_changes(rollout, nodes))
     return RolloutStatus(
         state=state,
         id=progress.id,
@@ -63,7 +61,7 @@ def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int)
         hint=hint,
         unchecked=unchecked or UNSET,
         unfinished=unfinished or UNSET,
-        failures=_list_failures(rollout, [member.node for member in members]) or UNSET,
+        failures=_list_failures(rollout, nodes) or UNSET,
     )
 
 
@@ -110,7 +108,7 @@ def unfinished_changes(rollout: Rollout, nodes: Iterable[Node]) -> set[str]:
     return names | untried
 
 
-def _node_rows(rollout: Rollout, members: Sequence[Member]) -> list[RolloutNode]:
+def _node_rows(rollout: Rollout, nodes: Sequence[Node]) -> list[RolloutNode]:
     """Return a row for each node that has a part in the rollout.
 
     A node that is no longer defined gets a row, with the number 0, if its failure still halts the rollout.
@@ -119,37 +117,35 @@ def _node_rows(rollout: Rollout, members: Sequence[Member]) -> list[RolloutNode]
     parked = {each.node: TurnRecord("", "failed", each.declaration, each.message) for each in rollout.parked.values()}
     done_earlier = {node_id for change in rollout.changes.values() for node_id in change.done}
     rows = []
-    for member in members:
-        if row := _member_row(rollout, member, parked.get(member.node.id)):
+    for node in nodes:
+        if row := _node_row(rollout, node, parked.get(node.id)):
             rows.append(row)
-        elif member.node.id in done_earlier:
-            rows.append(RolloutNode(member.number, member.node.name, "done"))
-    defined = {member.node.id for member in members}
+        elif node.id in done_earlier:
+            rows.append(RolloutNode(node.number, node.name, "done"))
+    defined = {node.id for node in nodes}
     for node_id, record in (parked | rollout.progress.turns).items():
         if node_id not in defined and record.state in HALTING:
             rows.append(_row(0, UNDEFINED_NODE, record))
     return rows
 
 
-def _member_row(rollout: Rollout, member: Member, parked: TurnRecord | None) -> RolloutNode | None:
+def _node_row(rollout: Rollout, node: Node, parked: TurnRecord | None) -> RolloutNode | None:
     """Return a node's row, if it has or needs a turn. `parked` is its failure with a change that is parked."""
-    number = member.number
-    node = member.node
     record = rollout.progress.turns.get(node.id)
     has_nothing_to_show = record is None or record.state in ("done", "offline")
     if has_nothing_to_show and node.given_up:  # The first one is shown like a failed turn.
         name = min(node.given_up)
         message = f"it was given up outside a turn: {node.given_up[name]}"
-        return RolloutNode(number, node.name, "failed", source_name(name), message)
+        return RolloutNode(node.number, node.name, "failed", source_name(name), message)
     if has_nothing_to_show and parked:
-        return _row(number, node.name, parked)
+        return _row(node.number, node.name, parked)
     # The rollout has gone on without the node, which has returned since.
     if record and record.state == "offline" and node.is_online:
-        return RolloutNode(number, node.name, "late", message="it was offline, and catches up by itself")
+        return RolloutNode(node.number, node.name, "late", message="it was offline, and catches up by itself")
     if record:
-        return _row(number, node.name, record)
+        return _row(node.number, node.name, record)
     if rollout.pending(node):
-        return RolloutNode(number, node.name, "waiting" if node.is_online else "offline")
+        return RolloutNode(node.number, node.name, "waiting" if node.is_online else "offline")
     return None
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import zlib
 from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -65,36 +65,27 @@ class Applied(msgspec.Struct, frozen=True):
         return self.readings if definition_id == self.definition_id else {}
 
 
-class Member(NamedTuple):
-    """A defined node. `failing` says why it keeps retrying some declarations outside a turn."""
-
-    number: int
-    node: Node
-    failing: Mapping[str, str] = {}
-    is_copying: bool = False
-
-
-def read_members(
-    entries: Mapping[str, Any], online: Collection[int], wanted: Mapping[str, Declaration]
-) -> list[Member]:
+def read_nodes(entries: Mapping[str, Any], online: Collection[int], wanted: Mapping[str, Declaration]) -> list[Node]:
     """Return the actors and the nodes in order, given the values under `CLUSTER_PREFIXES` and who is `online`."""
     stored_work = {value["node"]: value for value in values_under(APPLIED_PREFIX, entries).values()}
     actors = actor_definitions(read_actors(entries))
-    members = []
+    nodes = []
     for definition in (*actors, *values_under(NODES_PREFIX, entries).values()):
         number = definition["number"]
+        applied = msgspec.convert(stored_work.get(number, {}), Applied)
         node = Node(
             id=definition["definition_id"],
             name=definition["name"],
+            number=number,
             is_online=number in online,
             labels=definition.get("labels", {}),
+            awaiting=frozenset(wanted.keys() & applied.awaiting if number in online else ()),
+            readings=applied.readings_of(definition["definition_id"]),
+            failing=applied.failing,
+            is_copying=applied.is_copying,
         )
-        applied = msgspec.convert(stored_work.get(number, {}), Applied)
-        node = node._replace(given_up=_still_given_up(applied, node, wanted), readings=applied.readings_of(node.id))
-        if node.is_online:
-            node = node._replace(awaiting=frozenset(name for name in applied.awaiting if name in wanted))
-        members.append(Member(number, node, applied.failing, applied.is_copying))
-    return sorted(members)
+        nodes.append(node._replace(given_up=_still_given_up(applied, node, wanted)))
+    return sorted(nodes, key=lambda node: node.number)
 
 
 def read_owners(entries: Mapping[str, Any]) -> dict[str, str | None]:

@@ -29,7 +29,7 @@ from covey.components.management.declared.model.selectors import list_unmatched
 from covey.components.management.declared.rollouts import succession, turns
 from covey.components.management.declared.rollouts.state import Progress, Rollout
 from covey.components.management.declared.rollouts.status import describe_rollout
-from covey.components.management.declared.rollouts.stored import CHANGES_KEY, PROGRESS_KEY, Member, encode_rollout
+from covey.components.management.declared.rollouts.stored import CHANGES_KEY, PROGRESS_KEY, encode_rollout
 from covey.components.management.declared.store import halts, removals
 from covey.components.management.declared.store.leftovers import LEFTOVERS_KEY
 from covey.components.resources.messages import APPLIED_PREFIX
@@ -157,7 +157,7 @@ class Cluster:
         return actor_number(controller)
 
     async def status(self):
-        return describe_rollout(self._rollout, [Member(host.number, host.node, False) for host in self.hosts], 0)
+        return describe_rollout(self._rollout, [host.node for host in self.hosts])
 
     # --- applies ---
 
