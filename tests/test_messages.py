@@ -15,6 +15,7 @@ CHECKED = (
     "cli/resource",
     "components/client",
     "components/interfaces",
+    "components/management/cluster_file",
     "components/management/declared",
 )
 

@@ -70,6 +70,8 @@ class Trial(msgspec.Struct, frozen=True):
     classes: list[dict[str, Any]] = []
     keys: dict[str, list[dict[str, Any]]] = {}
     validated: bool = False
+    load_failure: str | None = None
+    """Why `inspect_controller` could not load the classes."""
 
 
 def read_section(
@@ -102,9 +104,6 @@ def try_controller(request: TrialRequest) -> Trial:
         return Trial(problems=[OptionProblem((), scrub(reason))], validated=validated)
 
 
-NOT_LOADED = "its classes, which cannot be loaded here: "
-
-
 def inspect_controller(request: TrialRequest) -> Trial:
     """Like `try_controller`, but run and open nothing that the options name. `problems` say what is left unknown."""
     try:
@@ -121,8 +120,9 @@ def inspect_controller(request: TrialRequest) -> Trial:
         problems = [] if is_complete else [OptionProblem((), "the classes that it finds on the nodes")]
         return Trial(problems=problems, classes=trial.classes, keys=trial.keys)
     except Exception as error:
-        reason = error.message if isinstance(error, CoveyError) else format_error(error)
-        return Trial(problems=[OptionProblem((), NOT_LOADED + scrub(reason))])
+        reason = scrub(error.message if isinstance(error, CoveyError) else format_error(error))
+        problem = OptionProblem((), f"its classes, which cannot be loaded here: {reason}")
+        return Trial(problems=[problem], load_failure=reason)
 
 
 def validate_without_node(

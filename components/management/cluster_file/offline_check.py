@@ -7,7 +7,6 @@ name that the file does not define may exist in the cluster, so it is only a war
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from pkgutil import resolve_name
 from typing import Any
 
@@ -19,13 +18,7 @@ from ....config.loading.error_messages import suggestion_hint
 from ....config.loading.findings import Finding
 from ....controllers.api.base import GROUP, Node
 from ....controllers.runtime.options import known_options
-from ....controllers.runtime.trial import (
-    NOT_LOADED,
-    TrialRequest,
-    inspect_controller,
-    read_section,
-    validate_without_node,
-)
+from ....controllers.runtime.trial import TrialRequest, inspect_controller, read_section, validate_without_node
 from ....controllers.schema.classes import ClassDescription, from_wire
 from ....controllers.schema.queries import AssignedResource
 from ....controllers.schema.selection import field_types
@@ -88,7 +81,8 @@ class OfflineCheck:
             self._check_controllers()
             self._check_networks()
             self._check_conditions()
-            self._check_declarations()
+            class_hint = "; ".join(self._load_failures)
+            self.findings += check_declarations(self._file, self._contents, self._validate, class_hint)
         for name in sorted(set(present) - set(BUILT_IN_SECTIONS)):
             if (section := plugin_sections[name]) is None:
                 self.unchecked[name] = ["its entries, since its plugin does not describe them"]
@@ -131,11 +125,8 @@ class OfflineCheck:
             for description in trial.classes:
                 keys = trial.keys.get(description["name"])
                 planned[description["name"]] = PlannedClass(description, keys=None if keys is None else tuple(keys))
-            self._load_failures += [
-                f"the controller {controller} cannot be loaded: {problem.message.removeprefix(NOT_LOADED)}"
-                for problem in trial.problems
-                if problem.message.startswith(NOT_LOADED)
-            ]
+            if trial.load_failure is not None:
+                self._load_failures.append(f"the controller {controller} cannot be loaded: {trial.load_failure}")
             if controller in written:
                 self.unchecked["controllers"] += [f"{controller}: {problem.message}" for problem in trial.problems]
         self.classes = {cls: from_wire(each.description) for cls, each in planned.items()}
@@ -146,13 +137,6 @@ class OfflineCheck:
                 for each in sorted(written.keys() - set(installed))
             ]
         )
-
-    def _check_declarations(self) -> None:
-        for finding in check_declarations(self._file, self._contents, self._validate):
-            if self._load_failures and finding.message.startswith("the class '") and finding.severity == "warning":
-                self.findings.append(replace(finding, hint="; ".join(self._load_failures)))
-            else:
-                self.findings.append(finding)
 
     def _validate(
         self, cls: ClassDescription, items: list[AssignedResource], contents: Mapping[str, bytes]

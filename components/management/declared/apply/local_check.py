@@ -26,8 +26,10 @@ Validate = Callable[[ClassDescription, list[AssignedResource], Mapping[str, byte
 """Returns a validator's message for each resource, given the contents by reference."""
 
 
-def check_declarations(file: ClusterFile, contents: Mapping[str, bytes], validate: Validate) -> list[Finding]:
-    """Validate the section with the classes in `file.classes`. The nodes that it names are taken to exist."""
+def check_declarations(
+    file: ClusterFile, contents: Mapping[str, bytes], validate: Validate, class_hint: str
+) -> list[Finding]:
+    """Validate the section with the classes in `file.classes`. `class_hint` may say why others are missing."""
     parsed, entries = parse_section(file)
     descriptions = {cls: from_wire(planned.description) for cls, planned in file.classes.items()}
     # Without a cluster, no entries are stored, so each one counts as changed.
@@ -38,7 +40,7 @@ def check_declarations(file: ClusterFile, contents: Mapping[str, bytes], validat
         *warn_about_secrets(resolved, file.sources),
         # An apply accepts such an entry if the cluster already has it.
         *(each._replace(severity="warning") for each in find_private_sources(entries, file.sources)),
-        *_check_against_classes(declarations, descriptions),
+        *_check_against_classes(declarations, descriptions, class_hint),
         *warn_about_octal_numbers(entries, {cls: [each] for cls, each in descriptions.items()}),
     ]
     # The second part of a path is the name of its declaration.
@@ -52,18 +54,18 @@ def check_declarations(file: ClusterFile, contents: Mapping[str, bytes], validat
 
 
 def _check_against_classes(
-    declarations: Mapping[str, Declaration], descriptions: Mapping[str, ClassDescription]
+    declarations: Mapping[str, Declaration], descriptions: Mapping[str, ClassDescription], class_hint: str
 ) -> Iterator[Problem]:
     """Check all declarations. An unknown class or declaration is only a warning, since the cluster may have it."""
-    # "all" is not taken for a node, so that `nodes: [all]` is still reported as a mistake.
+    # The named nodes are taken to exist, except "all", so that `nodes: [all]` is still reported as a mistake.
     nodes = {node for each in declarations.values() for node in (*each.named_nodes, *each.per_node)} - {"all"}
     classes = {cls: [ClassVersion(description, nodes)] for cls, description in descriptions.items()}
     for problem in find_problems(declarations, list(declarations), classes, list(classes), sorted(nodes)):
         match problem.path:
             case (_, str(name), "class") if declarations[name].cls not in classes:
-                yield unverified(problem.path, f"the class '{declarations[name].cls}'", problem.hint)
+                yield unverified(problem.path, f"the class '{declarations[name].cls}'", class_hint or problem.hint)
             case (_, str(name), "on_change", int(index), "class"):
-                yield unverified(problem.path, f"the class '{declarations[name].on_change[index].cls}'")
+                yield unverified(problem.path, f"the class '{declarations[name].on_change[index].cls}'", class_hint)
             case (_, str(name), "after", int(index)) if declarations[name].after[index] not in declarations:
                 yield unverified(problem.path, f"the declaration '{declarations[name].after[index]}'")
             case (_, str(name), _, _, *_, "resource") if missing := set(declarations[name].sources) - {*declarations}:
