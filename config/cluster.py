@@ -17,9 +17,8 @@ from .cluster_secret import read_secrets
 from .fields.field_types import Name, ResolvedPath, resolve_path
 from .fields.setting_marks import PUBLIC
 from .fields.strict_model import StrictModel
-from .loading.error_locator import Problem
 from .loading.error_messages import as_yaml, validation_error
-from .loading.findings import quoted
+from .loading.findings import Problem, quoted
 from .loading.fixes import Repair
 from .utilities.file_modes import source_of
 from .utilities.host_port import join_host_port, split_host_port

@@ -12,8 +12,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, WrapValidator, create_model
 
 from .fields.field_types import Name
-from .loading.error_locator import Problem
-from .loading.findings import Finding
+from .loading.findings import Finding, Problem
 from .loading.loader import Check, read_bytes
 from .loading.yaml_tree import CLUSTER_FILE_LIMITS
 

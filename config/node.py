@@ -48,9 +48,9 @@ from .fields.quantities import Duration, Size, between
 from .fields.setting_marks import PUBLIC
 from .host.local_users import known_names, uids_of
 from .loading.conditional_defaults import ConditionalDefaults
-from .loading.error_locator import Part, Problem
+from .loading.error_locator import Part
 from .loading.error_messages import as_yaml, closest_repair, suggestion_hint, validation_error
-from .loading.findings import Finding, quoted, sort_findings
+from .loading.findings import Finding, Problem, quoted, sort_findings
 from .loading.fixes import DROP, Repair
 from .loading.loader import load, read
 from .loading.verbatim import KeepText

@@ -14,9 +14,8 @@ from pydantic import AfterValidator, Field, model_validator
 from .fields.field_types import ResolvedPath, resolve_path
 from .fields.setting_marks import PUBLIC
 from .fields.strict_model import StrictModel
-from .loading.error_locator import Problem
 from .loading.error_messages import validation_error
-from .loading.findings import quoted
+from .loading.findings import Problem, quoted
 from .utilities.file_modes import read_obstacle, source_of
 from .utilities.install_hints import install_hint, requirements_of
 

@@ -19,7 +19,7 @@ from ...components.dcm.storage.lock import lock_holder
 from ...components.dcm.storage.store import Store
 from ...config.host.adapter_selection import AUTO
 from ...config.host.host_addresses import non_loopback, scan_addresses
-from ...config.loading.error_locator import Problem
+from ...config.loading.findings import Problem
 from ...config.node import NodeConfig
 from ...config.utilities.file_modes import daemon_user
 from ...controllers.builtin.ocf import Ocf

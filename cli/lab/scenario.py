@@ -15,7 +15,7 @@ from pydantic import Field, model_validator
 
 from ...config.fields.quantities import Duration
 from ...config.fields.strict_model import StrictModel
-from ...config.loading.error_locator import Problem
+from ...config.loading.findings import Problem
 from ...config.loading.loader import load
 from ...config.utilities.polling import Poll
 from ...errors import LabFailed

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
+from ...config.loading.findings import Problem, Severity
 from ...config.utilities.secret_text import PRIVATE_KEY_START
 from ...controllers.schema.classes import ClassDescription
 from ...controllers.schema.content import MAX_CONTENT_BYTES
-
-if TYPE_CHECKING:
-    from ...config.loading.error_locator import Problem
-    from ...config.loading.findings import Severity
 
 RESOURCES_SECTION = "resources"
 DECLARATIONS_PREFIX = "/declared/"
@@ -57,8 +54,6 @@ class Place(NamedTuple):
 
     def problem(self, message: str, hint: str = "", severity: Severity = "error") -> Problem:
         """Return a problem at this place of the file."""
-        from ...config.loading.error_locator import Problem
-
         parent = ("per_node", self.node) if self.node else ("values",)
         return Problem((RESOURCES_SECTION, self.name, *parent, self.attribute), "refused", message, hint, severity)
 

@@ -12,7 +12,7 @@ import msgspec
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
 from ...bus.rpc.services.service import Request
-from ...config.loading.findings import Finding
+from ...config.loading.findings import Finding, Problem
 from ...controllers.schema.key_notation import names_resource
 from ...errors import Refused
 from ..client.context import ComponentContext
@@ -29,13 +29,10 @@ if TYPE_CHECKING:
     from pydantic import BaseModel
 
     from ...config.cluster_file import Sections
-    from ...config.loading.error_locator import Problem
     from .declaration_entry import DeclarationEntry
 
 
 def _problem(path: Sequence[str | int], *details: Any, **options: Any) -> Problem:
-    from ...config.loading.error_locator import Problem
-
     return Problem(tuple(path), *details, **options)
 
 

@@ -16,27 +16,10 @@ from ..utilities.suggestions import closest_match
 from . import error_messages
 from .conditional_defaults import ConditionalDefaults
 from .expected_types import Expected
-from .findings import Finding, Position, Severity, Source
+from .findings import Finding, Position, Problem, Severity, Source
 from .fixes import Fix, Repair, Span
 from .model_fields import fields_at, section_allowing
 from .yaml_tree import Scalar, Section, Sequence, Tree, child_of, entry_span, subtree
-
-
-class Problem(NamedTuple):
-    """An error from a cross-field check. `within` narrows it to an (offset, length) inside a string.
-
-    `wrong_file` means that the file is of another kind, so it is not validated further.
-    """
-
-    path: error_messages.Path
-    code: str
-    message: str
-    hint: str = ""
-    severity: Severity = "error"
-    at_key: bool = False
-    repair: Repair | None = None
-    within: tuple[int, int] | None = None
-    wrong_file: bool = False
 
 
 class Part(NamedTuple):

@@ -34,6 +34,23 @@ class Position(NamedTuple):
     span: Span | None = None
 
 
+class Problem(NamedTuple):
+    """An error from a cross-field check. `within` narrows it to an (offset, length) inside a string.
+
+    `wrong_file` means that the file is of another kind, so it is not validated further.
+    """
+
+    path: tuple[str | int, ...]
+    code: str
+    message: str
+    hint: str = ""
+    severity: Severity = "error"
+    at_key: bool = False
+    repair: Repair | None = None
+    within: tuple[int, int] | None = None
+    wrong_file: bool = False
+
+
 @dataclass(frozen=True, slots=True)
 class Finding:
     """An error or warning at a position in a file."""

@@ -23,10 +23,10 @@ from ... import errors
 from ..utilities.atomic_files import write_atomic
 from .conditional_defaults import ConditionalDefaults
 from .drop_ins import parse_with_drop_ins
-from .error_locator import ErrorLocator, Part, Problem
+from .error_locator import ErrorLocator, Part
 from .error_messages import validation_error
 from .expected_types import Expected, reinterpret
-from .findings import Finding, Position, Source, render_findings
+from .findings import Finding, Position, Problem, Source, render_findings
 from .fixes import Fix, apply_fixes
 from .lookalikes import misread_numbers, with_invisible_characters, with_shell_variables
 from .verbatim import VerbatimAt, keep_marked, keep_text

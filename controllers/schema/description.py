@@ -13,9 +13,8 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from ...config.loading.error_locator import Problem
 from ...config.loading.error_messages import closest_repair, suggestion_hint
-from ...config.loading.findings import Finding, Position, Severity, Source, quoted
+from ...config.loading.findings import Finding, Position, Problem, Severity, Source, quoted
 from ...config.loading.fixes import DROP, Repair
 from ...config.loading.loader import load, read, read_bytes
 from ...config.loading.yaml_tree import Limits

@@ -7,8 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ...config.loading.error_locator import Problem
-from ...config.loading.findings import quoted
+from ...config.loading.findings import Problem, quoted
 from ...config.loading.fixes import DROP, Repair
 from ...config.loading.yaml_scalars import BOOLEANS, resolve
 from .classes import FORMAT_4_TYPES, NUMERIC, STRUCTURED, TYPES, Field

@@ -12,9 +12,8 @@ from pydantic import Field
 from ....config.fields.field_types import Days, Hours
 from ....config.fields.strict_model import StrictModel
 from ....config.fields.time_windows import is_in_window
-from ....config.loading.error_locator import Problem
 from ....config.loading.error_messages import suggestion_hint
-from ....config.loading.findings import quoted
+from ....config.loading.findings import Problem, quoted
 from ....config.loading.loader import load
 
 Minimums = Annotated[dict[str, Annotated[int, Field(ge=0)]], Field(min_length=1)]

@@ -8,9 +8,8 @@ from typing import Any, TypeVar
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
-from ....config.loading.error_locator import Problem
 from ....config.loading.error_messages import suggestion_hint
-from ....config.loading.findings import Finding, quoted
+from ....config.loading.findings import Finding, Problem, quoted
 from ....config.utilities.suggestions import format_some
 from ....controllers.runtime.options import known_options
 from ....controllers.runtime.trial import SECTION, OptionProblem, read_section

@@ -6,8 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from ....bus.rpc.client import Client
-from ....config.loading.error_locator import Problem
-from ....config.loading.findings import Finding
+from ....config.loading.findings import Finding, Problem
 from ....controllers.schema.key_notation import UNIT_CLASS, to_key_text
 from ...interfaces import failover
 from ...resources.rpc.failover_rules import LIFECYCLE_ACTIONS, controls_unit

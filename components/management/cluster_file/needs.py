@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from ....bus.rpc.client import Client
-from ....config.loading.error_locator import Problem
+from ....config.loading.findings import Problem
 from ....config.utilities.suggestions import format_some
 from ....controllers.schema.key_notation import UNIT_CLASS, names_resource, to_key_text
 from ....errors import ResourceNotFound

@@ -8,9 +8,8 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, BaseModel, Field
 
 from ....config.cluster_file import Sections
-from ....config.loading.error_locator import Problem
 from ....config.loading.error_messages import suggestion_hint, validation_error
-from ....config.loading.findings import quoted
+from ....config.loading.findings import Problem, quoted
 from ....errors import UsageError
 from ...dcm.definitions import NetworkDefinition, NetworkTable, SubnetDefinition, check_name_not_id
 from ...dcm.network.topology import DEFAULT_NETWORK, Networks

@@ -13,9 +13,8 @@ from typing import Any
 import msgspec
 
 from ....config.cluster_file import Sections, read_outline
-from ....config.loading.error_locator import Problem
 from ....config.loading.error_messages import suggestion_hint
-from ....config.loading.findings import Finding
+from ....config.loading.findings import Finding, Problem
 from ....controllers.api.base import GROUP, Node
 from ....controllers.runtime.options import known_options
 from ....controllers.runtime.trial import TrialRequest, inspect_controller, read_section, validate_without_node

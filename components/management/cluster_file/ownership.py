@@ -9,8 +9,7 @@ from collections.abc import Collection, Iterator
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
-from ....config.loading.error_locator import Problem
-from ....config.loading.findings import Finding
+from ....config.loading.findings import Finding, Problem
 from ....config.utilities.suggestions import closest_match, format_some
 from ...sections import versions
 from ...sections.owners import Owners, entry_path, list_affected

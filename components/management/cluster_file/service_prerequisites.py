@@ -20,8 +20,7 @@ from msgspec.structs import replace
 
 from ....bus.rpc.client import Client
 from ....config.labels import matches
-from ....config.loading.error_locator import Problem
-from ....config.loading.findings import Finding
+from ....config.loading.findings import Finding, Problem
 from ....config.utilities.suggestions import format_some
 from ...client.registry.listing import read_prefix
 from ...interfaces.catch_up import PREREQUISITES_PREFIX, Prerequisites

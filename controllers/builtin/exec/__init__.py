@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import Field, PrivateAttr
 
 from ....config.fields.field_types import ExistingFile, is_file_reference, read_secret_file, resolve_path
+from ....config.loading.findings import Finding, Problem
 from ....errors import BadAttribute, PluginError, ResourceExists, Retry, Unsupported
 from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource, requested_pause
 from ...api.partial_discovery import Undiscovered
@@ -27,8 +28,6 @@ from ...schema.values import format_value, normalize
 from ..filesystem.listed_names import ListedNames
 
 if TYPE_CHECKING:
-    from ....config.loading.error_locator import Problem
-    from ....config.loading.findings import Finding
     from ...commands.subprocesses import CommandResult
     from .description import LoadedFile
 
@@ -143,8 +142,6 @@ class Exec(Controller):
 
     def option_problems(self) -> Iterator[Problem]:
         """After `describe`, yield what keeps a class from working. Paths start at the options."""
-        from ....config.loading.error_locator import Problem
-
         for message in self._file_errors:
             yield Problem(("files",), "bad_value", message)
         for message in self._file_warnings:

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from ....config.loading.findings import Problem
 from ....config.utilities.secret_text import has_credential
 from ...api.base import Controller, Found, Resource, Retry
 from .options import OcfOptions
 
 if TYPE_CHECKING:
-    from ....config.loading.error_locator import Problem
     from .instance import Instance
     from .metadata import Agent
 
@@ -81,7 +81,6 @@ class Ocf(Controller):
 
     def option_problems(self) -> Iterator[Problem]:
         """After `describe`, compare the options with the agents' meta-data. Paths start at the options."""
-        from ....config.loading.error_locator import Problem
         from .parameter_checks import check_parameters
 
         for name, instance in self._instances.items():

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ....config.loading.error_locator import Problem
-from ....config.loading.findings import quoted
+from ....config.loading.findings import Problem, quoted
 from ....config.utilities.suggestions import closest_match
 from .metadata import Agent, Parameter, convert_parameter
 from .options import AgentOptions

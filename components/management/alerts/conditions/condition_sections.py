@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from .....bus.messages import Role
 from .....bus.rpc.client import Client
 from .....config.fields.quantities import format_seconds, validate_duration
+from .....config.loading.findings import Problem
 from .....controllers.schema.classes import ClassDescription, from_wire
 from .....controllers.schema.selection import field_types
 from ....interfaces.cluster_file import Change
@@ -66,7 +67,6 @@ class ConditionSections(SectionPlanner):
 
     async def plan(self, file: ClusterFile) -> Plan:
         from .....config.cluster_file import Sections
-        from .....config.loading.error_locator import Problem
         from ..models.conditions import ConditionSection, FileWithConditions, ResponseSection, condition_problems
         from .review import review_definitions
 

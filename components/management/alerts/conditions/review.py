@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-from .....config.loading.error_locator import Problem
 from .....config.loading.error_messages import suggestion_hint
+from .....config.loading.findings import Problem
 from .....controllers.schema.classes import ClassDescription
 from .....errors import BadExpression, CoveyError
 from ....resources.model.health_classes import HEALTH_CLASSES

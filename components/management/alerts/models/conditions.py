@@ -15,9 +15,8 @@ from .....config.fields.quantities import Duration, between
 from .....config.fields.setting_marks import PUBLIC, Setting
 from .....config.fields.strict_model import StrictModel
 from .....config.loading.conditional_defaults import ConditionalDefaults
-from .....config.loading.error_locator import Problem
 from .....config.loading.error_messages import suggestion_hint, validation_error
-from .....config.loading.findings import Finding, quoted, render_findings
+from .....config.loading.findings import Finding, Problem, quoted, render_findings
 from .....config.loading.loader import read_bytes
 from .....config.loading.verbatim import Verbatim
 from .....errors import BadExpression, InvalidFile

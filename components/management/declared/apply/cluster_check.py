@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from .....bus.messages import Role
 from .....bus.rpc.client import Client
+from .....config.loading.findings import Problem
 from .....controllers.runtime.lifecycle import VALIDATION_SECONDS
 from .....controllers.schema.classes import from_wire
 from .....errors import CoveyError
@@ -25,9 +25,6 @@ from ..model.selectors import LabelsByNode, bind_selectors
 from .parsing import Entries, as_declarations, problem_at
 from .resource_checks import ClassVersion, find_problems
 from .validators import run_validator, warn_unchecked
-
-if TYPE_CHECKING:
-    from .....config.loading.error_locator import Problem
 
 _Classes = Mapping[str, Sequence[ClassVersion]]
 

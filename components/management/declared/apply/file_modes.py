@@ -7,15 +7,12 @@ Without a `Mode`, the `File` controller makes a new file private only if it sees
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING
 
+from .....config.loading.findings import Problem
 from ....interfaces.cluster_file import ContentSource
 from ....interfaces.declarations import PRIVATE_KEY_PATTERN, Place, list_places
 from ..model.declaration import has_secret_file
 from .parsing import Entries
-
-if TYPE_CHECKING:
-    from .....config.loading.error_locator import Problem
 
 
 def find_private_sources(entries: Entries, sources: Mapping[str, ContentSource]) -> Iterator[Problem]:

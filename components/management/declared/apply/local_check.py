@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING
 
+from .....config.loading.findings import Finding, Problem
 from .....controllers.schema.classes import ClassDescription, from_wire
 from .....controllers.schema.queries import AssignedResource
 from ....sections.plan import ClusterFile
@@ -17,10 +17,6 @@ from .reference_checks import with_near_misses, with_sources
 from .resource_checks import ClassVersion, find_problems
 from .validation import warn_about_octal_numbers
 from .validators import as_problems, list_candidates
-
-if TYPE_CHECKING:
-    from .....config.loading.error_locator import Problem
-    from .....config.loading.findings import Finding
 
 Validate = Callable[[ClassDescription, list[AssignedResource], Mapping[str, bytes]], list[str]]
 """Returns a validator's message for each resource, given the contents by reference."""

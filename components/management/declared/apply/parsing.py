@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from .....config.loading.findings import Problem
 from ....sections.plan import ClusterFile
 from ..model.declaration import SECTION, Declaration
 from ..model.selectors import encode_selector
@@ -17,7 +18,6 @@ from .ansible_variables import read_as_ansible
 
 if TYPE_CHECKING:
     from .....config.cluster_file import Sections
-    from .....config.loading.error_locator import Problem
 
 Entries = Mapping[str, Any]
 """Declarations as plain data, by name and in the form that the registry stores."""
@@ -43,8 +43,6 @@ def as_declarations(entries: Entries) -> dict[str, Declaration]:
 
 def problem_at(path: Sequence[Any], message: str, hint: str = "") -> Problem:
     """Return an error at a path within the section."""
-    from .....config.loading.error_locator import Problem
-
     return Problem((SECTION, *path), "refused", message, hint)
 
 

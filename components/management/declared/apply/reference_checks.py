@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
+from .....config.loading.findings import Problem
 from .....config.utilities.suggestions import format_some
 from .....controllers.schema.classes import NUMERIC, ClassDescription, Field
 from .....errors import BadAttribute
@@ -17,9 +18,6 @@ from ..model.references import ALL_NODES, VARIABLES, Path, Reference, find_mappi
 from .context import Classes
 from .parsing import Entries, problem_at
 from .validation import suggest
-
-if TYPE_CHECKING:
-    from .....config.loading.error_locator import Problem
 
 MAX_REFERRED_ATTRIBUTES = 200
 """The attributes that have references with `nodes: all` or to a cluster-scoped class. A node stores them together."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from .....config.labels import matches
+from .....config.loading.findings import Problem
 from .....config.utilities.suggestions import closest_match, format_some
 from .....controllers.schema.classes import ClassDescription, resource_id
 from .....controllers.schema.file_declarations import find_forbidden_overrides
@@ -14,9 +15,6 @@ from ..model.declaration import Declaration, split_by_node
 from .parsing import problem_at, warning_at
 from .reference_checks import check_references
 from .validation import find_mistakes
-
-if TYPE_CHECKING:
-    from .....config.loading.error_locator import Problem
 
 CONFIGURED_RESOURCES = {"exec": "`exec.resources` in its class", "ocf": "`controllers.ocf.options.agents`"}
 """The controllers whose resources are listed in their settings, and where.

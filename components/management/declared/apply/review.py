@@ -11,12 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from .....bus.messages import Role
 from .....bus.rpc.client import Client
+from .....config.loading.findings import Problem
 from .....controllers.schema.classes import ClassDescription, Field, from_wire
 from .....controllers.schema.file_declarations import is_absence, without_empty_bodies
 from .....controllers.schema.key_notation import key_text
@@ -35,9 +36,6 @@ from ..store.removals import read_removals
 from .parsing import Entries, as_declarations, problem_at
 from .reference_checks import with_sources
 from .validation import needs_admin, warn_about_octal_numbers
-
-if TYPE_CHECKING:
-    from .....config.loading.error_locator import Problem
 
 MAX_WARNINGS = 20
 """The warnings of a review that an apply prints."""

@@ -30,6 +30,7 @@ from .....bus.messages import Role
 from .....bus.rpc.client import Client
 from .....bus.rpc.typed.interface import OneWay
 from .....config.capabilities import PRIVATE_KEY_FILES, REFERENCES
+from .....config.loading.findings import Problem
 from .....errors import CoveyError, Refused
 from ....client.features import require_feature
 from ....client.registry.listing import read_prefix
@@ -75,7 +76,6 @@ from .validation import describe_ignored_nodes, needs_admin, warn_of_unmatched
 
 if TYPE_CHECKING:
     from .....config.cluster_file import Sections
-    from .....config.loading.error_locator import Problem
 
 
 class _Resources(Section):

@@ -7,9 +7,10 @@ changes them. `actors` maps each such class to its controller. The selectors her
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .....config.labels import explain_no_match
+from .....config.loading.findings import Problem
 from .....config.utilities.suggestions import closest_match, format_some
 from .....controllers.schema.classes import ClassDescription
 from .....controllers.schema.conformance import checked_arguments, unknown_action_error
@@ -24,9 +25,6 @@ from ..model.selectors import LabelsByNode
 from ..node.reporting.controller_view import parse_key
 from .context import Classes
 from .parsing import Entries, problem_at, warning_at
-
-if TYPE_CHECKING:
-    from .....config.loading.error_locator import Problem
 
 
 def needs_admin(before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> bool:

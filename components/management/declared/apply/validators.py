@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from .....bus.rpc.client import Client
+from .....config.loading.findings import Problem
 from .....config.utilities.suggestions import format_some
 from .....controllers.runtime.interface import call_controller
 from .....controllers.runtime.lifecycle import VALIDATION_SECONDS, WARNING_PREFIX
@@ -22,9 +23,6 @@ from .....errors import CoveyError, Timeout
 from ..model.declaration import Declaration, interpret, is_built_in_file, split_by_node
 from ..model.references import VARIABLES, find_references
 from .parsing import problem_at, warning_at
-
-if TYPE_CHECKING:
-    from .....config.loading.error_locator import Problem
 
 BATCH_SIZE = 100
 """The resources per call of a validator. If the time runs out, the results of the earlier calls remain."""

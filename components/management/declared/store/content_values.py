@@ -10,8 +10,9 @@ import copy
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from .....config.loading.findings import Problem
 from .....controllers.schema.classes import ClassDescription
 from .....controllers.schema.content import MAX_CONTENT_BYTES, content_reference, is_content_reference
 from ....interfaces.cluster_file import ContentSource
@@ -25,10 +26,6 @@ from ....interfaces.declarations import (
 )
 from ..model.declaration import has_secret_file
 from ..model.references import parse_reference
-
-if TYPE_CHECKING:
-    from .....config.loading.error_locator import Problem
-
 
 _MODE_PATTERN = re.compile("[0-7]{3,5}")
 _READABLE_BY_OTHERS = 0o004
