@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 from covey.components.management.cluster_file.offline_check import OfflineCheck
+from covey.controllers.runtime import trial
+from covey.errors import PluginError
 from support.nodes.pages_plugin import install_pages
 
 FILE = """\
@@ -140,3 +142,17 @@ def test_references_are_checked(check: Any, tmp_path: Path, values: str, expecte
     (tmp_path / "text").write_text("${job.Name}")
     _, data = check(FILE.replace("failover:", f"  file: {{class: File, values: {{Path: /a, {values}}}}}\nfailover:"))
     assert [each["severity"] for each in data["findings"] if each["line"] == 19] == expected
+
+
+def test_an_unknown_class_gets_the_reason_why_a_controller_cannot_be_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    def load(name: str, original: Any = trial._load) -> Any:
+        if name == "file":
+            raise PluginError("it is broken")
+        return original(name)
+
+    monkeypatch.setattr(trial, "_load", load)
+    entry = "{class: File, values: {Path: /a}, after: [b], on_change: [{class: Pump, action: Start}]}"
+    check = OfflineCheck(f"covey: 1\nresources: {{a: {entry}}}", "cluster.yaml")
+    check.run()
+    reason = "the controller file cannot be loaded: it is broken"
+    assert [each.hint for each in check.findings] == [reason, "", reason]
