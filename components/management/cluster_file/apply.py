@@ -22,6 +22,7 @@ from ....bus.messages import Role
 from ....bus.rpc.services.service import Request, verb
 from ....config.loading.findings import Finding, render_findings, sort_findings
 from ....config.utilities.suggestions import format_some
+from ....controllers.schema.catalog import FILE_CLASS
 from ....errors import (
     BadArguments,
     Busy,
@@ -56,7 +57,6 @@ from ...sections.owners import entry_path, list_affected
 from ...sections.plan import MAX_AUDITED_CHANGES, ClusterFile, Plan, Planner
 from ...sections.service import TIMEOUT_SECONDS
 from ..declared.apply.halted_plan import read_halts
-from ..declared.model.declaration import FILE_CLASS
 from ..declared.store.leftovers import read_leftovers
 from ..declared.store.removals import read_removals
 from .controller_section import check_failover_services

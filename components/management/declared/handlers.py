@@ -25,9 +25,9 @@ from ...resources.rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
 from ...sections.owners import entry_path
 from ...sections.plan import MAX_AUDITED_CHANGES, ClusterFile
 from .apply.ansible_variables import without_key_order
+from .apply.resource_checks import describe_ignored_nodes
 from .apply.review import Review
 from .apply.section import DeclarationSection
-from .apply.validation import describe_ignored_nodes
 from .model.declaration import SECTION, Declaration
 from .model.references import Reading, Reference
 from .model.removals import Removal

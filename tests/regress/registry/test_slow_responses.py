@@ -162,7 +162,7 @@ def test_a_watch_gets_a_listing_that_takes_longer_than_its_timeout(runner: async
 @pytest.mark.parametrize("pause", [0, 10])
 def test_a_content_is_transferred_once_for_a_reader_that_times_out(runner: asyncio.Runner, pause: int) -> None:
     bus: Any = SlowBus({"key": "k", "value": "YWJj", "revision": 1, "mod_revision": 1, "consistency": "stale"})
-    store = ContentStore(bus, bus)
+    store = ContentStore(bus)
     with suppress(TimeoutError):
         runner.run(asyncio.wait_for(store.read(content_reference(b"abc")), 4))
     runner.run(asyncio.sleep(pause))
@@ -173,7 +173,7 @@ def test_a_content_is_transferred_once_for_a_reader_that_times_out(runner: async
 def test_large_contents_are_written_one_at_a_time(runner: asyncio.Runner) -> None:
     async def commit() -> None:
         bus: Any = SlowBus({"revision": 1, "succeeded": True})
-        store = ContentStore(bus, bus)
+        store = ContentStore(bus)
         contents = [bytes(MAX_CONTENT_BYTES), bytes(MAX_CONTENT_BYTES - 1), b"small", b"smaller"]
         store.stage(contents)
         committing = asyncio.create_task(store.commit([content_reference(data) for data in contents]))

@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from .....controllers.schema.catalog import FILE_CLASS
 from ....interfaces.declarations import attributes_by_node
-from ..model.declaration import FILE_CLASS, SECTION, Declaration
+from ..model.declaration import SECTION, Declaration
+from ..model.references import walk
 
 if TYPE_CHECKING:
     from .....config.loading.yaml_tree import Tree
@@ -32,7 +34,7 @@ def read_as_ansible(text: str, entries: dict[str, Any]) -> None:
     from .....config.loading.findings import Source
     from .....config.loading.yaml_tree import CLUSTER_FILE_LIMITS, parse, subtree
 
-    names = [name for name, entry in entries.items() if has_syntax(entry)]
+    names = [name for name, entry in entries.items() if _has_syntax(entry)]
     if not names:
         return
     # Unlike the entries, the syntax tree still shows how each scalar was written, and whether in quotes.
@@ -56,11 +58,12 @@ def _add_key_order(entry: dict[str, Any]) -> None:
         if "Variables" not in values or not isinstance(variables, dict):
             continue
         # A template cannot see the order of the variables themselves, only that within their values.
-        if order := _key_order(sorted(variables.items())):
+        parts = (part for _, part in walk(sorted(variables.items())))
+        if order := [list(part) for part in parts if isinstance(part, dict) and len(part) > 1]:
             values[KEY_ORDER] = hashlib.sha256(msgspec.json.encode(order)).hexdigest()[:8]
 
 
-def has_syntax(entry: Mapping[str, Any]) -> bool:
+def _has_syntax(entry: Mapping[str, Any]) -> bool:
     """Return whether a declaration's template is rendered as Ansible would."""
     return entry["class"] == FILE_CLASS and bool(entry["values"].get("Syntax"))
 
@@ -68,7 +71,7 @@ def has_syntax(entry: Mapping[str, Any]) -> bool:
 def without_key_order(entry: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of a declaration without the attribute `KEY_ORDER`, which its author has not written."""
     result: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(entry))
-    if has_syntax(entry):
+    if _has_syntax(entry):
         for values in attributes_by_node(result).values():
             values.pop(KEY_ORDER, None)
     return result
@@ -96,13 +99,3 @@ def _with_yaml_1_1_scalars(value: Any, written: Tree | None) -> Any:
         if isinstance(read, str):  # Only YAML 1.2 may take it for a number, as with `0o17`.
             return written.written
     return value  # JSON has no dates and no infinity, so these stay as covey has read them.
-
-
-def _key_order(value: Any) -> list[list[str]]:
-    """Return the keys of each mapping in a value that has several."""
-    if isinstance(value, list | tuple):
-        return [keys for item in value for keys in _key_order(item)]
-    if not isinstance(value, dict):
-        return []
-    own = [list(value)] if len(value) > 1 else []
-    return own + _key_order(list(value.values()))

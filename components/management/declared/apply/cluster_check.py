@@ -3,145 +3,117 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from .....bus.messages import Role
-from .....bus.rpc.client import Client
 from .....config.loading.findings import Problem
 from .....controllers.runtime.lifecycle import VALIDATION_SECONDS
 from .....controllers.schema.classes import from_wire
 from .....errors import CoveyError
 from ....resources.actors.directory import ActorDirectory
 from ....resources.change_roles import requires_admin
-from ....resources.rpc.class_variants import ClassVariants
-from ....sections.plan import ClusterFile
+from ....sections.node_names import find_former_names, warn_of_former_names
 from ....sections.section import excuse_missing
-from ..model.actors import Actors
-from ..model.declaration import MAX_DECLARATIONS, MAX_SECTION_BYTES
-from ..model.selectors import LabelsByNode, bind_selectors
-from .parsing import Entries, as_declarations, problem_at
+from ..model.declaration import MAX_DECLARATIONS, MAX_SECTION_BYTES, SECTION, Declaration
+from ..model.selectors import bind_selectors
+from .context import Apply
+from .parsing import Entries, problem_at
 from .resource_checks import ClassVersion, find_problems
 from .validators import run_validator, warn_unchecked
 
-_Classes = Mapping[str, Sequence[ClassVersion]]
+
+async def check_against_cluster(apply: Apply, changed: Entries) -> list[Problem]:
+    """Return the errors and warnings about an apply that creates or updates the entries `changed`."""
+    file = apply.file
+    # An entry may still name a node that has been renamed or undefined since. That is only a warning.
+    former = await find_former_names(apply.bus, file, apply.stored_entries, apply.entries, apply.nodes)
+    apply.plan.warnings += warn_of_former_names(SECTION, changed, former)
+    # Unchanged entries are not checked again, so a dump still applies while a class is unavailable.
+    # But an apply that only drops entries may drop one that another entry names in `after` or in a reference.
+    has_order = any(each.after for each in apply.written.values())
+    if not changed and not (apply.changed and has_order):
+        return []
+    if (count := len(apply.entries)) > MAX_DECLARATIONS:
+        return [problem_at((), f"there would be {count} declarations; the limit is {MAX_DECLARATIONS}")]
+    if (size := len(msgspec.json.encode(apply.entries))) > MAX_SECTION_BYTES:
+        return [problem_at((), f"the declarations would take {size} bytes; the limit is {MAX_SECTION_BYTES}")]
+
+    declarations = bind_selectors(apply.written, apply.labels)
+    if file.is_rollback:
+        # The old settings may be from before a class was cluster-scoped. Naming nodes is an error for such a class.
+        scoped = {name: each for name, each in declarations.items() if each.cls in apply.actors}
+        declarations |= {name: replace(each, nodes=(), selector={}, per_node={}) for name, each in scoped.items()}
+    needed = {declarations[name].cls for name in changed}
+    needed |= {trigger.cls for name in changed for trigger in declarations[name].on_change}
+    if has_order:  # A cycle may lead through any class.
+        needed |= {each.cls for each in declarations.values()}
+    classes = {cls: await _fetch_versions(apply, cls) for cls in sorted(needed)}
+    # These are the names of all classes, from which a misspelt one gets a suggestion.
+    known = [*apply.variants.table.variants(), *file.classes]
+    found = find_problems(declarations, list(changed), classes, known, [*apply.nodes, *former])
+    # `found` is a generator, so the checks run in the thread and do not block the event loop.
+    problems = await _explain_missing_classes(apply, await asyncio.to_thread(list, found))
+    deadline = asyncio.get_running_loop().time() + VALIDATION_SECONDS
+    for cls, versions in classes.items():
+        own = {name: declarations[name] for name in changed if declarations[name].cls == cls}
+        if own and versions and not any(problem.severity == "error" for problem in problems):
+            problems += await _validate(apply, own, versions, deadline)
+    return problems
 
 
-@dataclass
-class ClusterCheck:
-    """The check of one file. `entries` are all declarations after the apply, of which it has `changed` some.
+async def _fetch_versions(apply: Apply, cls: str) -> list[ClassVersion]:
+    """Return the versions of a class as they will be once the file's controller settings apply."""
+    if planned := apply.file.classes.get(cls):
+        return [ClassVersion(from_wire(planned.description), set(apply.nodes))]
+    return [
+        ClassVersion(description, {name for name, number in apply.nodes.items() if number in numbers})
+        for description, numbers in await apply.variants.fetch_variants(cls)
+    ]
 
-    `actors` has the cluster-scoped classes. `file.classes` has the classes of the controllers whose settings the same
-    file changes. `variants` knows the classes that the online nodes have now, in all their versions.
+
+async def _explain_missing_classes(apply: Apply, problems: list[Problem]) -> list[Problem]:
+    """Return the problems, with the possible causes added to each error about a missing class.
+
+    The hint names the controllers that have failed. The error also becomes a mere warning if the file changes
+    controller settings that the caller's role may not try out, since those settings may add the class.
     """
+    # That no online node has a class is the only error at the key `class`.
+    missing = {each.path for each in problems if each.severity == "error" and each.path[-1:] == ("class",)}
+    failures = await apply.variants.describe_failed_controllers() if missing else ""
 
-    bus: Client
-    variants: ClassVariants
-    file: ClusterFile
-    entries: Entries
-    changed: Sequence[str]
-    actors: Actors
-    labels: LabelsByNode
+    def explain(problem: Problem) -> Problem:
+        hint = f"{failures}\nif it is another class, {problem.hint}" if failures else problem.hint
+        return excuse_missing(apply.file, problem._replace(hint=hint))
 
-    def __post_init__(self) -> None:
-        self._declarations = bind_selectors(as_declarations(self.entries), self.labels)
-        if self.file.is_rollback:
-            # The old settings may be from before a class was cluster-scoped. Naming nodes is an error for such a class.
-            self._declarations |= {
-                name: msgspec.structs.replace(each, nodes=(), selector={}, per_node={})
-                for name, each in self._declarations.items()
-                if each.cls in self.actors
-            }
-
-    async def run(self, nodes: Mapping[str, int], former_nodes: Collection[str]) -> list[Problem]:
-        """Return the errors and warnings. `nodes` has the numbers by name. `former_nodes` may be named too."""
-        if refusal := self._check_limits():
-            return [refusal]
-        classes = await self._fetch_classes(nodes)
-        # These are the names of all classes, from which a misspelt one gets a suggestion.
-        known = [*self.variants.table.variants(), *self.file.classes]
-        found = find_problems(self._declarations, self.changed, classes, known, [*nodes, *former_nodes])
-        # `found` is a generator, so the checks run in the thread and do not block the event loop.
-        problems = await self._explain_missing_classes(await asyncio.to_thread(list, found))
-        deadline = asyncio.get_running_loop().time() + VALIDATION_SECONDS
-        for cls in sorted(classes):
-            if not any(problem.severity == "error" for problem in problems):
-                problems += await self._validate(cls, classes[cls], deadline)
-        return problems
-
-    def _check_limits(self) -> Problem | None:
-        if (count := len(self.entries)) > MAX_DECLARATIONS:
-            return problem_at((), f"there would be {count} declarations; the limit is {MAX_DECLARATIONS}")
-        if (size := len(msgspec.json.encode(self.entries))) > MAX_SECTION_BYTES:
-            return problem_at((), f"the declarations would take {size} bytes; the limit is {MAX_SECTION_BYTES}")
-        return None
-
-    async def _fetch_classes(self, nodes: Mapping[str, int]) -> _Classes:
-        """Return the classes that the check needs, as they will be once the file's controller settings apply."""
-        names = {number: name for name, number in nodes.items()}
-        changed = [self._declarations[name] for name in self.changed]
-        needed = {each.cls for each in changed} | {trigger.cls for each in changed for trigger in each.on_change}
-        if any(each.after for each in self._declarations.values()):  # A cycle may lead through any class.
-            needed |= {each.cls for each in self._declarations.values()}
-        classes = {}
-        for cls in needed:
-            if planned := self.file.classes.get(cls):
-                classes[cls] = [ClassVersion(from_wire(planned.description), set(nodes))]
-            elif cls in self.variants.table.variants():
-                classes[cls] = [
-                    ClassVersion(description, {names[number] for number in numbers if number in names})
-                    for description, numbers in await self.variants.fetch_variants(cls)
-                ]
-        return classes
-
-    async def _explain_missing_classes(self, problems: list[Problem]) -> list[Problem]:
-        """Return the problems, with the possible causes added to each error about a missing class.
-
-        The hint names the controllers that have failed. The error also becomes a mere warning if the file changes
-        controller settings that the caller's role may not try out, since those settings may add the class.
-        """
-        if not any(map(_is_missing_class, problems)):
-            return problems
-        failures = await self.variants.describe_failed_controllers()
-        explained = []
-        for problem in problems:
-            if _is_missing_class(problem):
-                if failures:
-                    problem = problem._replace(hint=f"{failures}\nif it is another class, {problem.hint}")
-                problem = excuse_missing(self.file, problem)
-            explained.append(problem)
-        return explained
-
-    async def _validate(self, cls: str, versions: Sequence[ClassVersion], deadline: float) -> list[Problem]:
-        """Have the changed declarations of a class checked by its controller's validator.
-
-        The validator of a cluster-scoped class runs on its actor's node. Otherwise this node is preferred. `deadline`
-        is a time of the event loop.
-        """
-        changed = {name: self._declarations[name] for name in self.changed if self._declarations[name].cls == cls}
-        if not changed or not versions:
-            return []
-        if cls in self.file.classes:
-            return []  # The running controller lacks this file's settings. The plan shows these changes as unknown.
-        if self.file.role < Role.ADMIN and any(requires_admin(each.description) for each in versions):
-            return []  # A validator runs as the daemon's user. The plan says that it needs an admin.
-        description = versions[0].description  # This node's version comes first, if it has one.
-        nodes = self.variants.nodes(cls)
-        if description.cluster_scoped:
-            try:
-                nodes = [await ActorDirectory(self.bus, self.variants.table).require(description.controller)]
-            except CoveyError as error:
-                return [warn_unchecked(cls, list(changed), error.message)]
-        if (own := self.bus.node.number) in nodes:
-            return await run_validator(self.bus, description, changed, own, deadline)
-        if not nodes or any(attribute.type == "content" for attribute in description.attributes):
-            # New contents are staged only on this node, so another node's validator could not read them.
-            return [warn_unchecked(cls, list(changed), "it does not run on this node")]
-        return await run_validator(self.bus, description, changed, min(nodes), deadline)
+    return [explain(each) if each.path in missing and each.severity == "error" else each for each in problems]
 
 
-def _is_missing_class(problem: Problem) -> bool:
-    """Return whether no online node has a class. That is the only error at the key `class`."""
-    return problem.severity == "error" and problem.path[-1:] == ("class",)
+async def _validate(
+    apply: Apply, changed: Mapping[str, Declaration], versions: Sequence[ClassVersion], deadline: float
+) -> list[Problem]:
+    """Have the changed declarations of a class checked by its controller's validator.
+
+    The validator of a cluster-scoped class runs on its actor's node. Otherwise this node is preferred. `deadline`
+    is a time of the event loop.
+    """
+    description = versions[0].description  # This node's version comes first, if it has one.
+    cls = description.name
+    if cls in apply.file.classes:
+        return []  # The running controller lacks this file's settings. The plan shows these changes as unknown.
+    if apply.file.role < Role.ADMIN and any(requires_admin(each.description) for each in versions):
+        return []  # A validator runs as the daemon's user. The plan says that it needs an admin.
+    nodes = apply.variants.nodes(cls)
+    if description.cluster_scoped:
+        try:
+            nodes = [await ActorDirectory(apply.bus, apply.variants.table).require(description.controller)]
+        except CoveyError as error:
+            return [warn_unchecked(cls, list(changed), error.message)]
+    if (own := apply.bus.node.number) in nodes:
+        return await run_validator(apply.bus, description, changed, own, deadline)
+    if not nodes or any(attribute.type == "content" for attribute in description.attributes):
+        # New contents are staged only on this node, so another node's validator could not read them.
+        return [warn_unchecked(cls, list(changed), "it does not run on this node")]
+    return await run_validator(apply.bus, description, changed, min(nodes), deadline)

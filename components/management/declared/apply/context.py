@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from .....bus.rpc.client import Client
@@ -12,13 +13,12 @@ from .....controllers.schema.key_notation import key_text
 from ....resources.rpc.class_variants import ClassVariants
 from ....sections.plan import ClusterFile, Plan
 from ..model.actors import Actors, actor_definitions, assign_to_actors
-from ..model.declaration import Declaration, declared_key
+from ..model.declaration import Classes, Declaration, declared_key
 from ..model.removals import Removal
 from ..model.selectors import LabelsByNode, bind_selectors
+from ..rollouts.driver import list_online
 from ..rollouts.state import Change, Progress
-
-Classes = Mapping[str, Sequence[ClassDescription]]
-"""Every known version of each class."""
+from .parsing import Entries, as_declarations
 
 Resource = tuple[str, str]
 """A class, and a key as text."""
@@ -36,10 +36,9 @@ class DeclaredKey(NamedTuple):
 
 @dataclass
 class Apply:
-    """An apply or a rollback whose `file` is valid. Each step of planning adds its part to `plan`.
+    """An apply or a rollback. Each step of planning adds its part to `plan`.
 
-    `nodes` has the numbers of the real nodes by name, and `online` those of the nodes and actors that can be asked.
-    `stored` has the declarations before the apply, and `wanted` those after it, assigned to their `actors`.
+    `definitions` are those of the real nodes. `stored_entries` is the section before the apply, and `entries` after it.
     """
 
     bus: Client
@@ -47,17 +46,22 @@ class Apply:
     file: ClusterFile
     plan: Plan
     classes: dict[str, list[ClassDescription]]
-    nodes: Mapping[str, int]
-    labels: LabelsByNode
-    online: Collection[int]
+    definitions: Sequence[Mapping[str, Any]]
     stored_actors: Actors
     actors: Actors
-    stored: Mapping[str, Declaration]
-    wanted: Mapping[str, Declaration]
+    stored_entries: Entries
+    entries: Entries
 
     def __post_init__(self) -> None:
-        actor_numbers = {each["name"]: each["number"] for each in actor_definitions(self.actors)}
-        self.nodes_and_actors: dict[str, int] = {**actor_numbers, **self.nodes}
+        members = [*actor_definitions(self.actors), *self.definitions]
+        self.nodes: dict[str, int] = {each["name"]: each["number"] for each in self.definitions}
+        self.labels: LabelsByNode = {each["name"]: each.get("labels", {}) for each in self.definitions}
+        self.nodes_and_actors: dict[str, int] = {each["name"]: each["number"] for each in members}
+        self.definition_ids: dict[str, str] = {str(each["number"]): each["definition_id"] for each in members}
+        self.stored = as_declarations(self.stored_entries)
+        self.written = as_declarations(self.entries)
+        self.wanted = assign_to_actors(self.written, self.actors)
+        """The declarations after the apply, assigned to their `actors`."""
         self.enforced = assign_to_actors(self.stored, self.stored_actors)
         """The stored declarations with their stored actors, from which the rollout starts."""
         self.after = bind_selectors(self.wanted, self.labels)
@@ -74,6 +78,11 @@ class Apply:
         self.progress = Progress()
         self.stopped: set[str] = set()
         """Those that a failure has stopped: the parked ones, and in a failed rollout all of each unfinished owner."""
+
+    @cached_property
+    def online(self) -> Collection[int]:
+        """The numbers of the nodes and actors that can be asked, as of the first use."""
+        return list_online(self.variants.table, self.actors, self.file.classes)
 
     @property
     def replaced(self) -> dict[str, Declaration]:

@@ -21,6 +21,7 @@ from ....interfaces.cluster_file import NodeChange
 from ....interfaces.declarations import controller_of
 from ....interfaces.fates import Cause
 from ..model.declaration import SECTION
+from ..model.references import walk
 from ..model.removals import Removal
 from .context import Apply, PlacedResource, declared_resources
 
@@ -159,8 +160,4 @@ class Dependants:
 
 def _as_texts(value: Any) -> set[str]:
     """Return the single values in a value, which may have lists and mappings, as text."""
-    if isinstance(value, Mapping):
-        return _as_texts(list(value.values()))
-    if isinstance(value, list | tuple):
-        return {text for item in value for text in _as_texts(item)}
-    return {str(value)}
+    return {str(part) for _, part in walk(value) if not isinstance(part, Mapping | list | tuple)}

@@ -16,10 +16,10 @@ from ....interfaces.cluster_file import NodeChange
 from ....interfaces.fates import Fate
 from ....interfaces.resources import DeclaredChange
 from ....sections.plan import ClusterFile
-from ..model.declaration import is_built_in_file
+from ..model.declaration import Classes, is_built_in_file
 from ..model.fate import Circumstances, ability_of, decide_fate
 from ..model.selectors import bind_selectors
-from .context import Apply, Classes, PlacedResource, declared_resources
+from .context import Apply, PlacedResource, declared_resources
 
 
 @dataclass

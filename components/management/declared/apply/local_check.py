@@ -14,8 +14,7 @@ from ..store.content_values import resolve_contents, warn_about_secrets
 from .file_modes import find_private_sources
 from .parsing import as_declarations, parse_section
 from .reference_checks import with_near_misses, with_sources
-from .resource_checks import ClassVersion, find_problems
-from .validation import warn_about_octal_numbers
+from .resource_checks import ClassVersion, find_problems, warn_about_octal_numbers
 from .validators import as_problems, list_candidates
 
 Validate = Callable[[ClassDescription, list[AssignedResource], Mapping[str, bytes]], list[str]]

@@ -11,6 +11,7 @@ created. `file.classes` has the classes of the controllers whose settings the sa
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
@@ -29,11 +30,11 @@ from ....interfaces.resources import DeclaredChange, Origin
 from ....resources.actors.directory import ActorDirectory
 from ....resources.change_roles import requires_admin
 from ....resources.messages import SERVICE
-from ..model.declaration import SECTION, Declaration, is_built_in_file
+from ..model.declaration import SECTION, Classes, Declaration, is_built_in_file
 from ..model.references import Reading, Reference
 from ..model.released_rows import read_released_fields
 from ..store.content_store import ContentStore
-from .context import Apply, Classes, declared_resources
+from .context import Apply, declared_resources
 from .fates import Fates
 from .reference_plan import Values, describe_values, predict_values
 from .review import MAX_WARNINGS
@@ -69,7 +70,7 @@ class NodePreview:
 
     def __init__(self, apply: Apply, contents: ContentStore, directory: ActorDirectory, fates: Fates) -> None:
         self.warnings: list[str] = []
-        self._nodes_by_warning: dict[str, set[str]] = {}
+        self._nodes_by_warning: dict[str, set[str]] = defaultdict(set)
         """The warnings that several nodes may have, which are printed once."""
         self._apply = apply
         self._file = apply.file
@@ -96,7 +97,7 @@ class NodePreview:
             for row, fate in self._decide_fates(node, rows, existing={} if is_held else self._apply.before):
                 self._warn_about_leftover(node, row, fate)
                 for warning in self._list_warnings(node, row, fate):
-                    self._warn(node, warning)
+                    self._nodes_by_warning[warning].add(node)
                 change = self._with_values(_as_node_change(row, fate), node)
                 # `repr` makes the other fields hashable, and lets one that is unset be sorted with one that is set.
                 identity = (row.name, row.action, row.cls, row.key, change.note, repr(change))
@@ -105,13 +106,16 @@ class NodePreview:
         self.warnings = list(dict.fromkeys(self.warnings))
         return [merged[identity] for identity in sorted(merged)]
 
-    async def _read_sources(self, node: str, references: list[Reference]) -> dict[str, Reading]:
-        """Return the readings of a node or an actor. Raises CoveyError."""
+    async def _connect(self, node: str) -> _PeerMethods:
+        """Return the methods of a node, or of the real node that plays an actor. Raises CoveyError."""
         number = self._apply.nodes_and_actors[node]
         if controller := controller_of(node):
             number = await self._directory.require(controller, ACTOR_WAIT_SECONDS)
-        peer = call_peer(self._apply.bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
-        return await peer.declared_readings(references=references, actor=controller)
+        return call_peer(self._apply.bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+
+    async def _read_sources(self, node: str, references: list[Reference]) -> dict[str, Reading]:
+        """Return the readings of a node or an actor. Raises CoveyError."""
+        return await (await self._connect(node)).declared_readings(references=references, actor=controller_of(node))
 
     async def _releases_of(self, node: str) -> list[DeclaredChange]:
         """Return only the `release` rows of one node, for a caller whose role is too low for the full preview.
@@ -149,20 +153,17 @@ class NodePreview:
         """Return a node's rows about some declarations, or rows that say why it cannot be asked."""
         if not old and not new:
             return []
-        number = self._apply.nodes_and_actors[node]
-        if number not in self._apply.online:
+        if self._apply.nodes_and_actors[node] not in self._apply.online:
             return self._offline_rows(node, old, new)
         controller = controller_of(node)  # This is empty unless the node stands for an actor.
         has_only_planned_classes = not old and all(each.cls in self._file.classes for each in new.values())
         if controller and has_only_planned_classes:
             return self._with_changed_controllers(new, [])  # The controller may not have an actor yet.
         try:
-            if controller:
-                number = await self._directory.require(controller, ACTOR_WAIT_SECONDS)  # The real node that acts.
-            peer = call_peer(self._apply.bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+            peer = await self._connect(node)
             rows = read_released_fields(await peer.declared_preview(before=old, after=new, actor=controller))
             if self._file.role >= Role.ADMIN:  # Only an admin may see what is on a host.
-                rows = await self._with_diffs(node, number, new, rows)
+                rows = await self._with_diffs(node, peer, new, rows)
         except CoveyError as error:
             return self._unknown_rows(old | new, f"the node did not respond: {error.message}")
         return self._with_changed_controllers(new, rows)
@@ -197,7 +198,7 @@ class NodePreview:
         return corrected + [_unknown_row(name, each, note) for name, each in unpredictable.items()]
 
     async def _with_diffs(
-        self, node: str, number: int, declarations: _Declarations, rows: list[DeclaredChange]
+        self, node: str, peer: _PeerMethods, declarations: _Declarations, rows: list[DeclaredChange]
     ) -> list[DeclaredChange]:
         """Add to a node's rows what its templates would change.
 
@@ -207,7 +208,7 @@ class NodePreview:
         # A change that only drops `Variables` or `Syntax` has no row yet, since no declared value differs.
         rowless = sorted(self._apply.changed - {row.name for row in rows})
         templates = _with_possible_diffs([*differing, *rowless], declarations, self._apply.classes, node)
-        rendered = await self._render(node, number, templates)
+        rendered = await self._render(node, peer, templates)
         completed = [self._with_diff(row, rendered.get(row.name)) for row in rows]
         return completed + [rendered[name] for name in rowless if name in rendered]
 
@@ -223,7 +224,7 @@ class NodePreview:
             return replace(rendered, warnings=row.warnings)
         return replace(row, failure=rendered.note or row.failure, diffs=rendered.diffs)
 
-    async def _render(self, node: str, number: int, templates: _Declarations) -> dict[str, DeclaredChange]:
+    async def _render(self, node: str, peer: _PeerMethods, templates: _Declarations) -> dict[str, DeclaredChange]:
         """Return a row for each template that would change its file on a node, or that would fail there."""
         names = list(templates)
         # Other declarations lose only their diffs, since their preview has already said whether they would fail.
@@ -235,7 +236,6 @@ class NodePreview:
         references = {reference for each in templates.values() for reference in _list_contents(each)}
         try:
             contents = [await self._contents.read(reference) for reference in sorted(references)]
-            peer = call_peer(self._apply.bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
             rows = await peer.declared_diffs(after=templates, contents=contents)
         except (BadAttribute, ResourceNotFound) as error:  # The node has another version of the class, or none.
             self._warn_unrendered(node, list(templates), error.message)
@@ -247,11 +247,7 @@ class NodePreview:
 
     def _warn_unrendered(self, node: str, names: Sequence[str], reason: str) -> None:
         if names:
-            self._warn(node, f"the templates of {format_some(names)} were not tried: {reason}")
-
-    def _warn(self, node: str, warning: str) -> None:
-        """Note a warning of one node. `_add_shared_warnings` merges it with the equal ones of other nodes."""
-        self._nodes_by_warning.setdefault(warning, set()).add(node)
+            self._nodes_by_warning[f"the templates of {format_some(names)} were not tried: {reason}"].add(node)
 
     def _list_warnings(self, node: str, row: DeclaredChange, fate: Fate) -> Iterator[str]:
         """Yield the warnings of a node's controller about a row, and those about data that does not come back."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from .....config.loading.findings import Problem
+from .....config.utilities.suggestions import closest_match
 from ....sections.plan import ClusterFile
 from ..model.declaration import SECTION, Declaration
 from ..model.selectors import encode_selector
@@ -49,3 +50,9 @@ def problem_at(path: Sequence[Any], message: str, hint: str = "") -> Problem:
 def warning_at(path: Sequence[Any], message: str) -> Problem:
     """Return a warning at a path within the section."""
     return problem_at(path, message)._replace(severity="warning")
+
+
+def suggest(word: str, known: Sequence[str]) -> str:
+    """Return the hint for a name that may be misspelt, or ""."""
+    match = closest_match(word, known)
+    return f"did you mean {match}?" if match else ""

@@ -16,10 +16,11 @@ from dataclasses import dataclass
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from .....controllers.schema.catalog import FILE_CLASS
 from ....interfaces.cluster_file import NodeChange
 from ....interfaces.fates import Cause, Fate
 from ....interfaces.resources import DeclaredChange
-from ..model.declaration import FILE_CLASS, SECTION
+from ..model.declaration import SECTION
 from ..model.fate import Circumstances, ability_of, decide_fate
 from ..model.removals import Removal, Removals
 from .context import Apply, PlacedResource
@@ -51,8 +52,6 @@ class PendingRemovals:
         Return the remaining removals, and the plan's rows about the removals of earlier applies.
         """
         earlier = {item.tombstone_name for item in self.stored.items}
-        if not earlier:
-            return removals, []
         changed = {change.name for change in self.apply.plan.changes}
         confirmed = set(self.apply.file.undefine)
         kept = []

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 
 from ....sections.service import read_stored
 from ....sections.versions import CONTENTS_PREFIX, decode_content
-from ..model.declaration import SECTION, Declaration
-from .context import Apply, Classes
+from ..model.declaration import SECTION, Classes, Declaration
+from .context import Apply
 from .slips import list_resources
 
 

@@ -13,11 +13,9 @@ from .....config.utilities.suggestions import format_some
 from .....controllers.schema.classes import NUMERIC, ClassDescription, Field
 from .....errors import BadAttribute
 from ....interfaces.declarations import Place, attributes_by_node, list_places
-from ..model.declaration import Declaration
+from ..model.declaration import Classes, Declaration
 from ..model.references import ALL_NODES, VARIABLES, Path, Reference, find_mappings, find_references, parse_reference
-from .context import Classes
-from .parsing import Entries, problem_at
-from .validation import suggest
+from .parsing import Entries, problem_at, suggest
 
 MAX_REFERRED_ATTRIBUTES = 200
 """The attributes that have references with `nodes: all` or to a cluster-scoped class. A node stores them together."""
@@ -100,14 +98,14 @@ def check_references(
                     hint = suggest(reference.resource, list(declarations)) or "declare it, or change the reference"
                     yield problem_at((*parent, *path, "resource"), message, hint)
     references = [reference for each in declarations.values() for reference in each.references]
-    scoped = {name for name, each in declarations.items() if _find_actor(each, classes)}
+    scoped = {name for name, each in declarations.items() if find_actor(each.cls, classes)}
     if len({each.text for each in references if each.nodes or each.resource in scoped}) > MAX_REFERRED_ATTRIBUTES:
         yield problem_at((), f"more than {MAX_REFERRED_ATTRIBUTES} attributes would be referred to across nodes")
 
 
-def _find_actor(declaration: Declaration, classes: Classes) -> str:
-    """Return the controller of a declaration's class if that is cluster-scoped, and otherwise ""."""
-    return next((each.controller for each in classes.get(declaration.cls, ()) if each.cluster_scoped), "")
+def find_actor(cls: str, classes: Classes) -> str:
+    """Return the controller of a class if that is cluster-scoped, and otherwise ""."""
+    return next((each.controller for each in classes.get(cls, ()) if each.cluster_scoped), "")
 
 
 def _check_placement(
@@ -120,8 +118,8 @@ def _check_placement(
 ) -> Iterator[Problem]:
     """Report a reference whose source is not where it looks."""
     name = reference.resource
-    own_actor = _find_actor(dependant, classes)
-    source_actor = _find_actor(source, classes)
+    own_actor = find_actor(dependant.cls, classes)
+    source_actor = find_actor(source.cls, classes)
     if reference.nodes not in ("", ALL_NODES):
         yield problem_at((*place, "nodes"), "`nodes` of a reference can only be all", "omit it to mean the same node")
     elif reference.nodes and source_actor:

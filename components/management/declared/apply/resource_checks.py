@@ -1,20 +1,31 @@
-"""Checks declarations against their classes, the nodes and each other. It needs no cluster."""
+"""Checks declarations against their classes, the nodes and each other. It needs no cluster.
+
+A cluster-scoped class has its resources on no particular node. One node at a time, the *actor* of its controller,
+changes them. The selectors here are bound: see `model/selectors.py`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from .....config.labels import matches
+from .....config.labels import explain_no_match, matches
 from .....config.loading.findings import Problem
-from .....config.utilities.suggestions import closest_match, format_some
+from .....config.utilities.suggestions import format_some
 from .....controllers.schema.classes import ClassDescription, resource_id
+from .....controllers.schema.conformance import checked_arguments, unknown_action_error
 from .....controllers.schema.file_declarations import find_forbidden_overrides
-from .....errors import BadAttribute
-from ..model.declaration import Declaration, split_by_node
-from .parsing import problem_at, warning_at
-from .reference_checks import check_references
-from .validation import find_mistakes
+from .....controllers.schema.key_notation import OTHER_UNIT_SUFFIXES, UNIT_CLASS
+from .....controllers.schema.values import octal_warnings
+from .....errors import BadAttribute, CoveyError
+from ....interfaces.declarations import list_places
+from ..model.actors import Actors
+from ..model.declaration import Classes, Declaration, Trigger, split_by_node
+from ..model.order import find_cycle
+from ..model.selectors import LabelsByNode
+from ..node.reporting.controller_view import parse_key
+from .parsing import Entries, problem_at, suggest, warning_at
+from .reference_checks import check_references, find_actor
 
 CONFIGURED_RESOURCES = {"exec": "`exec.resources` in its class", "ocf": "`controllers.ocf.options.agents`"}
 """The controllers whose resources are listed in their settings, and where.
@@ -47,7 +58,11 @@ def find_problems(
     """
     descriptions = {cls: [each.description for each in versions] for cls, versions in classes.items()}
     yield from check_references(declarations, changed, descriptions, nodes)
-    yield from find_mistakes(declarations, changed, descriptions, nodes)
+    for name in changed:
+        yield from _check_unit_names(name, declarations[name])
+        yield from _check_per_node(name, declarations[name], nodes)
+        yield from _check_on_change(name, declarations[name], descriptions)
+    yield from _check_order(declarations, descriptions)
 
     # The unchanged declarations only fill `owners`. They go first, so that a duplicate is reported at the changed one.
     owners: _Owners = {}
@@ -58,6 +73,7 @@ def find_problems(
     for name in changed:
         declaration = declarations[name]
         versions = classes.get(declaration.cls, [])
+        yield from _check_scopes(name, declarations, descriptions)
         yield from _check_class(name, declaration.cls, versions, known_classes)
         yield from _warn_of_short_timeout(name, declaration, versions)
         yield from _check_nodes(name, declaration, nodes)
@@ -178,9 +194,146 @@ def _share_a_node(first: Declaration, second: Declaration) -> bool:
 
 def _suggest(word: str, known: Sequence[str]) -> str:
     """Return the hint for a name that was not found."""
-    match = closest_match(word, known)
-    if match == word:  # A node has reported the class, but could not describe it.
+    if word in known:  # A node has reported the class, but could not describe it.
         return "its controller does not respond; see `covey plugin ls`"
-    if match:
-        return f"did you mean {match}?"
-    return f"available: {', '.join(sorted(set(known))[:20]) or 'none'}"
+    return suggest(word, known) or f"available: {', '.join(sorted(set(known))[:20]) or 'none'}"
+
+
+def warn_of_unmatched(
+    declarations: Mapping[str, Declaration], names: Iterable[str], labels: LabelsByNode
+) -> Iterator[Problem]:
+    """Warn about the named declarations whose selectors match no node, or not one that their `per_node` names.
+
+    Neither is an error, because a node may get the labels later.
+    """
+    warned: list[dict[str, str]] = []
+    for name in names:
+        declaration = declarations[name]
+        if not declaration.selector:
+            continue
+        if declaration.named_nodes:
+            for node in sorted((declaration.per_node.keys() & labels.keys()) - set(declaration.nodes)):
+                yield warning_at((name, "per_node", node), f"{node} lacks the labels in `nodes`, so this has no effect")
+        elif declaration.selector not in warned:
+            warned.append(declaration.selector)
+            yield warning_at((name, "nodes"), "; ".join(explain_no_match(declaration.selector, labels.values())))
+
+
+def _check_scopes(name: str, declarations: Mapping[str, Declaration], classes: Classes) -> Iterator[Problem]:
+    """Yield the errors in a declaration that come from the scopes of its classes.
+
+    A declaration and its `on_change` need the same actor, or none. A cluster-scoped declaration also cannot name nodes,
+    or come `after` one that its actor does not apply, because an actor takes its turn alone.
+    """
+    declaration = declarations[name]
+    own_actor = find_actor(declaration.cls, classes)
+    for index, trigger in enumerate(declaration.on_change):
+        if find_actor(trigger.cls, classes) != own_actor:
+            message = f"{name} and this action of {trigger.cls} are not carried out by the same node"
+            hint = "with `scope: cluster`, both need classes of that scope and of one controller"
+            yield problem_at((name, "on_change", index), message, hint)
+    if not own_actor:
+        return
+    for key in ("nodes", "per_node"):
+        if getattr(declaration, key):
+            message = f"{declaration.cls} has `scope: cluster`, so its resources are on no particular node"
+            yield problem_at((name, key), message, f"remove `{key}`")
+    for index, other in enumerate(declaration.after):
+        if other in declaration.sources:
+            continue  # `reference_checks.py` has the rules for these.
+        if other in declarations and find_actor(declarations[other].cls, classes) != own_actor:
+            message = f"{name} has `scope: cluster`, so it can come only after others of that scope and controller"
+            yield problem_at((name, "after", index), message, f"apply {other} first, and remove it from `after`")
+
+
+def describe_ignored_nodes(declarations: Mapping[str, Declaration], actors: Actors) -> list[str]:
+    """Return a warning if some declarations name nodes although their classes are cluster-scoped."""
+    names = sorted(name for name, each in declarations.items() if each.cls in actors and (each.nodes or each.per_node))
+    message = "`nodes` and `per_node` are ignored for a class with `scope: cluster`; remove them from"
+    return [f"{message} {format_some(names)}"] if names else []
+
+
+def warn_about_octal_numbers(entries: Entries, classes: Classes) -> Iterator[Problem]:
+    """Yield a warning for each integer that is written like 0644, since it is read as decimal and not as octal."""
+    for place in list_places(entries):
+        for description in classes.get(place.cls, ())[:1]:  # One version tells which attributes are integers.
+            field = description.attribute(description.current_name(place.attribute))
+            for warning in octal_warnings(place.value, field):
+                yield place.problem(warning, severity="warning")
+
+
+def _check_unit_names(name: str, declaration: Declaration) -> Iterator[Problem]:
+    """Report the systemd units of a declaration and its actions that are of a kind that covey does not manage."""
+    units: dict[tuple[str | int, ...], str] = {}
+    if declaration.cls == UNIT_CLASS:
+        units[name, "values"] = str(declaration.values.get("Name"))
+    for index, trigger in enumerate(declaration.on_change):
+        if trigger.cls == UNIT_CLASS:
+            units[name, "on_change", index] = trigger.key
+    for path, unit in units.items():
+        if unit.endswith(OTHER_UNIT_SUFFIXES):
+            message = f"{unit} is not a service, socket, mount or timer, which are the units that covey manages"
+            yield problem_at(path, message, f"if you mean a service of that name, write {unit}.service")
+
+
+def _check_per_node(name: str, declaration: Declaration, nodes: Sequence[str]) -> Iterator[Problem]:
+    for node in declaration.per_node:
+        if node not in nodes:
+            yield problem_at((name, "per_node", node), f"there is no node named '{node}'", suggest(node, nodes))
+        elif not declaration.selector and not declaration.concerns(node):
+            yield problem_at((name, "per_node", node), f"{node} is not among this entry's `nodes`", "add it there")
+
+
+def _check_on_change(name: str, declaration: Declaration, classes: Classes) -> Iterator[Problem]:
+    """Report the actions that are repeated, or that some version of their class could not run."""
+    for index, trigger in enumerate(declaration.on_change):
+        path = (name, "on_change", index)
+        if not classes.get(trigger.cls):
+            message = f"no online node has a class '{trigger.cls}'"
+            yield problem_at((*path, "class"), message, "see `covey resource classes`")
+        elif trigger in declaration.on_change[:index]:
+            yield problem_at(path, f"{trigger} is listed twice")
+        try:
+            for description in classes.get(trigger.cls, ()):
+                _check_trigger(trigger, description)
+        except CoveyError as error:
+            yield problem_at(path, error.message, error.hint)
+
+
+def _check_order(declarations: Mapping[str, Declaration], classes: Classes) -> Iterator[Problem]:
+    """Report the names in `after` that are not declared, and a cycle."""
+    for name, declaration in declarations.items():
+        for index, other in enumerate(declaration.after):
+            if other not in declarations and other not in declaration.sources:
+                message = f"{name} comes after '{other}', but there would be no declaration of that name"
+                hint = suggest(other, list(declarations)) or "declare it, or remove it from `after`"
+                yield problem_at((name, "after", index), message, hint)
+    depends = {cls: {other for each in variants for other in each.depends} for cls, variants in classes.items()}
+    if cycle := find_cycle(declarations, depends):
+        # The error is shown at an `after` that is part of the cycle, since that is what the user can change.
+        with_after = [name for name in cycle if set(declarations[name].after) & set(cycle)]
+        name = with_after[0] if with_after else cycle[0]
+        message = f"these declarations wait for each other: {' -> '.join([*cycle, cycle[0]])}"
+        hint = "a declaration also follows those that it refers to, and those of the classes in its `depends`"
+        is_by_reference = not set(cycle).isdisjoint(declarations[name].sources)
+        yield problem_at((name, "values" if is_by_reference else "after"), message, hint)
+
+
+def _check_trigger(trigger: Trigger, description: ClassDescription) -> None:
+    """Raise CoveyError unless a node with this version of the class could run the action."""
+    if (action := description.action(trigger.action)) is None:
+        raise unknown_action_error(description, trigger.action)
+    for name in trigger.arguments:
+        if (argument := action.argument(name)) and argument.has_secrets:
+            message = f"the argument {name} is sensitive, and every operator can read the cluster's settings"
+            raise BadAttribute(message, "give the secret to the controller as an option")
+    try:
+        checked_arguments(description, action, trigger.arguments, as_text=True)
+    except BadAttribute as error:  # Its hint is meant for a request to run the action, and would mislead in a plan.
+        raise BadAttribute(error.message, "") from None
+    try:
+        if trigger.key or description.key:  # A class without key attributes needs no `key`.
+            parse_key(description, trigger.key)
+    except ValueError:
+        hint = f"its key is {','.join(description.key)}" if description.key else "omit `key`"
+        raise BadAttribute(f"'{trigger.key}' is not a key of {trigger.cls}", hint) from None

@@ -26,19 +26,30 @@ from ....interfaces.declarations import attributes_by_node
 from ....resources.change_roles import requires_admin
 from ....resources.rpc.class_variants import ClassVariants
 from ....sections.node_names import with_matching_nodes
-from ....sections.plan import ClusterFile, Plan, Stored
+from ....sections.plan import ClusterFile, Stored
 from ....sections.service import read_stored
-from ..model.actors import assign_to_actors
-from ..model.declaration import SECTION, Declaration, declared_key
-from ..model.selectors import LabelsByNode, bind_selectors, decode_selector
+from ..model.declaration import SECTION, Declaration, declared_key, has_secret_file
+from ..model.selectors import decode_selector
 from ..model.units import NO_UNIT, UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
 from ..store.removals import read_removals
-from .parsing import Entries, as_declarations, problem_at
+from .context import Apply
+from .parsing import Entries, problem_at
 from .reference_checks import with_sources
-from .validation import needs_admin, warn_about_octal_numbers
+from .resource_checks import warn_about_octal_numbers
 
 MAX_WARNINGS = 20
 """The warnings of a review that an apply prints."""
+
+
+def needs_admin(before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> bool:
+    """Return whether a change makes the nodes read a secret file, or concerns a command that they run as a check.
+
+    `before` and `after` are the entry, or None where it does not exist. `has_secret_file` finds `{file: PATH}`.
+    """
+    if any(entry and entry.get("rollout", {}).get("check") for entry in (before, after)):
+        return True
+    all_values = [after["values"], *after.get("per_node", {}).values()] if after else []
+    return any(has_secret_file(value) for values in all_values for value in values.values())
 
 
 def as_written(entry: Any) -> Any:
@@ -181,13 +192,15 @@ class Review:
             names |= _dropped_attributes(description, earlier, new.for_node(node).values)
         return names - set(description.key)
 
-    def complete(self, plan: Plan, after: Entries, labels: LabelsByNode) -> None:
+    def complete(self, apply: Apply) -> None:
         """Add the role, the units to record and the warnings to the section's plan, and hide the approvals."""
+        plan = apply.plan
         if self._file.may_reassign:
+            after = apply.entries
             privileged = [name for name, each in after.items() if needs_admin(each, each) or self._is_privileged(each)]
             plan.reserve_for_admin(SECTION, privileged)
         entries = [entry for change in plan.changes for entry in (change.before, change.after) if entry]
-        if any(map(self._is_privileged, entries)):
+        if any(needs_admin(each.before, each.after) for each in plan.changes) or any(map(self._is_privileged, entries)):
             plan.role = Role.ADMIN
         for cls in {entry["class"] for entry in entries}:
             if self._units[cls] != self._stored_units.values.get(cls, {}):
@@ -196,7 +209,7 @@ class Review:
                 plan.rely_on(self._stored_units, cls)
         for change in plan.changes:
             if change.action == "update":
-                self._warnings += self._describe_kept_values(change.name, change.before, change.after, labels)
+                self._warnings += self._describe_kept_values(change.name, apply)
         plan.warnings += self._warnings[:MAX_WARNINGS]
         if more := len(self._warnings[MAX_WARNINGS:]):
             plan.warnings.append(f"there are {more} more warnings about declarations")
@@ -204,7 +217,7 @@ class Review:
             msgspec.structs.replace(each, before=as_written(each.before), after=as_written(each.after))
             for each in plan.changes
         ]
-        plan.changes = [with_matching_nodes(each, labels) for each in plan.changes]
+        plan.changes = [with_matching_nodes(each, apply.labels) for each in plan.changes]
 
     def _is_privileged(self, entry: Mapping[str, Any]) -> bool:
         """Return whether only an admin may change an entry, because of its class or its actions.
@@ -274,21 +287,16 @@ class Review:
                 replace_quantities(description, values, note)
         return found
 
-    def _describe_kept_values(self, name: str, before: Any, after: Any, labels: LabelsByNode) -> Iterator[str]:
+    def _describe_kept_values(self, name: str, apply: Apply) -> Iterator[str]:
         """Yield a warning for each attribute that a resource keeps although it is no longer declared."""
-        old, new = bind_selectors(as_declarations({"old": before, "new": after}), labels).values()
+        old = apply.before[name]
+        new = apply.after[name]
         if old.cls != new.cls or not self.classes[old.cls]:
             return
         description = self.classes[old.cls][0]
-        nodes = tuple(labels)
-        node_option = " --node NODE"
-        if description.cluster_scoped:
-            # The actor is then the only "node" that has the resource.
-            old, new = assign_to_actors({"old": old, "new": new}, {old.cls: description.controller}).values()
-            nodes = old.nodes
-            node_option = ""
+        node_option = "" if new.has_actor else " --node NODE"
         dropped: dict[str, dict[str, str]] = {}  # By attribute, the key of the resource on each node.
-        for node in nodes:
+        for node in apply.nodes_and_actors:
             if not (old.concerns(node) and new.concerns(node)):
                 continue
             earlier = without_empty_bodies(old.cls, old.for_node(node).values)

@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -36,25 +36,22 @@ from ....client.features import require_feature
 from ....client.registry.listing import read_prefix
 from ....interfaces.cluster_file import Change, NodeChange
 from ....interfaces.hold import REMOVALS_KEY
-from ....interfaces.nodes import NodeDefinition
 from ....interfaces.registry_keys import NODES_PREFIX
 from ....interfaces.rollouts import FAILED_STATES
 from ....resources.actors.directory import ActorDirectory
 from ....resources.rpc.class_variants import ClassVariants
-from ....sections.node_names import find_former_names, warn_of_former_names
 from ....sections.plan import ClusterFile, Plan
-from ....sections.section import Section, SectionPlanner, StoredSections
+from ....sections.section import Section, SectionPlanner
 from ....sections.service import read_stored
 from ..model.actors import assign_to_actors
 from ..model.declaration import GUARD_KEY, PREFIX, SECTION
 from ..model.order import with_dependants
-from ..model.selectors import LabelsByNode, bind_selectors
-from ..rollouts.driver import RolloutDriver, list_online
+from ..rollouts.driver import RolloutDriver
 from ..rollouts.stored import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
 from ..store.actors import fetch_actors, list_writes, with_present_scopes
 from ..store.content_store import ContentStore
 from ..store.removals import read_removals
-from .cluster_check import ClusterCheck
+from .cluster_check import check_against_cluster
 from .context import Apply
 from .dependants import Dependants
 from .effects import declared_effects
@@ -63,19 +60,16 @@ from .file_modes import find_private_keys, find_private_sources
 from .halted_plan import Halt, HaltedSteps, read_halts
 from .leftover_plan import plan_leftovers, resume_rollback
 from .node_preview import NodePreview, call_peer
-from .parsing import as_declarations, parse_section, problem_at
+from .parsing import parse_section, problem_at
 from .pending_plan import PendingRemovals
 from .protection import refuse_protected_dependants, refuse_protected_removals
 from .redeclarations import find_last_undeclared
 from .reference_checks import with_near_misses
-from .removal_plan import RemovalUpdate, bind_to_appliers, plan_removals
+from .removal_plan import RemovalPlanner, RemovalUpdate, bind_to_appliers
+from .resource_checks import describe_ignored_nodes, warn_of_unmatched
 from .review import Review, as_written
 from .rollout_plan import plan_rollout
 from .slips import explain_slips, find_unmatched, plan_claims, warn_of_slips
-from .validation import describe_ignored_nodes, needs_admin, warn_of_unmatched
-
-if TYPE_CHECKING:
-    from .....config.cluster_file import Sections
 
 
 class _Resources(Section):
@@ -102,32 +96,27 @@ class DeclarationSection(SectionPlanner):
         parsed, entries = await asyncio.to_thread(parse_section, file)
         current = await self.read()
         stored = current.stored[SECTION]
-        resolved, content_plan = await self._contents.resolve(file, entries, stored.values)
-
         await self._variants.wait_for_reports()
-        review = await Review.load(self._bus, self._variants, file, stored.values, resolved.entries)
+        review = await Review.load(self._bus, self._variants, file, stored.values, entries)
+        resolved, content_plan = await self._contents.resolve(file, entries, stored.values, review.classes)
         revised = await review.revise(self._bus, resolved.entries, stored.values)
         after = stored.updated(revised, parsed.written.get(SECTION), file, SECTION)
-        plan = _plan_entries(current, parsed, after)
-        changes = list(plan.changes)
+        # `follow_up` has `applied` called even if nothing changes, so that such an apply retries what has failed.
+        plan = Plan(follow_up=[SECTION] if after else [])
+        current.plan_changes(plan, parsed, {SECTION: after})
+        plan.compare = {GUARD_KEY: plan.compare[GUARD_KEY]}  # Only an apply writes declarations, so this covers all.
         plan.merge(content_plan)
 
-        nodes, labels = await self._read_nodes()
-        # An entry may still name a node that has been renamed or undefined since. That is only a warning.
-        former = await find_former_names(self._bus, file, stored.values, after, nodes)
-        changed = {change.name: after[change.name] for change in changes if change.after}
-        plan.warnings += warn_of_former_names(SECTION, changed, former)
+        nodes = [entry.value for entry in await read_prefix(self._bus, NODES_PREFIX)]
         stored_actors = await fetch_actors(self._bus)
         actors = with_present_scopes(stored_actors, self._variants.table, file.classes)
-        problems = self._find_disputes(changes, file.classes)
-        # Unchanged entries are not checked again, so a dump still applies while a class is unavailable.
-        # But an apply that only drops entries may drop one that another entry names in `after` or in a reference.
-        may_break_order = bool(changes) and any("after" in entry or "sources" in entry for entry in after.values())
-        if changed or may_break_order:
-            check = ClusterCheck(self._bus, self._variants, file, after, [*changed], actors, labels)
-            problems += await check.run(nodes, former)
-        wanted = assign_to_actors(as_declarations(after), actors)
-        problems += warn_of_unmatched(bind_selectors(wanted, labels), revised, labels)
+        apply = Apply(
+            self._bus, self._variants, file, plan, review.classes, nodes, stored_actors, actors, stored.values, after
+        )
+        changed = {change.name: after[change.name] for change in plan.changes if change.after}
+        problems = self._find_disputes(plan.changes, file.classes)
+        problems += await check_against_cluster(apply, changed)
+        problems += warn_of_unmatched(apply.after, revised, apply.labels)
         problems += await self._require_references(changed)
         problems = with_near_misses(problems, changed, after, {**self._contents.staged, **resolved.texts})
         written = {name: entry for name, entry in entries.items() if name in changed}
@@ -136,23 +125,8 @@ class DeclarationSection(SectionPlanner):
         plan.findings = await asyncio.to_thread(parsed.findings, problems)
         if any(finding.severity == "error" for finding in plan.findings):
             return Plan(plan.findings)  # The refused values may be secret, or impossible to encode.
-        review.complete(plan, after, labels)
-
-        plan.warnings += describe_ignored_nodes(as_declarations(after), actors) if actors else []
-        apply = Apply(
-            self._bus,
-            self._variants,
-            file,
-            plan,
-            review.classes,
-            nodes,
-            labels,
-            list_online(self._variants.table, actors, file.classes),
-            stored_actors,
-            actors,
-            as_declarations(stored.values),
-            wanted,
-        )
+        review.complete(apply)
+        plan.warnings += describe_ignored_nodes(apply.written, actors)
         await self._plan_work(apply, revised)
         return plan
 
@@ -218,13 +192,6 @@ class DeclarationSection(SectionPlanner):
                 return [problem_at((names[0], "values"), error.message, error.hint)]
         return []
 
-    async def _read_nodes(self) -> tuple[dict[str, int], LabelsByNode]:
-        """Return the numbers and the labels of the defined nodes, both by name."""
-        definitions = [entry.value_as(NodeDefinition) for entry in await read_prefix(self._bus, NODES_PREFIX)]
-        numbers = {each.name: each.number for each in definitions}
-        labels = {each.name: each.labels for each in definitions}
-        return numbers, labels
-
     def _find_disputes(self, changes: Sequence[Change], planned: Collection[str]) -> list[Problem]:
         """Return an error for each changed class whose scope or controller differs between the nodes.
 
@@ -269,24 +236,17 @@ class DeclarationSection(SectionPlanner):
         An apply with changes has stored the scopes and a new rollout in its own transaction. For one without changes,
         both are done here.
         """
-        if not any(change.before or change.after for change in changes):
-            await self._store_present_scopes()
         # An apply without changes passes the names of `Plan.unfinished` as changes that have no values.
         names = [change.name for change in changes if not (change.before or change.after)]
+        if len(names) == len(changes):
+            # Give the declarations of a class that has `scope: node` again back to the nodes. Only an apply does so,
+            # since one node with an outdated controller would otherwise be enough to cause it.
+            stored = await fetch_actors(self._bus)
+            if (actors := with_present_scopes(stored, self._variants.table)) != stored:
+                await self._rollouts.reassign(actors)
         is_retried = bool(names) and await self._rollouts.retry("halted", "stuck", names=names)
         await self.start_over()
         return ["the rollout had failed, and is retried; see `covey cluster rollout status`"] if is_retried else []
-
-    async def _store_present_scopes(self) -> None:
-        """Store which classes are cluster-scoped, according to the online nodes.
-
-        That gives the declarations of a class that has `scope: node` again back to the nodes. Only an apply does so,
-        since one node with an outdated controller would otherwise be enough to cause it.
-        """
-        before = await fetch_actors(self._bus)
-        after = with_present_scopes(before, self._variants.table)
-        if after != before:
-            await self._rollouts.reassign(after)
 
     async def start_over(self) -> None:
         """Make every node compare all its declarations again, and retry the failed ones. No response is awaited.
@@ -301,17 +261,6 @@ class DeclarationSection(SectionPlanner):
         """Return the section as a cluster file would have it, or nothing if it is empty."""
         entries = (await super().dump()).get(SECTION)
         return {SECTION: {name: as_written(entry) for name, entry in entries.items()}} if entries else {}
-
-
-def _plan_entries(current: StoredSections, parsed: Sections, after: dict[str, Any]) -> Plan:
-    """Return the plan that stores the entries `after`, with the role that their keys need."""
-    # `follow_up` has `applied` called even if nothing changes, so that such an apply retries what has failed.
-    plan = Plan(follow_up=[SECTION] if after else [])
-    current.plan_changes(plan, parsed, {SECTION: after})
-    plan.compare = {GUARD_KEY: plan.compare[GUARD_KEY]}  # Only an apply writes declarations, so this covers all.
-    if any(needs_admin(change.before, change.after) for change in plan.changes):
-        plan.role = Role.ADMIN
-    return plan
 
 
 async def _note_left_alone(apply: Apply) -> None:
@@ -354,7 +303,8 @@ async def _plan_removals(
     # A user repeats a rollback to confirm another attempt at its halted removal, so that must not cancel it.
     halted = {halt.step.removal for halt in halts}
     repeatable = {item.name for item in stored.items if item.restores and item.tombstone_name in halted}
-    planned = await plan_removals(apply, stored, allowed, apply.unfinished - repeatable, rows, fates.last_undeclared)
+    planner = RemovalPlanner(apply, stored, allowed, rows, fates.last_undeclared)
+    planned = await planner.run(apply.unfinished - repeatable)
     remaining, pending_rows = await pending.review(planned)
     if remaining != stored:
         apply.plan.compare[REMOVALS_KEY] = revision

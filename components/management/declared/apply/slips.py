@@ -16,9 +16,9 @@ from .....controllers.schema.key_notation import key_text
 from ....sections.owners import entry_path
 from ....sections.plan import Plan
 from ....sections.service import read_stored
-from ..model.declaration import SECTION, Declaration, declared_key
+from ..model.declaration import SECTION, Classes, Declaration, declared_key
 from ..model.selectors import bind_to
-from .context import Apply, Classes, Resource, declared_resources
+from .context import Apply, Resource, declared_resources
 from .review import MAX_WARNINGS
 
 CLAIMS_KEY = "/declared-claims"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import force_setattr, replace
@@ -12,6 +12,7 @@ from msgspec.structs import force_setattr, replace
 from .....bus.messages import Role
 from .....config.fields.quantity_text import parse_seconds
 from .....config.labels import NO_NODE
+from .....controllers.schema.catalog import FILE_CLASS
 from .....controllers.schema.classes import ClassDescription, Field
 from .....controllers.schema.conformance import checked_definition, redact_attributes
 from .....controllers.schema.values import from_text
@@ -19,11 +20,10 @@ from .....errors import BadAttribute, CoveyError
 from ....interfaces.declarations import ACTOR_NAME_PREFIX, DECLARATIONS_PREFIX, RESOURCES_SECTION
 from ....resources.change_roles import requires_admin
 from ....sections.plan import GUARDS
-from .references import VARIABLES, Path, Reference, find_references, parse_reference, put_at
+from .references import VARIABLES, Path, Reference, find_references, parse_reference, put_at, walk
 from .units import parse_quantities
 
 SECTION = RESOURCES_SECTION
-
 
 PREFIX = DECLARATIONS_PREFIX
 """A `Declaration` for each name."""
@@ -31,19 +31,17 @@ PREFIX = DECLARATIONS_PREFIX
 GUARD_KEY = GUARDS + SECTION
 """Rewritten with every change of the declarations, so its revision identifies their state."""
 
-FILE_CLASS = "File"
-
-
 MAX_DECLARATIONS = 2000
 """Replacing all of them takes twice as many operations, which must fit in one transaction."""
 
 MAX_SECTION_BYTES = 512 * 1024
 """The size of all declarations as JSON, chosen so that they fit in one request to etcd."""
 
+Classes = Mapping[str, Sequence[ClassDescription]]
+"""Every known version of each class."""
+
 Secrets = Mapping[str, str | CoveyError]
 """The contents of secret files by path, or the reason why one cannot be used."""
-
-F = TypeVar("F", bound=Field)
 
 
 class Trigger(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
@@ -316,11 +314,7 @@ def has_secret_file(value: Any) -> bool:
 
 def list_secret_files(value: Any) -> list[str]:
     """Return the path of everything in a value that has the form `{file: PATH}`."""
-    if _is_secret_file(value):
-        return [value["file"]]
-    if isinstance(value, Mapping):
-        value = list(value.values())
-    return [path for item in value for path in list_secret_files(item)] if isinstance(value, list | tuple) else []
+    return [part["file"] for _, part in walk(value) if _is_secret_file(part)]
 
 
 def _is_secret_file(value: Any) -> bool:
@@ -378,7 +372,7 @@ def _bad_value(description: ClassDescription, attribute: str, message: str, hint
     return BadAttribute(f"{description.name}: {attribute} {message}", hint, attribute=attribute)
 
 
-def _accept_paths(field: F) -> F:
+def _accept_paths[F: Field](field: F) -> F:
     """Return a field whose sensitive parts are plain strings, so that the path of a secret file passes its check."""
     if field.sensitive:
         return replace(field, type="string", many=False, enum=(), min=None, max=None, fields=(), values=None)

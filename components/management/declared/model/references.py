@@ -69,13 +69,17 @@ def find_references(values: Mapping[str, Any]) -> Iterator[tuple[Path, Reference
     return ((path, reference) for path, mapping in find_mappings(values) if (reference := parse_reference(mapping)))
 
 
-def find_mappings(value: Any, path: Path = ()) -> Iterator[tuple[Path, Mapping[str, Any]]]:
+def find_mappings(values: Mapping[str, Any]) -> Iterator[tuple[Path, Mapping[str, Any]]]:
     """Yield the mappings among a declaration's values that are where a reference can be."""
-    if isinstance(value, Mapping) and path not in ((), (VARIABLES,)):
-        yield path, value
-    if isinstance(value, Mapping | list):
+    return ((path, part) for path, part in walk(values) if isinstance(part, Mapping) and path not in ((), (VARIABLES,)))
+
+
+def walk(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
+    """Yield a value and then its parts at any depth, each with its path."""
+    yield path, value
+    if isinstance(value, Mapping | list | tuple):
         for key, item in value.items() if isinstance(value, Mapping) else enumerate(value):
-            yield from find_mappings(item, (*path, key))
+            yield from walk(item, (*path, key))
 
 
 def put_at(value: Any, path: Path, part: Any) -> Any:

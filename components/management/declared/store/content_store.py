@@ -17,10 +17,10 @@ import weakref
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import batched
 from typing import Any
 
 from .....bus.rpc.client import Client
-from .....controllers.schema.classes import ClassDescription, from_wire
 from .....controllers.schema.content import (
     MAX_CONTENT_BYTES,
     MAX_STAGED_BYTES,
@@ -34,10 +34,9 @@ from ....interfaces.cluster_file import Change
 from ....interfaces.declarations import TOO_LARGE, Place, list_places
 from ....interfaces.registry import Consistency, Operation, call_registry
 from ....interfaces.registry_keys import CONTENT_PREFIX
-from ....resources.rpc.class_variants import ClassVariants
 from ....sections.plan import ClusterFile, Plan
 from ....sections.service import read_stored, revision_of
-from ..model.declaration import SECTION
+from ..model.declaration import SECTION, Classes
 from .content_values import Resolved, resolve_contents, warn_about_secrets
 
 DATA_PREFIX = CONTENT_PREFIX + "data/"
@@ -72,58 +71,54 @@ MAX_SHOWN_BYTES = 1024 * 1024
 class ContentStore:
     """The contents in the registry, and those that are staged on this node."""
 
-    def __init__(self, bus: Client, variants: ClassVariants) -> None:
+    def __init__(self, bus: Client) -> None:
         self._bus = bus
-        self._variants = variants
-        self._staged: dict[str, bytes] = {}
-        self._staged_bytes = 0
+        self.staged: dict[str, bytes] = {}
+        """The contents that are staged on this node, by reference and oldest first."""
         self._reads: dict[str, asyncio.Task[bytes]] = {}
         """The transfers that are in flight, or whose result no caller has taken yet, by reference."""
         self._prefetched: dict[str, bytes] = {}
         self._expiry: asyncio.TimerHandle | None = None
 
-    @property
-    def staged(self) -> Mapping[str, bytes]:
-        """The contents that are staged on this node, by reference."""
-        return self._staged
-
     def stage(self, contents: Collection[bytes]) -> None:
         """Keep contents for a plan or an apply, in place of the oldest ones if necessary. Raises TooLarge."""
+        if any(len(data) > MAX_CONTENT_BYTES for data in contents):
+            raise TooLarge(f"a content {TOO_LARGE}")
         for data in contents:
-            if len(data) > MAX_CONTENT_BYTES:
-                raise TooLarge(f"a content {TOO_LARGE}")
             reference = content_reference(data)
-            self._unstage([reference])  # A content that is staged again becomes the newest.
-            self._staged[reference] = data
-            self._staged_bytes += max(len(data), MIN_STAGED_BYTES)
-            while self._staged_bytes > 2 * MAX_STAGED_BYTES:  # There is room for two applies of the largest size.
-                oldest = next(iter(self._staged))
-                self._unstage([oldest])
+            self.staged.pop(reference, None)  # A content that is staged again becomes the newest.
+            self.staged[reference] = data
+        room = 2 * MAX_STAGED_BYTES  # That is enough for two applies of the largest size.
+        for reference in reversed(list(self.staged)):
+            room -= max(len(self.staged[reference]), MIN_STAGED_BYTES)
+            if room < 0:
+                del self.staged[reference]
         self._postpone_expiry()
 
     def _postpone_expiry(self) -> None:
         """Keep all staged contents for another `STAGING_SECONDS`."""
         if self._expiry is not None:
             self._expiry.cancel()
-        self._expiry = asyncio.get_running_loop().call_later(STAGING_SECONDS, self._unstage, list(self._staged))
+        self._expiry = asyncio.get_running_loop().call_later(STAGING_SECONDS, self.staged.clear)
 
     async def missing(self, references: Sequence[str]) -> list[str]:
         """Return the references that are neither stored nor staged, and keep the staged ones for longer."""
         stored = await self._read_sizes()
         self._postpone_expiry()
-        return [reference for reference in references if reference not in stored and reference not in self._staged]
+        return [reference for reference in references if reference not in stored and reference not in self.staged]
 
     async def resolve(
-        self, file: ClusterFile, entries: Mapping[str, Any], stored: Mapping[str, Any]
+        self, file: ClusterFile, entries: Mapping[str, Any], stored: Mapping[str, Any], classes: Classes
     ) -> tuple[Resolved, Plan]:
         """Replace the contents in a file's entries by references, and stage the inline ones that are not stored.
 
         Return the entries, and the part of the plan that has the new contents stored. `stored` has the cluster's
         present entries. A content that is neither stored nor staged is added to the result's `problems`.
         """
-        changed_classes = {entry["class"] for name, entry in entries.items() if entry != stored.get(name)}
-        classes = await self._describe_classes(file, changed_classes)
-        resolved = await asyncio.to_thread(resolve_contents, entries, classes, file.sources, stored)
+        changed = {entry["class"] for name, entry in entries.items() if entry != stored.get(name)}
+        # The version that the file's controller settings bring is the last, and that of this node the first.
+        descriptions = {cls: classes[cls][-1 if cls in file.classes else 0] for cls in changed if classes[cls]}
+        resolved = await asyncio.to_thread(resolve_contents, entries, descriptions, file.sources, stored)
         if not resolved.places:  # No changed entry has a content.
             return resolved, Plan()
         plan = Plan(compare={COLLECTED_KEY: await revision_of(self._bus, COLLECTED_KEY)})
@@ -132,25 +127,12 @@ class ContentStore:
         new = [place for place in resolved.places if place.value not in sizes]
         plan.contents = sorted({place.value for place in new})
         for place in new:
-            if place.value not in self._staged:
+            if place.value not in self.staged:
                 message = f"{place.attribute}: the cluster does not have the content {place.value}"
                 hint = "write its text or {source: PATH}, as `covey cluster dump --files` does, or else try again"
                 resolved.problems.append(place.problem(message, hint))
         resolved.problems += warn_about_secrets(resolved, file.sources)
         return resolved, plan
-
-    async def _describe_classes(self, file: ClusterFile, names: set[str]) -> dict[str, ClassDescription]:
-        """Return one description of each of these classes that the file's controller settings or some node has."""
-        # A class that is not known yet may be on a node that has not reported its classes.
-        if names - {*file.classes, *self._variants.table.variants()}:
-            await self._variants.wait_for_reports()
-        classes = {}
-        for cls in names:
-            if planned := file.classes.get(cls):
-                classes[cls] = from_wire(planned.description)
-            elif cls in self._variants.table.variants() and (variants := await self._variants.fetch_variants(cls)):
-                classes[cls] = variants[0].description
-        return classes
 
     async def commit(self, references: Sequence[str]) -> None:
         """Write staged contents, each in a transaction of its own. Raises CoveyError, such as QuotaExceeded."""
@@ -166,7 +148,7 @@ class ContentStore:
         batch: list[str] = []
         batch_bytes = 0
         for reference in references:
-            size = len(self._staged.get(reference, b""))
+            size = len(self.staged.get(reference, b""))
             if len(batch) == CONCURRENT_WRITES or batch_bytes + size > CONCURRENT_WRITE_BYTES:
                 yield batch
                 batch = []
@@ -181,7 +163,7 @@ class ContentStore:
         A content that is binary or unreadable, or that exceeds what is left of `MAX_SHOWN_BYTES`, appears as its
         reference and size instead. A deleted entry keeps its references.
         """
-        sizes = await self._read_sizes() | {reference: len(data) for reference, data in self._staged.items()}
+        sizes = await self._read_sizes() | {reference: len(data) for reference, data in self.staged.items()}
         shown = copy.deepcopy(list(changes))
         remaining = MAX_SHOWN_BYTES
         for change in shown:
@@ -205,8 +187,8 @@ class ContentStore:
 
         A read outlasts a caller that times out, so that its next attempt need not start the transfer again.
         """
-        if reference in self._staged:
-            return self._staged[reference]
+        if reference in self.staged:
+            return self.staged[reference]
         if reference in self._prefetched:
             return self._prefetched[reference]
         if reference not in self._reads:
@@ -221,8 +203,7 @@ class ContentStore:
         """Transfer contents, so that `read` returns them at once within the context. Errors are left to that `read`."""
         try:
             with suppress(CoveyError):
-                for start in range(0, len(references), CONCURRENT_READS):
-                    batch = references[start : start + CONCURRENT_READS]
+                for batch in batched(references, CONCURRENT_READS, strict=False):
                     contents = await asyncio.gather(*map(self.read, batch))
                     self._prefetched.update(zip(batch, contents, strict=True))
             yield
@@ -245,7 +226,7 @@ class ContentStore:
 
     async def _write(self, reference: str) -> None:
         """Store a staged content together with its size. Raises Busy if it has expired or been displaced."""
-        if (data := self._staged.get(reference)) is None:
+        if (data := self.staged.get(reference)) is None:
             raise Busy("this node no longer has the new contents; nothing was changed", "try again")
         operations = (
             Operation("put", DATA_PREFIX + reference, base64.b64encode(data).decode()),
@@ -256,11 +237,6 @@ class ContentStore:
     async def _read_sizes(self) -> dict[str, int]:
         """Return the size of each stored content by its reference, which also shows which ones are stored."""
         return (await read_stored(self._bus, SIZES_PREFIX)).values
-
-    def _unstage(self, references: Collection[str]) -> None:
-        for reference in references:
-            if (data := self._staged.pop(reference, None)) is not None:
-                self._staged_bytes -= max(len(data), MIN_STAGED_BYTES)
 
 
 def _changed_references(change: Change) -> list[Place]:

@@ -42,7 +42,7 @@ async def plan_verdicts(bus: Client, plan: Plan, verdicts: Mapping[str, Verdict]
         return
     stored = await read_stored(bus, VERDICTS_KEY)
     pairs = [list(pair) for pair in (read_verdicts(stored.values.get("")) | dict(verdicts)).items()]
-    plan.compare[VERDICTS_KEY] = stored.revisions.get("", 0)
+    plan.rely_on(stored, "")
     plan.put[VERDICTS_KEY] = pairs[-MAX_DECLARATIONS:]
     plan.must_commit = True
 

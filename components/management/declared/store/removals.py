@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 
@@ -29,8 +28,6 @@ from ..model.endings import ENDINGS_KEY, Endings
 from ..model.removals import Removal, Removals
 from .halts import read_halted, store_verdicts
 
-T = TypeVar("T", Removals, Endings)
-
 STATUS_TIMEOUT_SECONDS = 3.0
 """How long a cancellation waits for a node to tell whether it comes too late."""
 
@@ -45,13 +42,13 @@ async def read_endings(bus: Client) -> tuple[Endings, int]:
     return await _read(bus, ENDINGS_KEY, Endings)
 
 
-async def _read(bus: Client, key: str, kind: type[T]) -> tuple[T, int]:
+async def _read[T](bus: Client, key: str, kind: type[T]) -> tuple[T, int]:
     stored = await read_stored(bus, key)
     # The values are listed by what follows the prefix, and here the prefix is the whole key.
     return msgspec.convert(stored.values.get("", {}), kind), stored.revisions.get("", 0)
 
 
-async def _amend(bus: Client, key: str, kind: type[T], amended: Callable[[T], T]) -> None:
+async def _amend[T](bus: Client, key: str, kind: type[T], amended: Callable[[T], T]) -> None:
     """Replace the value of a key, if it exists. This starts over if another node writes it meanwhile."""
     while True:
         before, revision = await _read(bus, key, kind)

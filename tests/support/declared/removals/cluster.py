@@ -129,7 +129,10 @@ class Cluster:
 
     async def read_prefix(self, prefix):
         if prefix == NODES_PREFIX:
-            nodes = [{"name": each.name, "number": each.number, "definition_id": each.node.id} for each in self._nodes]
+            nodes = [
+                {"name": each.name, "number": each.number, "definition_id": each.node.id, "labels": each.labels}
+                for each in self._nodes
+            ]
             return [Item(prefix, node) for node in nodes]
         if prefix == APPLIED_PREFIX:
             return [Item(prefix, {"node": host.number, **host.applied}) for host in self.hosts]
@@ -204,12 +207,9 @@ class Cluster:
     async def _plan(self, file, reviewer, listed, after):
         plan = Plan(compare={GUARD_KEY: self.version})
         plan.describe(SECTION, self.entries, after, listed)
-        numbers = {host.name: host.number for host in self._nodes}
-        labels = {host.name: host.labels for host in self._nodes}
-        wanted = assign_to_actors(as_declarations(after), self._actors)
-        online = [host.number for host in self.online]
-        cluster = (reviewer.classes, numbers, labels, online, self._actors, self._actors)
-        apply = Apply(self, self, file, plan, *cluster, as_declarations(self.entries), wanted)
+        nodes = [item.value for item in await self.read_prefix(NODES_PREFIX)]
+        apply = Apply(self, self, file, plan, reviewer.classes, nodes, self._actors, self._actors, self.entries, after)
+        apply.online = [host.number for host in self.online]
         await self._section._plan_work(apply, listed)
         return plan
 

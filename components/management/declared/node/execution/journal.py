@@ -17,6 +17,7 @@ import msgspec
 from ......bus.rpc.client import Client
 from ......bus.rpc.timing.retry_delay import RetryDelay
 from ......config.utilities.atomic_files import write_atomic
+from ......controllers.schema.catalog import FILE_CLASS
 from ......controllers.schema.classes import resource_id
 from ......errors import ChangedMeanwhile
 from .....interfaces.registry import Comparison, Operation, call_registry
@@ -24,7 +25,7 @@ from .....resources.messages import Term
 from .....sections.service import read_stored, revision_of
 from ...model.actors import JOURNALS_PREFIX
 from ...model.compatibility import ReleasedJournal, upgrade_journal
-from ...model.declaration import FILE_CLASS, source_name
+from ...model.declaration import source_name
 from ...model.halts import HaltedStep
 from ..state.lifecycle import CopyNeeded, Created, NotRemoved, Stayed
 from ..state.record import Record, Records

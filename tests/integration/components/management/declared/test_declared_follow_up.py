@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
-from covey.components.management.declared.apply.validation import needs_admin
+from covey.components.management.declared.apply.review import needs_admin
 from covey.errors import InvalidFile, Refused
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package

@@ -4,7 +4,7 @@ import pytest
 import yaml
 from covey.bus.rpc.client import connect
 from covey.components.interfaces.hold import HOLD_KEY
-from covey.components.management.declared.apply import section
+from covey.components.management.declared.apply import context
 from covey.errors import ChangedMeanwhile, Failed, Refused
 from covey.testing import clock, cluster
 from support.declared.stores import site
@@ -76,7 +76,7 @@ def test_a_creation_that_cannot_be_checked_is_irreversible_but_an_edit_is_not(si
     if obstacle == "discovery":
         monkeypatch.setattr(site.plugin.Accounts, "discover", fail)
     else:
-        monkeypatch.setattr(section, "list_online", lambda *_: set())
+        monkeypatch.setattr(context, "list_online", lambda *_: set())
     harmless = site.entries("found", "edited", ["Account"]) | site.entries("new", classes=["File", "Bucket"])
     with pytest.raises(Refused, match=r"irreversible steps for Account (Account-)?new on n1; nothing"):
         apply(site, harmless | site.entries("new", "other", ["Account"]))

@@ -208,7 +208,7 @@ def test_a_turn_waits_for_a_content_on_a_slow_line(host, monkeypatch):
 
     async def commit_as_another_node(self, references):
         await commit(self, references)
-        self._unstage(references)
+        self.staged.clear()
 
     monkeypatch.setattr(content_store, "read_content", read_slowly)
     monkeypatch.setattr(content_store.ContentStore, "commit", commit_as_another_node)
