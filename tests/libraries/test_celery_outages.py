@@ -22,9 +22,6 @@ from support.waiting import TIMEOUT_SECONDS, block_until, wait_for_log
 
 pytestmark = pytest.mark.xdist_group("celery-outages")
 
-PREFORK = pytest.param(
-    "prefork", marks=pytest.mark.skipif(VERSION < (5, 6), reason="Celery's pool can hang at its stop")
-)
 SPAWN = pytest.param("spawn", marks=pytest.mark.skipif(VERSION < (5, 7), reason="Celery only forks"))
 
 
@@ -212,7 +209,7 @@ def test_accepted_workflows_finish_although_callers_have_filled_the_queues(clust
         assert [result.get(TIMEOUT_SECONDS) for result in results] == ["second", "retried"]
 
 
-@pytest.mark.parametrize("pool", [PREFORK, SPAWN, "threads"])
+@pytest.mark.parametrize("pool", ["prefork", SPAWN, "threads"])
 def test_a_worker_that_stops_while_its_node_is_down_leaves_its_tasks_to_another(cluster, step, tmp_path, pool):
     results = [
         (step.si("first", waits=True) | step.si("second")).delay(),

@@ -14,9 +14,10 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 import covey
-from celery import current_app
+from celery import bootsteps, current_app
 from celery.exceptions import Reject, SoftTimeLimitExceeded, WorkerShutdown
-from celery.signals import worker_init, worker_shutting_down
+from celery.signals import worker_init
+from celery.utils.log import current_process_index
 from celery.worker import state
 
 log = logging.getLogger(__name__)
@@ -33,8 +34,6 @@ GRACE_SECONDS = 5.0
 
 SHUTDOWN_VARIABLE = "COVEY_CELERY_SHUTDOWN"
 """Names the abstract socket that a worker binds when it shuts down. Celery does not tell the processes of its pool."""
-
-_shutdown_sockets: list[socket.socket] = []
 
 
 class Abandoned(WorkerShutdown):  # type: ignore[misc]
@@ -68,8 +67,8 @@ grace = GracePeriod()
 
 def is_stopping() -> bool:
     """Return whether this process belongs to a worker that is shutting down."""
-    if state.should_stop is not None or state.should_terminate is not None:
-        return True
+    if current_process_index() is None:  # This is no process of a pool.
+        return state.should_stop is not None or state.should_terminate is not None
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
         return SHUTDOWN_VARIABLE in os.environ and probe.connect_ex(f"\0{os.environ[SHUTDOWN_VARIABLE]}") == 0
 
@@ -114,13 +113,21 @@ def wait_in_task(operation: Callable[[], T]) -> T:
         raise
 
 
+class ShutdownNotice(bootsteps.StartStopStep):  # type: ignore[misc]
+    """Tells the pool's processes of a shutdown, once the worker's event loop has ended.
+
+    An earlier notice could hang Celery 5.5 and 5.6. Their loop would read only the start of an abandoned task's long
+    traceback, and their shutdown would take the rest for another message.
+    """
+
+    def __init__(self, worker: Any, **_: Any) -> None:
+        self._name = os.environ[SHUTDOWN_VARIABLE] = f"covey-celery-{os.urandom(16).hex()}"
+
+    def close(self, worker: Any) -> None:
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._socket.bind(f"\0{self._name}")
+
+
 @worker_init.connect  # type: ignore[untyped-decorator]
-def _name_shutdown(**_: Any) -> None:
-    os.environ[SHUTDOWN_VARIABLE] = f"covey-celery-{os.urandom(16).hex()}"
-
-
-@worker_shutting_down.connect  # type: ignore[untyped-decorator]
-def _note_shutdown(**_: Any) -> None:
-    if SHUTDOWN_VARIABLE in os.environ and not _shutdown_sockets:
-        _shutdown_sockets.append(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
-        _shutdown_sockets[0].bind(f"\0{os.environ[SHUTDOWN_VARIABLE]}")
+def _add_shutdown_notice(sender: Any, **_: Any) -> None:
+    sender.app.steps["worker"].add(ShutdownNotice)
