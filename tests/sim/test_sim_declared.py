@@ -12,7 +12,6 @@ from covey.components.management.declared.node.class_decisions.change_requests i
 from covey.components.management.declared.node.node_decisions import sources, waits
 from covey.components.management.declared.node.reporting import labels
 from covey.components.management.declared.node.state.declared_class import DeclaredClass
-from covey.components.management.declared.node.state.transitions import UndoEnded
 from covey.components.management.declared.rollouts import blame, succession, turns
 from covey.components.management.declared.rollouts.state import Rollout
 from support.declared.labels import LABEL_OPERATIONS, LabelledWorld
@@ -93,7 +92,7 @@ RULES = {
     "a removal is undone": (
         undo._Review,
         "_choose_undo",
-        lambda self, _: self._record.handle(0.0, UndoEnded(has_changed=False)),
+        lambda self, _: self._record.skip_undo(),
         1,
         [("rename", 1, 20)],
     ),

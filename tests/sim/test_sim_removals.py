@@ -18,7 +18,6 @@ from covey.components.management.declared.node.execution import change_sender
 from covey.components.management.declared.node.reporting import previews
 from covey.components.management.declared.node.state.declared_class import DeclaredClass
 from covey.components.management.declared.node.state.entries import ExpectedResult
-from covey.components.management.declared.node.state.lifecycle import CopySaved
 from covey.components.management.declared.node.state.record import Record
 from covey.components.management.declared.node.state.states import Change, Failure, GivenUp, Undefine
 from covey.components.resources.local.absences import Absences
@@ -334,7 +333,7 @@ def test_plans_say_that_a_failed_removal_may_have_left_only_the_copy_intact(worl
 def test_a_failure_says_that_its_undo_saves_no_new_copy():
     undone = Change(version="v", undo=Undefine({"Path": "one"}), is_new=True)
     record = Record(name="page", state=GivenUp(undone, Failure("the check failed")))
-    record.note(CopySaved(("a",), is_needed=True))
+    record.note_copy_saved(("a",), is_needed=True)
     assert "lacks anything written during this turn" in record.describe_failure()
 
 

@@ -315,7 +315,7 @@ class DeclaredResources:
             assignment = assignment._replace(turn=None)
         if self.mirror.has_lost_removals:
             # A restore may have deleted the pending removals. Their loss must not bring removed resources back.
-            self._convergence.settle_removals(now())
+            self._convergence.settle_removals()
         if is_first and self._journal.is_lost:
             undecided = [step for step in self.mirror.applied.halted if assignment.verdicts.get(step.id) != "keep"]
             scope = CLUSTER_SCOPE if self._identity.controller else self._identity.number

@@ -20,13 +20,12 @@ from .....resources.messages import ChangeRequest
 from ...model.declaration import Secrets, Tombstone, resolve
 from ...model.fate import Circumstances, decide_fate
 from ...model.units import units_in_use
-from ..state import lifecycle
 from ..state.declared_class import DeclaredClass, Identity
 from ..state.entries import Assessment, Entry, ExpectedResult, Observation
 from ..state.lifecycle import Adopted, Created, Deleted
-from ..state.record import TURN_FAILED, Record
+from ..state.record import Record
 from ..state.states import Changing, Failed, Ineffective, Restore, SetBack, Settled, State, Undefine, Undo
-from ..state.transitions import ChangeBegun, ChangeWithdrawn, RemovalSeen, ResourceChanged
+from ..state.transitions import TURN_FAILED
 from .facts import collect_change_facts, collect_release_facts
 
 
@@ -150,14 +149,14 @@ class PlannedChange:
             # The copy of a resource that has never matched its declaration returns for one that has only the key.
             digests = record.matched_digests or (self.entry.declaration.digest,)
             digests = digests if self._may_hold_data and self.is_deletion else ()
-            record.note(lifecycle.CopySaved(digests, is_needed=self._declared.restores_deleted and self.is_deletion))
+            record.note_copy_saved(digests, is_needed=self._declared.restores_deleted and self.is_deletion)
         else:
-            record.note(lifecycle.OriginalSaved())
+            record.note_original_saved()
             self._has_saved_original = True
             if (record.is_new or self._declared.restores_deleted) and self.assessment.state != "missing":
                 # A rollback now restores the resource. Neither a failed `define` that has met it, nor a later return
                 # from its copy, makes it covey's creation.
-                record.note(lifecycle.WasFound(self.entry.declaration.digest))
+                record.note_found(self.entry.declaration.digest)
 
     @property
     def _takes_removal_back(self) -> bool:
@@ -215,16 +214,16 @@ class PlannedChange:
         undo = self._extend_undo(record, attributes, observation)
         # A `set` leaves the resource new if an earlier try of this change has defined it.
         is_new = {"define": True, "set": record.is_new, "undefine": False}[self.assessment.action]
-        record.handle(now, ChangeBegun(attributes, undo, is_new))
+        record.begin_change(attributes, undo, is_new)
         if self.assessment.action == "undefine":
             return
         if undo is None and not self.entry.applied:  # This replaces the values for good.
             record.applied_digest = ""
         if self._takes_removal_back:
-            record.note(lifecycle.OriginalSaved(is_earlier=True))
+            record.note_original_saved(is_earlier=True)
         elif record.halted and record.halted.removal and record.is_restoring and not isinstance(record.origin, Created):
             # Its removal has not ended, so it stays adopted.
-            record.note(lifecycle.WasFound(self.entry.declaration.digest))
+            record.note_found(self.entry.declaration.digest)
         elif self.assessment.action == "set" and self._declared.is_restorable:
             self._keep_earlier_values(record, observation)
         elif self.assessment.action == "set":
@@ -282,13 +281,13 @@ class PlannedChange:
             return _with_replaced_values(undo, self._declared.description, attributes, actual)
         return undo
 
-    def withdraw(self, now: float) -> None:
+    def withdraw(self) -> None:
         """Take back `begin` for a change that was never sent, unless its turn has failed meanwhile."""
         record = self._declared.records.get(self.entry.id)
         # No previous state means that `begin` has recorded nothing. A failed turn has moved the record past `Changing`.
         if self._previous_state is None or record is None or not isinstance(record.state, Changing):
             return
-        record.handle(now, ChangeWithdrawn(self._previous_state))
+        record.withdraw_change(self._previous_state)
         if isinstance(record.state, Settled) and record.is_blank:
             del self._declared.records[self.entry.id]
 
@@ -413,16 +412,16 @@ class PlannedChange:
         if self.assessment.action == "undefine":
             note = f"stays: {self.stays}" if self.stays else ""
             is_given_back = self._restores_original or bool(self.stays)
-            record.note_removed(lifecycle.RemovalEnded(self.entry.version, note, is_given_back))
+            record.note_removed(self.entry.version, note, is_given_back)
             if not self.stays:
                 record.note_step_result(TURN_FAILED if record.has_failed else "")  # It may fail during the call.
             return
-        record.note(lifecycle.RemovalReset())
+        record.note_removal_reset()
         if self.assessment.action == "define":
             record.managed_since = self._declared.assignment.settings_version
             # Defining a resource that the host has had before is a repair, and does not make it covey's creation.
             if not self._is_known_to_have_existed:
-                record.note(lifecycle.WasCreated())
+                record.note_created()
 
     def _finish_record(self, now: float, record: Record, observation: Observation, error: CoveyError | None) -> None:
         """Note what the change has done to the resource, and end step 1 or note its error."""
@@ -432,7 +431,7 @@ class PlannedChange:
         elif action == "define" and self._has_saved_original and self.fate.outcome != "restore":
             # The saved original says that the resource does not exist. Somebody else may create it before the next
             # attempt, which must therefore save it again. What a failed restoration has left is no original, though.
-            record.note(lifecycle.OriginalOutdated())
+            record.note_original_outdated()
         if isinstance(error, OtherKey):
             # The controller has created the resource under another key. This note prevents a second `define`.
             record.key_change = error.message
@@ -445,9 +444,9 @@ class PlannedChange:
                 record.note_secrets_sent(self.entry.stamp(observation))
             # The attributes that a rollback has dropped get their earlier values only once for each version.
             record.given_back = self.entry.version if self.entry.declaration.gives_back else ""
-            record.handle(now, ResourceChanged())
+            record.note_changed(now)
             if action == "undefine" and self._removal_result is None:  # The resource was gone already, or stays.
-                record.handle(now, RemovalSeen())
+                record.note_removal_seen()
 
 
 def secret_problem(declared: DeclaredClass, entry: Entry, secrets: Secrets) -> CoveyError | None:

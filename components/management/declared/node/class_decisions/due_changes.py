@@ -26,18 +26,9 @@ from ..state.entries import (
     Standing,
     Work,
 )
-from ..state.lifecycle import CopyRetired, OnlyCopy, RemovalReset
+from ..state.lifecycle import OnlyCopy
 from ..state.record import Record
 from ..state.states import Applying, Changing, DataStep, Ineffective, Settled, Verifying
-from ..state.transitions import (
-    ChangeBegun,
-    RemovalSeen,
-    ResourceChanged,
-    ValuesAccepted,
-    ValuesMissed,
-    VerificationWaived,
-    is_unverified,
-)
 from .comparison import AWAITS_TURN, DRIFT_IS_REPORTED, MATCHES, assess, unsent_secrets
 from .known_values import note_known_values
 from .undo import APPEARED, review_records
@@ -103,7 +94,7 @@ class _Planner:
             entry.applied = True  # From now on, a difference is drift.
             entry.error = None
             if isinstance(record.state, Changing):  # Nothing is left to set of a change that was interrupted.
-                record.handle(self._now, ResourceChanged())
+                record.note_changed(self._now)
             if not entry.declaration.tombstone:
                 self._note_attributes(entry, record)
                 self._note_restorable_match(entry)
@@ -141,7 +132,7 @@ class _Planner:
             record.add_matched_digest(entry.declaration.digest)
         else:  # This is a file that can be recreated from its declaration alone, so it needs no copy.
             record.matched_digests = ()
-            record.note(CopyRetired())
+            record.note_copy_retired()
 
     def _note_adoption(self, entry: Entry) -> None:
         """Note that a resource which cannot be saved exists, whatever its values, so that a later `define` is a repair.
@@ -202,7 +193,7 @@ class _Planner:
 
     def _has_unseen_removal(self, entry: Entry, record: Record) -> bool:
         """Return whether the call of a removal has succeeded, and a discovery can and must still confirm that."""
-        return record.removed == entry.version and is_unverified(record.state) and not self._observation.problem
+        return record.removed == entry.version and record.is_unverified and not self._observation.problem
 
     def _awaits_discovery(self, since: float) -> bool:
         return self._work.await_discovery(self._now, self._observation, since)
@@ -213,18 +204,18 @@ class _Planner:
         result = entry.removal_result or ExpectedResult()
         contradiction = result.find_contradiction(entry.declaration.cls, self._observation.attributes(entry.id))
         if not contradiction:
-            record.handle(self._now, RemovalSeen())
+            record.note_removal_seen()
             return
         # The result may show only after the actions, such as a reload. `_verify` asks for the discovery after them.
         has_actions = bool(record.actions or record.change.on_change)
         if has_actions and self._observation.listed_at < record.attempts.observe_at:
             return
         message = f"a discovery after the removal shows that it {contradiction}"
-        record.note(RemovalReset())
+        record.note_removal_reset()
         record.note_step_result(message)
         if entry.removal_result is None:
             # An earlier run has made the call, which may have restored an original. Only a repetition can tell.
-            record.handle(self._now, ChangeBegun((), record.undo, is_new=False))
+            record.begin_change((), record.undo, is_new=False)
         else:
             self._note_ineffective(entry, record, message)
 
@@ -252,7 +243,7 @@ class _Planner:
         The declared values end the verification. A difference fails it if the change is to blame, and otherwise ends it
         without a failure. An `Ineffective` change stops counting as a failure once an obstacle forbids its repetition.
         """
-        if is_unverified(record.state) and self._awaits_discovery(record.attempts.observe_at):
+        if record.is_unverified and self._awaits_discovery(record.attempts.observe_at):
             # A new value may show only after the actions, such as a reload. So a difference counts as a match for now,
             # and the change is not repeated, unless a step is failing or the difference has another cause.
             may_yet_match = assessment.differs and not record.error and not self._has_other_cause(entry, assessment)
@@ -270,9 +261,9 @@ class _Planner:
             should_have_values = bool(assessment.action) or assessment.obstacle is DRIFT_IS_REPORTED
             if should_have_values and not self._has_other_cause(entry, assessment):
                 return self._reject_values(entry, record, assessment)
-            record.handle(self._now, VerificationWaived())
+            record.end_verification(record.missed)
         if assessment.obstacle and isinstance(record.state, Ineffective):
-            record.handle(self._now, ValuesAccepted())
+            record.end_verification()
         return assessment
 
     def _has_failed_to_give_back(self, entry: Entry, record: Record) -> bool:
@@ -294,10 +285,10 @@ class _Planner:
     def _accept_values(self, record: Record) -> None:
         """End the verification of a change whose values a discovery has shown."""
         if isinstance(record.state, Verifying) and record.state.missed:
-            record.handle(self._now, ValuesAccepted())
-            record.handle(self._now, ResourceChanged())  # The actions were left out while the change had no effect.
+            record.end_verification()
+            record.note_changed(self._now)  # The actions were left out while the change had no effect.
         elif isinstance(record.state, Verifying | Ineffective):
-            record.handle(self._now, ValuesAccepted())
+            record.end_verification()
 
     def _reject_values(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
         """Count a change as failed because its values are missing, and return the assessment for its retry."""
@@ -312,7 +303,7 @@ class _Planner:
         entry.applied = False
         entry.error = Failed(message)
         if record.undo is None:
-            record.handle(self._now, ValuesMissed(message))
+            record.end_verification(message)
         else:
             self._declared.note_error(self._now, record, message)
 

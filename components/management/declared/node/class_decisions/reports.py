@@ -36,7 +36,6 @@ from ..state.entries import Assessment, Entry, Observation
 from ..state.lifecycle import Created, OnlyCopy, Stayed
 from ..state.record import Record
 from ..state.states import Changing, Failed, GivenUp, RunningActions
-from ..state.transitions import is_unverified
 from .change_requests import secret_problem
 from .comparison import AWAITS_TURN, KEY_CHANGES, assess
 from .facts import collect_change_facts, collect_release_facts
@@ -108,7 +107,7 @@ def _explain_record(record: Record, found: Assessment) -> _Explanation | None:
         return _Explanation("failed", f"was changed, but {record.error}", "it will be retried")
     if found.state != "ok":
         return None  # The difference itself says more than the steps that are left.
-    steps = {"on_change": record.actions, "check": record.check, "next discovery": is_unverified(record.state)}
+    steps = {"on_change": record.actions, "check": record.check, "next discovery": record.is_unverified}
     step = next((name for name, is_due in steps.items() if is_due), None)
     return _Explanation("unknown", f"awaits its {step}", CORRECTING_HINT, is_in_progress=True) if step else None
 

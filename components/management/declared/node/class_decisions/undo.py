@@ -30,8 +30,8 @@ from ..state.entries import (
     digest,
     is_comparable,
 )
-from ..state.lifecycle import CopyRetired, Created, OptionsChanged, RemovalEnded
-from ..state.record import TURN_FAILED, Record
+from ..state.lifecycle import Created
+from ..state.record import Record
 from ..state.states import (
     Applying,
     Changing,
@@ -45,25 +45,7 @@ from ..state.states import (
     Settled,
     Undefine,
 )
-from ..state.transitions import (
-    ActionsLeft,
-    ChangeAbandoned,
-    ChangeBegun,
-    ChangeFailed,
-    DeclarationReplaced,
-    ErrorNoted,
-    LeftBehind,
-    NeverCreated,
-    Released,
-    RetryAllowed,
-    UndoBegun,
-    UndoEnded,
-    UndoMade,
-    UndoMissed,
-    UndoReplaced,
-    UndoSeen,
-    is_undo_unverified,
-)
+from ..state.transitions import TURN_FAILED
 
 REPLACED = "the declaration was replaced before the change had succeeded"
 
@@ -89,11 +71,11 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
     former_resources = 0
     upcoming = declared.find_upcoming() if declared.records.keys() - declared.names_by_id.keys() else {}
     for resource_id, record in reversed(list(declared.records.items())):  # The last change is undone first.
-        _review_options(now, declared, resource_id, observation)
+        _review_options(declared, resource_id, observation)
         _review_postponed_restoration(now, record, resource_id, observation)
         # An undo never deletes data, whatever the journal says. Only the class's description shows that it has data.
         if declared.restores_deleted and isinstance(record.undo, Undefine):
-            _drop_undo(now, record, LEFT_AS_IT_IS)
+            _drop_undo(record, LEFT_AS_IT_IS)
         if isinstance(record.state, Settled):
             if record.is_released and resource_id in upcoming and not upcoming[resource_id].tombstone:
                 declared.release(resource_id)  # It is declared again, even if this node's turn never comes.
@@ -111,7 +93,7 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
         elif record.has_failed and observation.expects_controller:
             continue  # The undo waits for the controller, which is starting.
         else:
-            _convert_units(now, declared.description, record)
+            _convert_units(declared.description, record)
             _Review(now, declared, resource_id, observation, work).run()
 
 
@@ -128,7 +110,7 @@ def _review_data_step(declared: DeclaredClass, resource_id: str) -> None:
     elif declared.verdicts.get(step.id) == "keep":
         record.data_step = None
         if _is_declared(declared, resource_id):
-            record.note(CopyRetired())  # The declaration must not restore the copy again.
+            record.note_copy_retired()  # The declaration must not restore the copy again.
 
 
 def _review_postponed_restoration(now: float, record: Record, resource_id: str, observation: Observation) -> None:
@@ -142,18 +124,18 @@ def _review_postponed_restoration(now: float, record: Record, resource_id: str, 
         record.data_step = None
 
 
-def _drop_undo(now: float, record: Record, reason: str) -> None:
+def _drop_undo(record: Record, reason: str) -> None:
     """Leave the resource as it is, instead of removing it or bringing it back."""
     if isinstance(record.state, Reverting):
-        record.handle(now, ErrorNoted(reason))
-        record.handle(now, UndoEnded(has_changed=False))
-    elif is_undo_unverified(record.state):
-        record.handle(now, UndoSeen())  # It must not be repeated, whatever a discovery shows.
+        record.set_error(reason)
+        record.skip_undo()
+    elif record.is_undo_unverified:
+        record.note_undo_seen()  # It must not be repeated, whatever a discovery shows.
     elif not isinstance(record.state, GivenUp):
-        record.handle(now, UndoReplaced(SetBack()))
+        record.replace_undo(SetBack())
 
 
-def _review_options(now: float, declared: DeclaredClass, resource_id: str, observation: Observation) -> None:
+def _review_options(declared: DeclaredClass, resource_id: str, observation: Observation) -> None:
     """Keep a record from being applied to a namesake on another backend, if the controller's options have changed.
 
     A resource that is still declared is adopted under the new options. Any other record keeps its earlier digest, which
@@ -165,12 +147,11 @@ def _review_options(now: float, declared: DeclaredClass, resource_id: str, obser
     if not declared.has_other_options(record):
         return
     if isinstance(record.undo, Undefine | Restore):
-        _drop_undo(now, record, UNDO_DROPPED)
+        _drop_undo(record, UNDO_DROPPED)
     entry = declared.entry_of(resource_id)
     if entry is None or entry.declaration.tombstone or observation.problem:
         return
-    record.has_had_other_options = True
-    record.note(OptionsChanged())
+    record.note_options_changed()
     may_await_removal = source_name(record.name) in declared.awaited  # It would be from before the change of options.
     if not may_await_removal:
         record.options_digest = declared.options_digest
@@ -210,12 +191,12 @@ def _note_release(declared: DeclaredClass, resource_id: str, observation: Observ
     return record.released_for is not None and record.released_for == declared.assignment.finishing_token
 
 
-def _convert_units(now: float, description: ClassDescription, record: Record) -> None:
+def _convert_units(description: ClassDescription, record: Record) -> None:
     """Convert the numbers that an undo would set to the class's present units, which an upgrade may have changed."""
     undo = record.undo
     if isinstance(undo, SetBack) and undo.units:
         values = parse_quantities(description, with_units(description, undo.values, undo.units))
-        record.handle(now, UndoReplaced(SetBack(values, units_in_use([description], [values]), undo.unknown)))
+        record.replace_undo(SetBack(values, units_in_use([description], [values]), undo.unknown))
 
 
 def undo_request(cls: str, resource_id: str, record: Record) -> ChangeRequest:
@@ -248,14 +229,14 @@ def note_undo(
     if not isinstance(record.undo, SetBack):
         if record.data_step:  # The resource is whole again, but the attempt to remove it is used.
             record.data_step = replace(record.data_step, is_restoring=False, problem=TURN_FAILED)
-        record.handle(now, UndoMade(declared.expect_result(before, restored)))
+        record.note_undo_made(now, declared.expect_result(before, restored))
         return
     replaced = {}
     for name in record.state.attributes:
         value = record.undo.values[name]
         if is_comparable(value) and before is not None and before.get(name, value) != value:
             replaced[name] = before[name]
-    record.handle(now, UndoMade(ExpectedResult(exists=True, replaced=replaced)))
+    record.note_undo_made(now, ExpectedResult(exists=True, replaced=replaced))
 
 
 def note_undo_error(now: float, declared: DeclaredClass, record: Record, error: CoveyError) -> None:
@@ -266,7 +247,7 @@ def note_undo_error(now: float, declared: DeclaredClass, record: Record, error: 
     if not isinstance(record.state, Reverting):
         return  # Somebody has carried out the record's tombstone by hand meanwhile.
     if isinstance(error, ResourceStays):  # The controller leaves the resource as it is, so no retry can help.
-        _drop_undo(now, record, error.message)
+        _drop_undo(record, error.message)
     else:
         method = {Undefine: "undefine", Restore: "restore", SetBack: "set"}[type(record.undo or SetBack())]
         declared.note_error(now, record, f"{method} failed: {error.message}")
@@ -301,11 +282,11 @@ class _Review:
             self._end_outdated_change()
         if isinstance(record.state, Failed):
             self._choose_undo(record.state)
-        if is_undo_unverified(record.state):
+        if record.is_undo_unverified:
             self._verify_undo()
         if isinstance(record.state, Reverting):
             self._schedule_undo()
-        if is_undo_unverified(record.state):
+        if record.is_undo_unverified:
             return
         if self._entry is not None and self._entry.rival:
             return  # What follows may begin to apply the declaration.
@@ -320,18 +301,18 @@ class _Review:
         """Undo a guarded change whose declaration was replaced or dropped. Of any other, only the actions still run."""
         record = self._record
         if record.undo is not None:
-            record.handle(self._now, ChangeFailed(Failure(REPLACED)))
-            record.handle(self._now, RetryAllowed())  # The declaration is not at fault, and is tried if it returns.
+            record.fail(self._now, Failure(REPLACED))
+            record.allow_retry()  # The declaration is not at fault, and is tried if it returns.
             return
         if record.change and record.is_removing:
             if self._observation.is_outstanding(self._id) or self._observation.is_settling(self._id):
                 return
             if self._observation.is_gone(self._id):  # The call has failed, but the resource needs its copy anyway.
-                record.note_removed(RemovalEnded(record.change.version))
+                record.note_removed(record.change.version)
         is_dropped = self._entry is None
         if is_dropped and isinstance(record.state, Changing):
-            record.handle(self._now, ChangeAbandoned())
-        record.handle(self._now, DeclarationReplaced())
+            record.abandon_change(self._now)
+        record.note_replaced()
 
     def _choose_undo(self, state: Failed) -> None:
         """Begin the undo of a failed change, or give up at once if the resource is as it was before.
@@ -346,15 +327,15 @@ class _Review:
             if self._awaits_discovery(record.attempts.since) or observation.is_settling(self._id):
                 return
             if observation.is_gone(self._id):
-                record.handle(self._now, NeverCreated())  # This turns an `Undefine` into an empty `SetBack`.
+                record.note_never_created()  # This turns an `Undefine` into an empty `SetBack`.
         if isinstance(record.undo, Undefine | Restore):
-            record.handle(self._now, UndoBegun())
+            record.begin_undo()
         elif attributes := self._attributes_to_set_back():
-            record.handle(self._now, UndoBegun(attributes))
+            record.begin_undo(attributes)
+        elif record.has_something_to_undo and not state.was_changing:
+            record.note_undone_otherwise(self._now)  # The change had succeeded, so somebody has set the values back.
         else:
-            # If the change had succeeded, somebody else has set the values back, and the actions are due for that.
-            was_set_back = record.has_something_to_undo and not state.was_changing
-            record.handle(self._now, UndoEnded(has_changed=was_set_back))
+            record.skip_undo()
 
     def _attributes_to_set_back(self) -> tuple[str, ...]:
         """Return the attributes that are not known to have their previous values."""
@@ -383,11 +364,11 @@ class _Review:
         may_have_remains = isinstance(record.undo, Undefine) and bool(record.undo.key and record.attempts.failures)
         is_removed = is_gone and isinstance(record.undo, Undefine) and (is_hopeless or not may_have_remains)
         if self._observation.is_outstanding(self._id):
-            record.handle(self._now, ErrorNoted(record.error or OUTSTANDING))  # The turn reports this, and ends.
+            record.set_error(record.error or OUTSTANDING)  # The turn reports this, and ends.
         elif is_removed:  # The undo's aim is reached, so its actions are due.
-            record.handle(self._now, UndoEnded(has_changed=True))
+            record.note_undone_otherwise(self._now)
         elif is_hopeless or (is_gone and isinstance(record.undo, SetBack)):
-            record.handle(self._now, UndoEnded(has_changed=False))
+            record.skip_undo()
         elif record.attempts.retry_at > self._now:
             self._work.plan_at(record.attempts.retry_at)
         elif not self._observation.is_paused:
@@ -401,13 +382,13 @@ class _Review:
         record, observation = self._record, self._observation
         since = max(record.attempts.since, record.attempts.retry_at)  # A retry needs a discovery after its back-off.
         if record.is_restoring:
-            _drop_undo(self._now, record, record.error or LEFT_AS_IT_IS)
+            _drop_undo(record, record.error or LEFT_AS_IT_IS)
         elif observation.problem or observation.is_outstanding(self._id):
-            record.handle(self._now, ErrorNoted(observation.problem or OUTSTANDING))  # The turn reports this, and ends.
+            record.set_error(observation.problem or OUTSTANDING)  # The turn reports this, and ends.
         elif not self._awaits_discovery(since) and not observation.is_settling(self._id):
             if observation.is_gone(self._id):
                 return True
-            _drop_undo(self._now, record, LEFT_AS_IT_IS)
+            _drop_undo(record, LEFT_AS_IT_IS)
         return False
 
     def _halt_undo(self, problem: str) -> None:
@@ -426,12 +407,12 @@ class _Review:
             return
         contradiction = self._find_contradiction()
         if not contradiction:
-            record.handle(self._now, UndoSeen())
+            record.note_undo_seen()
             return
         if record.is_about_to_act:  # The result may show only after an action, such as a reload.
             record.attempts.awaits_actions = True
             return
-        record.handle(self._now, UndoMissed(f"a discovery after the return shows that it {contradiction}"))
+        record.note_undo_missed(self._now, f"a discovery after the return shows that it {contradiction}")
         assert isinstance(record.state, Reverting)
         self._halt_undo(record.error)
         self._declared.back_off(self._now, record, record.state.misses)
@@ -463,7 +444,7 @@ class _Review:
         if present is None:
             return False
         if not state.left:
-            self._record.handle(self._now, LeftBehind(present))
+            self._record.note_left_behind(present)
             return False
         return present != state.left
 
@@ -484,11 +465,11 @@ class _Review:
     def _release(self) -> None:
         """Allow changes again. A new resource that has stayed is set anew, since nothing has shown that it works."""
         record, entry = self._record, self._entry
-        record.handle(self._now, Released())
+        record.allow_changes()
         if record.is_new and entry is not None and not entry.declaration.tombstone:
             self._declared.open(self._now, entry)
             # In step 1, these attributes count as different until they have been set, so the next plan sets them.
-            record.handle(self._now, ChangeBegun(self._declared.writable_attributes(entry), record.undo, is_new=True))
+            record.begin_change(self._declared.writable_attributes(entry), record.undo, is_new=True)
 
     def _replace_failing_actions(self) -> None:
         """Stop retrying the actions of a replaced declaration, since they may be the mistake.
@@ -498,8 +479,8 @@ class _Review:
         """
         record, entry = self._record, self._entry
         if entry is not None:
-            record.handle(self._now, ErrorNoted(""))  # An empty message clears the error.
-            record.handle(self._now, ActionsLeft(entry.declaration.triggers))
+            record.set_error("")  # An empty message clears the error.
+            record.keep_actions(entry.declaration.triggers)
             self._declared.open(self._now, entry)
         elif record.attempts.failures >= PATIENT_ATTEMPTS:
-            record.handle(self._now, ActionsLeft(()))
+            record.keep_actions(())

@@ -47,9 +47,8 @@ from ..class_decisions.reports import status_item
 from ..class_decisions.undo import note_undo, note_undo_error, undo_request
 from ..state.declared_class import DeclaredClass
 from ..state.entries import Entry, Observation
-from ..state.lifecycle import CopyRetired, NotRemoved, RemovalRejected
+from ..state.lifecycle import NotRemoved
 from ..state.states import UNKNOWN_OUTCOME, DataStep, Restore, Reverting, SetBack
-from ..state.transitions import is_unverified
 from .surroundings import Surroundings, now
 
 log = logging.getLogger(__name__)
@@ -218,17 +217,17 @@ class ChangeSender:
         entry = change.entry
         is_still_needed = assess(self._declared, entry, observation).action == change.assessment.action
         if not is_still_needed or not change.may_be_made:
-            change.withdraw(now())
+            change.withdraw()
             return ""
         if journal_problem and change.needs_journal:  # A crash would lose its undo or its actions.
-            change.withdraw(now())
+            change.withdraw()
             return self.finish(change, observation, Failed(journal_problem))
         try:
             await self._call_controller(change, observation)
         except CoveyError as error:
             self._surroundings.progressed.set()
             if was_unavailable(error):  # The controller is stopping or not running, so the change has not begun.
-                change.withdraw(now())
+                change.withdraw()
                 return _POSTPONED
             # A guarded change would be undone for a failure, so it waits out the pause within its turn's timeout.
             if requested_pause(error) and self._declared.is_guarded(entry):
@@ -282,9 +281,9 @@ class ChangeSender:
                 raise
             change.entry.missing_data = f"is defined without its earlier data: {error.message}"
             log.warning("resources/%s %s", change.name, change.entry.missing_data)
-            record.note(CopyRetired())
+            record.note_copy_retired()
             return False
-        record.note_copy_restored(change.entry.declaration.digest)
+        record.note_returned(change.entry.declaration.digest)
         await self._surroundings.journal.save()  # Otherwise a crash during the `set` would halt the restoration.
         return _is_restored(request, row)
 
@@ -338,7 +337,7 @@ class ChangeSender:
                 change.note_removal_result(before, None)
                 return
             if has_controller_failed:
-                record.note(RemovalRejected(change.entry.version))
+                record.note_removal_rejected(change.entry.version)
             raise
         attempts.is_unanswered = False
         change.note_removal_result(before, row.attributes if _is_restored(request, row) else None)
@@ -412,7 +411,7 @@ class ChangeSender:
         """Return whether it is too early to tell what the last change of a resource has achieved."""
         if observation.problem or observation.listed_at < entry.changed_at:
             return True
-        return observation.is_settling(entry.id) or is_unverified(self._declared.record_of(entry).state)
+        return observation.is_settling(entry.id) or self._declared.record_of(entry).is_unverified
 
     async def undo(self, resource_id: str) -> None:
         """Take the change of a reverting record back, and log and audit the result.

@@ -176,7 +176,7 @@ class ClassReconciler:
                 await self._surroundings.mirror.catch_up()
         finally:
             for change in unsent:
-                change.withdraw(now())
+                change.withdraw()
 
     async def _require_newest_settings(self) -> None:
         """Raise Busy while the controller has older settings than the declarations, which may lead to other data."""

@@ -27,7 +27,7 @@ from ...model.actors import JOURNALS_PREFIX
 from ...model.compatibility import ReleasedJournal, upgrade_journal
 from ...model.declaration import source_name
 from ...model.halts import HaltedStep
-from ..state.lifecycle import CopyNeeded, Created, NotRemoved, Stayed
+from ..state.lifecycle import Created, NotRemoved, Stayed
 from ..state.record import Record, Records
 from ..state.states import UNKNOWN_OUTCOME, Applying, DataStep, Restore, Reverting
 
@@ -82,7 +82,7 @@ def _infer_unused_copies(records: Records) -> None:
     for by_id in records.values():
         for record in by_id.values():
             if record.removed and not record.is_new:
-                record.note(CopyNeeded())
+                record.note_copy_needed()
 
 
 def _infer_data_steps(records: Records) -> None:

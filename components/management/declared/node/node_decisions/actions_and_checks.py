@@ -13,9 +13,9 @@ from typing import NamedTuple
 from ......controllers.schema.key_notation import to_key_text
 from ...model.declaration import Trigger
 from ..state.declared_class import DeclaredClass
-from ..state.record import Attempts, Record
+from ..state.record import Record
 from ..state.states import Changing, Checking, GivenUp, RunningActions
-from ..state.transitions import ActionsLeft, CheckOver, ErrorNoted
+from ..state.transitions import Attempts
 from ..state.workload import Workload
 from .turn_outcome import LocalTurn
 
@@ -100,7 +100,7 @@ class JobScheduler:
             not_before = self._earliest_start(record, earlier_steps, turn)
             if not_before > now:
                 next_at = min(next_at, not_before)
-            elif self._skip_stopped(now, record, turn):
+            elif self._skip_stopped(record, turn):
                 next_at = now  # The record has moved on, so its next step may be due at once.
             else:
                 ready.append(record)
@@ -174,7 +174,7 @@ class JobScheduler:
                     return True
         return False
 
-    def _skip_stopped(self, now: float, record: Record, turn: LocalTurn | None) -> bool:
+    def _skip_stopped(self, record: Record, turn: LocalTurn | None) -> bool:
         """Drop the actions and the check that cannot run on this node. Return whether there were any.
 
         A resource is *stopped* if failover or a declaration means it not to run on this node. An action might start it,
@@ -184,12 +184,12 @@ class JobScheduler:
         # A check proves nothing if the resource or the target of an action is stopped, or if this node lacks the
         # declaration or its class, or must leave the resource alone.
         if record.check and self._workload.proves_nothing(record.name):
-            record.handle(now, CheckOver())
+            record.end_check()
         actions = tuple(each for each in record.actions if not self._workload.is_stopped(each.cls, each.key))
         if actions != record.actions:
             if not actions:
-                record.handle(now, ErrorNoted(""))  # No action is left to retry, so clear the last error.
-            record.handle(now, ActionsLeft(actions))
+                record.set_error("")  # No action is left to retry, so clear the last error.
+            record.keep_actions(actions)
         has_skipped = record.state is not before
         if has_skipped and turn:
             turn.skipped.add(record.name)
@@ -311,8 +311,8 @@ def _finish_action(now: float, declared: DeclaredClass, record: Record, trigger:
     if error:
         declared.note_error(now, record, f"on_change failed: {trigger}: {error}")
         return
-    record.handle(now, ErrorNoted(""))  # An empty message clears the error of an earlier try.
-    record.handle(now, ActionsLeft(tuple(each for each in record.actions if each != trigger)))
+    record.set_error("")  # An empty message clears the error of an earlier try.
+    record.keep_actions(tuple(each for each in record.actions if each != trigger))
     record.attempts = Attempts(since=record.attempts.since)  # The next job starts without failures or back-off.
 
 
@@ -323,7 +323,7 @@ def _finish_check(now: float, declared: DeclaredClass, record: Record, error: st
     if not error:
         attempts.passes += 1
         if attempts.passes >= CHECK_PASSES:
-            record.handle(now, CheckOver())
+            record.end_check()
         return
     attempts.passes = 0
     attempts.failures += 1

@@ -23,8 +23,7 @@ from ..class_decisions.reports import KEEPS_CHANGING
 from ..state.declared_class import DeclaredClass
 from ..state.entries import CLOCK_TICK_SECONDS, Observation, Work
 from ..state.record import Records
-from ..state.states import Applying, Changing, Ineffective, Passed, Restore, Settled, Undefine, Verifying
-from ..state.transitions import UndoReplaced, is_undo_unverified
+from ..state.states import Applying, Passed, Restore, Settled, Undefine, Verifying
 from ..state.workload import Workload
 from .actions_and_checks import CHECK_INTERVAL_SECONDS, Job, JobScheduler
 from .sources import Sources
@@ -74,7 +73,7 @@ class Convergence:
         assignment = self.sources.resolve()
         is_other_turn = assignment.turn != self.workload.assignment.turn
         self.workload.add_classes(assignment)
-        self._close_reported_changes(now, assignment, is_other_turn)
+        self._close_reported_changes(assignment, is_other_turn)
         self.workload.assign(node_name, assignment, since, applied)
         if assignment.turn is None:
             self._turn = None
@@ -103,7 +102,7 @@ class Convergence:
         self.sources.update_waits()
         return has_changed
 
-    def _close_reported_changes(self, now: float, assignment: Assignment, is_other_turn: bool) -> None:
+    def _close_reported_changes(self, assignment: Assignment, is_other_turn: bool) -> None:
         """Close the changes of a successful turn if the next assignment shows that the rollout has not taken them back.
 
         Otherwise a declaration that is dropped or removed right after its turn would count as replaced, and be undone.
@@ -123,9 +122,9 @@ class Convergence:
             # A tombstone for it has arrived, and does not belong to the turn that has made the change.
             is_removed_later = name in being_removed and is_other_turn
             if is_kept or is_dropped or is_removed_later:
-                declared.close(now, resource_id)
+                declared.close(resource_id)
 
-    def settle_removals(self, now: float) -> None:
+    def settle_removals(self) -> None:
         """Drop the undo of each removal that has been carried out, but whose record is not closed yet.
 
         This is for a restore of the registry, which may delete tombstones. A guarded change whose declaration vanishes
@@ -133,7 +132,7 @@ class Convergence:
         """
         for record in self.workload.active_records():
             if record.removed and isinstance(record.state, Applying):
-                record.handle(now, UndoReplaced(None))
+                record.replace_undo(None)
 
     def start_over(self, now: float) -> None:
         """Compare everything with a new discovery, and retry what has failed and is not given up."""
@@ -202,7 +201,7 @@ class Convergence:
         self._request_verifications_of_undos(now)
         if turn:
             self._conclude_turn(now, turn, step)
-        self._close_passed_changes(now)
+        self._close_passed_changes()
         return step
 
     def _undo_removals_outside_turn(self, now: float) -> None:
@@ -246,7 +245,7 @@ class Convergence:
         for declared, _, record in self.workload.active():
             attempts = record.attempts
             are_actions_over = attempts.awaits_actions and not record.is_about_to_act
-            if is_undo_unverified(record.state) and (attempts.observe_at == math.inf or are_actions_over):
+            if record.is_undo_unverified and (attempts.observe_at == math.inf or are_actions_over):
                 attempts.observe_at = now + CLOCK_TICK_SECONDS
                 attempts.awaits_actions = False
                 declared.needs_plan = True
@@ -261,7 +260,7 @@ class Convergence:
             step.next_at = now  # The postponed removals can begin.
         step.next_at = min(step.next_at, now + CHECK_INTERVAL_SECONDS)  # A class can vanish without an event.
 
-    def _close_passed_changes(self, now: float) -> None:
+    def _close_passed_changes(self) -> None:
         """Close each change that has passed its steps, unless its undo may still be needed."""
         workload = self.workload
         # An *unsettled* change is one with a policy that has failed or is unfinished.
@@ -277,7 +276,7 @@ class Convergence:
                 continue  # The declaration of this guarded change was replaced or dropped, so the next plan undoes it.
             if record.name in unsettled and record.has_something_to_undo:
                 continue  # A change with a policy has not succeeded yet, and its failure undoes this removal.
-            declared.close(now, resource_id)
+            declared.close(resource_id)
 
     # --- what the node tells the cluster ---
 
@@ -302,11 +301,10 @@ class Convergence:
         reasons = {}
         for declared in self.workload.classes.values():
             for name, entry in declared.entries.items():
-                state = declared.record_of(entry).state
                 if entry.rival and not entry.declaration.tombstone:
                     reasons[name] = f"{entry.declaration.cls} '{entry.key}' {entry.invalid}"
-                elif isinstance(state, Changing | Verifying | Ineffective) and state.missed:
-                    reasons[name] = state.missed
+                elif missed := declared.record_of(entry).missed:
+                    reasons[name] = missed
                 elif now < entry.fights_until:
                     reasons[name] = KEEPS_CHANGING
         return {name: reason for name, reason in reasons.items() if name not in self._names_in_turn}

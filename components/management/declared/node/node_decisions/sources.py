@@ -21,7 +21,6 @@ from ...model.references import Collected, Reading, Reference
 from ...rollouts.readings import find_reading
 from ..state.entries import CLOCK_TICK_SECONDS, Wait
 from ..state.states import Changing
-from ..state.transitions import RetryAllowed
 from ..state.workload import Workload
 
 MAX_STORED_VALUE_BYTES = 4096
@@ -100,13 +99,13 @@ class Sources:
                 self._request_plan(name)
         before = {name: dict(values) for name, values in self._values.items()}
         for name, references in self._references.items():
-            self._retry_after_undo(now, name)
+            self._retry_after_undo(name)
             for reference in references:
                 if (reading := self._look_up(name, reference)) and reading.value is not None:
                     self._values[name][reference] = reading.value
         return self._values != before
 
-    def _retry_after_undo(self, now: float, name: str) -> None:
+    def _retry_after_undo(self, name: str) -> None:
         """Let a dependant that was undone with a turn follow its sources again, once that turn is over.
 
         The undo of a source need not bring its old values back, so the dependant may need the very ones that it had.
@@ -116,7 +115,7 @@ class Sources:
             return
         has_local_source = any(each not in self.assignment.collected for each in self._references[name])
         if has_local_source and record.change and record.change.version:
-            record.handle(now, RetryAllowed())
+            record.allow_retry()
             self._request_plan(name)
 
     def update_waits(self) -> None:

@@ -26,7 +26,6 @@ from ...model.declaration import Declaration, RolloutPolicy
 from ..class_decisions.reports import turn_warnings
 from ..state.record import Record
 from ..state.states import Applying, Changing, Failed, Failure, GivenUp, Passed, Undoing
-from ..state.transitions import RemovalSeen, ResourceChanged, TurnPassed, is_unverified
 from ..state.workload import Workload
 
 UNKNOWN_GRACE_SECONDS = 8.0
@@ -202,12 +201,12 @@ class LocalTurn:
             policy = entry.declaration.rollout
             is_unchanged = entry.changed_at < self._started_at
             if name in self.turn.repeated and is_unchanged and entry.declaration.on_change:
-                # Opening the record makes the check due, and `ResourceChanged` adds the actions.
+                # Opening the record makes the check due, and `note_changed` adds the actions.
                 record = workload.class_of(name).open(now, entry)
-                was_verified = not is_unverified(record.state)
-                record.handle(now, ResourceChanged())
+                was_verified = not record.is_unverified
+                record.note_changed(now)
                 if entry.declaration.tombstone and was_verified:  # A resource that exists now is another one.
-                    record.handle(now, RemovalSeen())
+                    record.note_removal_seen()
             elif policy and policy.check and not workload.record_of(name).check:
                 workload.class_of(name).open(now, entry)
 
@@ -261,7 +260,7 @@ class LocalTurn:
             return None
         self.is_over = outcome.is_final or not outcome.failed
         if not outcome.failed:
-            self._mark_passed(now, outcome)
+            self._mark_passed(outcome)
         if outcome == self._reported:
             return None
         self._reported = outcome
@@ -282,7 +281,7 @@ class LocalTurn:
         if unfinished := self._find_unfinished_step():
             # The timeout of a guarded turn is a failure, which `advance` finds.
             return Outcome(*unfinished) if not self.is_guarded and self._has_stalled(now) else None
-        if any(is_unverified(self._workload.record_of(name).state) for name in self._assigned_names()):
+        if any(self._workload.record_of(name).is_unverified for name in self._assigned_names()):
             return None  # A discovery has yet to confirm some change.
         return self._success_outcome(now)
 
@@ -329,7 +328,7 @@ class LocalTurn:
             warnings += turn_warnings(name, workload.entries[name], workload.record_of(name))
         return Outcome(message=format_some(warnings, MAX_WARNINGS), absent=unchecked | postponed)
 
-    def _mark_passed(self, now: float, outcome: Outcome) -> None:
+    def _mark_passed(self, outcome: Outcome) -> None:
         """Note which changes need no undo once the rollout has stored the outcome of this successful turn.
 
         A change that no node has checked may still be taken back, so it keeps its undo. The rollout lists such changes
@@ -340,7 +339,7 @@ class LocalTurn:
         passed = self.names - assignment.reserved - still_unproved
         for record in self._workload.active_records(passed):
             if isinstance(record.state, Passed):
-                record.handle(now, TurnPassed())
+                record.note_turn_passed()
         for name in passed & self._workload.entries.keys():
             entry = self._workload.entries[name]
             record = self._workload.record_of(name)

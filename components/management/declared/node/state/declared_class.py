@@ -15,19 +15,9 @@ from ...model.declaration import Declaration, Target, declared_key, is_built_in_
 from ...model.halts import Verdict
 from ...model.units import Units, parse_quantities, with_units
 from .entries import Entry, ExpectedResult, Wait, digest, is_comparable
-from .lifecycle import CopySaved, OnlyCopy, WasDeclared, WasReleased
+from .lifecycle import OnlyCopy
 from .record import Record
 from .states import Applying, DataStep, Failure, Settled
-from .transitions import (
-    ChangeFailed,
-    Closed,
-    ErrorNoted,
-    Opened,
-    RemovalSeen,
-    RemovedByHand,
-    RetryAllowed,
-    is_unverified,
-)
 
 _NO_RECORD = Record(name="")
 
@@ -140,7 +130,7 @@ class DeclaredClass:
             if self.records.get(entry.id, _NO_RECORD).is_superseded_by(entry.declaration):
                 self.release(entry.id)  # A resource that is declared again is adopted as it is now.
                 if entry.declaration.tombstone:  # This node has missed that declaration, so it has adopted nothing.
-                    self.records.setdefault(entry.id, _foreign_record(name))
+                    self.records.setdefault(entry.id, Record.foreign(name))
             self.recall_applied(entry)
 
     def _note_rivals(self, first_name: str, second_name: str) -> None:
@@ -315,10 +305,10 @@ class DeclaredClass:
             if record.name not in names and not is_renamed_in_turn:
                 continue
             if record.error:
-                record.handle(now, ErrorNoted(""))  # An empty message clears the error.
+                record.set_error("")  # An empty message clears the error.
             # After a restart, the node resumes the turn that has failed, and must not try it a second time.
             if record.has_failed and record.failed_turn != turn_id:
-                record.handle(now, RetryAllowed())
+                record.allow_retry()
 
     def note_verdicts(self, now: float, verdicts: Mapping[str, Verdict]) -> None:
         """Replace the verdicts. A halted step that has a new one is tried afresh, as in a turn of its own."""
@@ -469,15 +459,15 @@ class DeclaredClass:
         which paths covey has managed.
         """
         is_file = self.description is not None and is_built_in_file(self.description)
-        record = Record(name=name) if is_file else _foreign_record(name)
+        record = Record(name=name) if is_file else Record.foreign(name)
         record.options_digest = self.options_digest
         return record
 
     def release(self, resource_id: str) -> None:
         """Forget a resource that covey no longer manages, except that its controller has an unused copy."""
         if self.has_unused_copy(resource_id):
-            record = self.records[resource_id] = _foreign_record(self.records[resource_id].name)
-            record.note(CopySaved((), is_needed=True))
+            record = self.records[resource_id] = Record.foreign(self.records[resource_id].name)
+            record.note_copy_saved((), is_needed=True)
         else:
             del self.records[resource_id]
 
@@ -490,7 +480,7 @@ class DeclaredClass:
         record = self.records[entry.id]
         tombstone = entry.declaration.tombstone
         if tombstone is None or not tombstone.needs_record:
-            record.note(WasDeclared())
+            record.note_declared()
             record.selector = entry.declaration.selector
         if tombstone is None and record.managed_since is None:
             record.managed_since = self.assignment.settings_version
@@ -510,7 +500,7 @@ class DeclaredClass:
             record.known_values = {}
         policy = entry.declaration.rollout
         check = policy if policy and policy.check else None
-        record.handle(now, Opened(entry.version, entry.declaration.triggers, check, self.is_guarded(entry)))
+        record.open(now, entry.version, entry.declaration.triggers, check, self.is_guarded(entry))
         return record
 
     def is_guarded(self, entry: Entry) -> bool:
@@ -536,7 +526,7 @@ class DeclaredClass:
             turn_id = self.guarded.get(record.name, "") if is_current else ""
             self.fail(now, record, Failure(message, turn_id))
             return
-        record.handle(now, ErrorNoted(message))
+        record.set_error(message)
         self.back_off(now, record, record.attempts.failures + 1)
 
     def back_off(self, now: float, record: Record, failures: int) -> None:
@@ -547,13 +537,13 @@ class DeclaredClass:
 
     def fail(self, now: float, record: Record, failure: Failure) -> None:
         """Have a guarded change undone."""
-        record.handle(now, ChangeFailed(failure))
+        record.fail(now, failure)
         self.needs_plan = True
 
-    def close(self, now: float, resource_id: str) -> None:
+    def close(self, resource_id: str) -> None:
         """Forget a change that has passed, together with its undo."""
         record = self.records[resource_id]
-        record.handle(now, Closed())
+        record.close()
         if entry := self.entry_of(resource_id):
             self.remember_applied(entry)
         if record.is_blank:
@@ -572,23 +562,17 @@ class DeclaredClass:
             return
         record = self.keep_record(entry)
         if record.removed != entry.version:
-            record.handle(now, RemovedByHand(entry.version, entry.declaration.triggers))
+            record.note_removed_by_hand(now, entry.version, entry.declaration.triggers)
             entry.error = None
         entry.changed_at = now
         entry.removal_result = ExpectedResult()
-        if is_defined and is_unverified(record.state):
-            record.handle(now, RemovalSeen())
+        if is_defined and record.is_unverified:
+            record.note_removal_seen()
 
     def forget_secrets(self, resource_id: str) -> None:
         """Have the secrets of a resource sent again, since somebody else may have replaced its sensitive values."""
         # None would mean that this run has sent nothing yet. An empty mapping differs from every file's contents.
         self.entries[self.names_by_id[resource_id]].sent_secrets = {}
-
-
-def _foreign_record(name: str) -> Record:
-    record = Record(name=name)
-    record.note(WasReleased())
-    return record
 
 
 def _describe_misfit(description: ClassDescription, error: BadAttribute) -> str:

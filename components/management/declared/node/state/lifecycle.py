@@ -1,15 +1,18 @@
 """What outlasts the changes of a resource: its origin, its saved copy and its removal. Pure: no I/O.
 
-Each is a union that only `Lifecycle.note` changes. A *digest* identifies the values of a declaration. The *original* is
-what the controller has saved before covey's first change.
+Each is a union that only events change: the `note_` methods of `Lifecycle`. A *digest* identifies the values of a
+declaration. The *original* is what the controller has saved before covey's first change.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import ClassVar
 
 from msgspec import Struct, field
 from msgspec.structs import replace
+
+from .states import SetBack
 
 
 class Foreign(Struct, frozen=True):
@@ -86,141 +89,8 @@ Copy = NoCopy | SpareCopy | OnlyCopy
 RemovalState = NotRemoved | Removed | Stayed
 
 
-class Event(Struct, frozen=True):
-    """Something that has happened to a resource, to its declaration or to its turn."""
-
-
-class WasReleased(Event, frozen=True):
-    """The node does not manage the resource."""
-
-
-class WasDeclared(Event, frozen=True):
-    """The node has a declaration of the resource."""
-
-
-class WasCreated(Event, frozen=True):
-    """A `define` has created the resource, which the host is not known to have had."""
-
-
-class WasFound(Event, frozen=True):
-    """The host has had the resource, or may have had it, while this `digest` was declared."""
-
-    digest: str
-
-
-class OriginalSaved(Event, frozen=True):
-    """The controller has saved a new original, or the removal of a `Deleted` resource is taken back."""
-
-    is_earlier: bool = False
-
-
-class OriginalOutdated(Event, frozen=True):
-    """The original must be saved again."""
-
-
-class OptionsChanged(Event, frozen=True):
-    """The creation and the original may be those of a resource on another backend."""
-
-
-class OriginEnded(Event, frozen=True):
-    """Covey has removed the resource for good."""
-
-
-class CopySaved(Event, frozen=True):
-    """The controller has saved the resource for a removal. If it `is_needed`, that is about to delete data."""
-
-    digests: tuple[str, ...]
-    is_needed: bool
-
-
-class CopyNeeded(Event, frozen=True):
-    """The resource may have lost data that its copy has."""
-
-
-class CopyRestored(Event, frozen=True):
-    """The resource is back from its copy, for these declared `digests`."""
-
-    digests: tuple[str, ...] = ()
-
-
-class CopyRetired(Event, frozen=True):
-    """No declaration must restore the copy any more."""
-
-
-class RemovalEnded(Event, frozen=True):
-    """A tombstone has been carried out. `stays` says why it has left the resource, if it has."""
-
-    version: str
-    stays: str = ""
-    is_given_back: bool = False
-    """Whether the host has its own resource again, so that there is no removal to take back."""
-
-
-class RemovalRejected(Event, frozen=True):
-    """The controller has reported an error for the tombstone with this `version`."""
-
-    version: str
-
-
-class RemovalReset(Event, frozen=True):
-    """What is known about the last removal no longer holds."""
-
-
-def _next_origin(origin: Provenance, event: Event) -> Provenance:
-    match origin, event:
-        case Foreign(), WasDeclared():
-            return Unclaimed()
-        case (Foreign(), _) | (_, WasReleased()):
-            return Foreign()
-        case _, WasCreated():
-            return Created(origin.has_original)
-        case _, WasFound(digest):
-            return Adopted(origin.has_original, digest)
-        case Deleted(digest), OriginalSaved(is_earlier):
-            return Adopted(has_original=True, digest=digest) if is_earlier else Unclaimed(has_original=True)
-        case _, OriginalSaved():
-            return replace(origin, has_original=True)
-        case (Unclaimed() | Created() | Adopted(), OriginalOutdated()) | (Adopted(), OptionsChanged()):
-            return replace(origin, has_original=False)
-        case Adopted(has_original=True, digest=digest), OriginEnded():
-            return Deleted(digest)
-        case _, OptionsChanged() | OriginEnded():
-            return Unclaimed()
-        case Adopted(), RemovalEnded(is_given_back=True):
-            return Unclaimed(origin.has_original)
-    return origin
-
-
-def _next_copy(copy: Copy, event: Event) -> Copy:
-    match copy, event:
-        case _, CopySaved(digests, is_needed):
-            return OnlyCopy(digests) if is_needed else SpareCopy(digests)
-        case SpareCopy(digests), CopyNeeded():
-            return OnlyCopy(digests)
-        case _, CopyRestored(digests):  # After a failed restoration, a user may have permitted it for other values.
-            return SpareCopy((*(each for each in digests if each not in copy.digests), *copy.digests))
-        case OnlyCopy(), CopyRetired():
-            return OnlyCopy(())
-        case _, CopyRetired():
-            return NoCopy()
-    return copy
-
-
-def _next_removal(removal: RemovalState, event: Event) -> RemovalState:
-    match removal, event:
-        case _, RemovalEnded(version, stays):
-            return Stayed(version, stays) if stays else Removed(version)
-        case Removed(done), RemovalRejected(version) if done == version:  # It was removed by hand during the call.
-            return removal
-        case _, RemovalRejected():
-            return NotRemoved(was_rejected=True)
-        case _, RemovalReset():
-            return NotRemoved()
-    return removal
-
-
 class Lifecycle(Struct, omit_defaults=True, kw_only=True, dict=True):
-    """The three unions, in the flat form in which all journals have them."""
+    """The three unions, in the flat form in which all journals have them, and what is forgotten with the origin."""
 
     _is_foreign: bool = field(default=False, name="is_foreign")
     _is_created: bool = field(default=False, name="is_created")
@@ -232,6 +102,29 @@ class Lifecycle(Struct, omit_defaults=True, kw_only=True, dict=True):
     _removed: str = field(default="", name="removed")
     _note: str = field(default="", name="note")
     _has_removal_error: bool = field(default=False, name="has_removal_error")
+    managed_since: int | None = None
+    """The version of the settings at which this node has defined or adopted the resource."""
+    options_digest: str = ""
+    """Identifies the controller's options under which the resource was last declared here. 0.7.0 has recorded none."""
+    has_had_other_options: bool = False
+    """Whether those options have changed since this node has defined or adopted the resource."""
+    applied_digest: str = ""
+    """The digest of the values with `drift: report` that were last applied, and that are therefore not set again.
+
+    It outlasts a change that is undone, after which their declaration returns and must not overwrite an edit.
+    """
+    matched_digests: tuple[str, ...] = ()
+    """The digests of the declared values that a resource has had, oldest first, if it can return from a copy."""
+    overwritten: dict[str, str] = {}
+    """As text, what covey's first change of each attribute has replaced in an adopted resource that cannot be saved."""
+    managed: tuple[str, ...] = ()
+    """The attributes that have had their declared values. Only a restorable class has this and the next two."""
+    earlier: SetBack = SetBack()
+    """The values that attributes had before they were first declared, which a rollback gives back."""
+    given_back: str = ""
+    """The version of the declaration for which that has been done."""
+    known_values: dict[str, str] = {}
+    """By attribute, digests that `known_values.py` explains. An actor of 0.9.0 ignores and drops them."""
 
     @property
     def origin(self) -> Provenance:
@@ -263,18 +156,108 @@ class Lifecycle(Struct, omit_defaults=True, kw_only=True, dict=True):
         """The version of the tombstone that has been carried out, or ""."""
         return self._removed
 
-    def note(self, event: Event) -> None:
-        """Move each of the three unions on."""
-        origin = _next_origin(self.origin, event)
-        copy = _next_copy(self.copy, event)
-        removal = _next_removal(self.removal, event)
-        self._is_foreign = isinstance(origin, Foreign)
+    def _set_origin(self, origin: Unclaimed | Created | Adopted | Deleted) -> None:
+        if self._is_foreign:
+            return  # Only `note_declared` ends that.
         self._is_created = isinstance(origin, Created)
         self._is_original_saved = origin.has_original
         self._adopted_digest = origin.digest if isinstance(origin, Adopted) else ""
         self._removed_digest = origin.digest if isinstance(origin, Deleted) else ""
+
+    def _set_copy(self, copy: Copy) -> None:
         self._copy_digests = copy.digests
         self._has_unused_copy = isinstance(copy, OnlyCopy)
+
+    def _set_removal(self, removal: RemovalState) -> None:
         self._removed = "" if isinstance(removal, NotRemoved) else removal.version
         self._note = removal.note if isinstance(removal, Stayed) else ""
         self._has_removal_error = removal == NotRemoved(was_rejected=True)
+
+    def note_declared(self) -> None:
+        """The node has a declaration of the resource."""
+        if self._is_foreign:
+            self._is_foreign = False
+            self._set_origin(Unclaimed())
+
+    def note_created(self) -> None:
+        """A `define` has created the resource, which the host is not known to have had."""
+        self._set_origin(Created(self.origin.has_original))
+
+    def note_found(self, digest: str) -> None:
+        """The host has had the resource, or may have had it, while this `digest` was declared."""
+        self._set_origin(Adopted(self.origin.has_original, digest))
+
+    def note_original_saved(self, is_earlier: bool = False) -> None:
+        """The controller has saved a new original, or the removal of a `Deleted` resource is taken back."""
+        match self.origin:
+            case Deleted(digest):
+                self._set_origin(Adopted(True, digest) if is_earlier else Unclaimed(has_original=True))
+            case Unclaimed() | Created() | Adopted() as origin:
+                self._set_origin(replace(origin, has_original=True))
+
+    def note_original_outdated(self) -> None:
+        """The original must be saved again."""
+        if isinstance(origin := self.origin, Unclaimed | Created | Adopted):
+            self._set_origin(replace(origin, has_original=False))
+
+    def note_options_changed(self) -> None:
+        """The creation and the original may be those of a resource on another backend."""
+        origin = self.origin
+        self._set_origin(replace(origin, has_original=False) if isinstance(origin, Adopted) else Unclaimed())
+        self.has_had_other_options = True
+
+    def note_origin_ended(self) -> None:
+        """Covey has removed the resource for good, so what is known about it is forgotten."""
+        origin = self.origin
+        self._set_origin(Deleted(origin.digest) if isinstance(origin, Adopted) and origin.has_original else Unclaimed())
+        self.applied_digest = ""
+        self.matched_digests = ()
+        self.overwritten = {}
+        self.known_values = {}
+        self.managed_since = None
+        self.has_had_other_options = False
+        self.forget_attributes_except(())
+
+    def note_copy_saved(self, digests: tuple[str, ...], is_needed: bool) -> None:
+        """The controller has saved the resource for a removal. If it `is_needed`, that is about to delete data."""
+        self._set_copy(OnlyCopy(digests) if is_needed else SpareCopy(digests))
+
+    def note_copy_needed(self) -> None:
+        """The resource may have lost data that its copy has."""
+        if isinstance(self.copy, SpareCopy):
+            self._set_copy(OnlyCopy(self.copy.digests))
+
+    def note_copy_restored(self, *declared: str) -> None:
+        """The resource is back from its copy, for the values with these `declared` digests."""
+        # After a failed restoration, a user may have permitted it for other values.
+        others = [each for each in declared if each not in self.copy.digests]
+        self._set_copy(SpareCopy((*others, *self.copy.digests)))
+
+    def note_copy_retired(self) -> None:
+        """No declaration must restore the copy any more."""
+        self._set_copy(OnlyCopy(()) if isinstance(self.copy, OnlyCopy) else NoCopy())
+
+    def note_removal_ended(self, version: str, stays: str = "", is_given_back: bool = False) -> None:
+        """A tombstone has been carried out. `stays` says why it has left the resource, if it has.
+
+        `is_given_back` means that the host has its own resource again, so that there is no removal to take back.
+        """
+        self._set_removal(Stayed(version, stays) if stays else Removed(version))
+        if is_given_back and isinstance(self.origin, Adopted):
+            self._set_origin(Unclaimed(self.origin.has_original))
+
+    def note_removal_rejected(self, version: str) -> None:
+        """The controller has reported an error for the tombstone with this `version`."""
+        if self.removal != Removed(version):  # Otherwise it was removed by hand during the call.
+            self._set_removal(NotRemoved(was_rejected=True))
+
+    def note_removal_reset(self) -> None:
+        """What is known about the last removal no longer holds."""
+        self._set_removal(NotRemoved())
+
+    def forget_attributes_except(self, declared: Collection[str]) -> None:
+        """Forget the attributes that are no longer declared. If one is declared again, it has a new earlier value."""
+        self.managed = tuple(name for name in self.managed if name in declared)
+        values = {name: value for name, value in self.earlier.values.items() if name in declared}
+        self.earlier = SetBack(values, self.earlier.units if values else {})
+        self.given_back = ""

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import math
+from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ......bus.machine import ImpossibleTransition
 from ...model.declaration import RolloutPolicy, Trigger
 from .entries import ExpectedResult
-from .lifecycle import Event
+from .lifecycle import Lifecycle, OnlyCopy
 from .states import (
     Applying,
     Change,
     Changing,
     Checking,
+    DataStep,
     Failed,
     Failure,
     GivenUp,
@@ -32,275 +35,35 @@ from .states import (
     Verifying,
 )
 
-
-class Opened(Event, frozen=True):
-    """The node begins to apply a declaration, or continues with a further change. Its `check` is due again."""
-
-    version: str
-    on_change: tuple[Trigger, ...]
-    check: RolloutPolicy | None
-    is_guarded: bool
-
-
-class ChangeBegun(Event, frozen=True):
-    """The controller is about to be called. `undo` and `is_new` replace those of the `Change`."""
-
-    attributes: tuple[str, ...]
-    undo: Undo | None
-    is_new: bool
-
-
-class ChangeWithdrawn(Event, frozen=True):
-    """The controller was not called after all."""
-
-    previous: State
-
-
-class ResourceChanged(Event, frozen=True):
-    """The resource has changed, or must be treated as if it had, so the actions and a verification are due."""
-
-
-class ChangeAbandoned(Event, frozen=True):
-    """The declaration of an unguarded change was dropped during step 1."""
-
-
-class DeclarationReplaced(Event, frozen=True):
-    """The declaration of an unguarded change was replaced or dropped, so there is nothing to verify."""
-
-
-class RemovedByHand(Event, frozen=True):
-    """Somebody else has done what a tombstone asks for, so only its actions are left."""
-
-    version: str
-    on_change: tuple[Trigger, ...]
-
-
-class ActionsLeft(Event, frozen=True):
-    """Only these actions are still due. The others have succeeded, or are no longer wanted."""
-
-    actions: tuple[Trigger, ...]
-
-
-class CheckOver(Event, frozen=True):
-    """The check has passed, or cannot run on this node."""
-
-
-class ValuesAccepted(Event, frozen=True):
-    """A discovery shows the declared values, or the resource of an ineffective change must be left as it is."""
-
-
-class RemovalSeen(Event, frozen=True):
-    """A discovery shows the result of a removal, or there is none to show. Only the actions are left."""
-
-
-class ValuesMissed(Event, frozen=True):
-    """The discovery after a change shows other values."""
-
-    message: str
-
-
-class VerificationWaived(Event, frozen=True):
-    """The discovery after a change shows a difference for which that change is not to blame."""
-
-
-class ErrorNoted(Event, frozen=True):
-    """The present step has failed and will be retried. An empty `message` forgets the last error."""
-
-    message: str
-
-
-class TurnPassed(Event, frozen=True):
-    """The node has reported that the turn of this change has succeeded."""
-
-
-class Closed(Event, frozen=True):
-    """Nothing can make the change fail any more."""
-
-
-class UndoReplaced(Event, frozen=True):
-    """The undo has been converted to other units, or with None it is no longer wanted."""
-
-    undo: Undo | None
-
-
-class ChangeFailed(Event, frozen=True):
-    """A guarded change must be undone."""
-
-    failure: Failure
-
-
-class NeverCreated(Event, frozen=True):
-    """A discovery shows that a failed change has left no resource behind."""
-
-
-class UndoBegun(Event, frozen=True):
-    """There is something to undo. For a `SetBack`, these attributes differ from their previous values."""
-
-    attributes: tuple[str, ...] = ()
-
-
-class UndoMade(Event, frozen=True):
-    """The call of an undo has succeeded, so its actions and a verification are due."""
-
-    expected: ExpectedResult
-
-
-class UndoSeen(Event, frozen=True):
-    """A discovery shows the result of an undo."""
-
-
-class UndoMissed(Event, frozen=True):
-    """The discovery after an undo contradicts its result."""
-
-    message: str
-
-
-class UndoEnded(Event, frozen=True):
-    """The undo is unnecessary or hopeless. If the resource `has_changed`, the actions are due."""
-
-    has_changed: bool
-
-
-class LeftBehind(Event, frozen=True):
-    """The first discovery after the undo has shown the values that this digest identifies."""
-
-    digest: str
-
-
-class RetryAllowed(Event, frozen=True):
-    """The failure no longer keeps the same declaration from being tried."""
-
-
-class Released(Event, frozen=True):
-    """A resource that was given up may be changed again."""
-
-
-def transition(state: State, event: Event) -> State:
-    """Return the state that follows an event. Raises ImpossibleTransition."""
-    following: State | None
-    if isinstance(event, RemovedByHand):
-        change = Change(event.version, event.on_change)
-        following = _after_change(change, _Steps(actions=actions_of(state)))
-    elif isinstance(state, Settled):
-        # A settled record opens like one with no step left, whose empty version matches no declaration.
-        following = _open(Passed(Change("")), event) if isinstance(event, Opened) else None
-    elif isinstance(state, Applying):
-        following = _while_applying(state, event)
-    else:
-        following = _while_undoing(state, event)
-    if following is None:
-        raise ImpossibleTransition(f"{type(event).__name__} while {type(state).__name__}")
-    return following
-
-
-def _while_applying(state: Applying, event: Event) -> State | None:
-    """Return the next state after an event that can interrupt any step of a change, or else go on within the step."""
-    change, steps = state.change, _remaining_steps(state)
-    match event:
-        case Opened():
-            return _open(state, event)
-        case ChangeBegun(attributes, undo, is_new):
-            return _first_step(replace(change, undo=undo, is_new=is_new), steps._replace(attributes=attributes))
-        case ResourceChanged():
-            return _after_change(change, steps)
-        case DeclarationReplaced():
-            # `Passed` has no step to drop, and must keep its `is_reported`.
-            return state if isinstance(state, Passed) else _first_step(change, steps.without_verification())
-        case UndoReplaced(undo):
-            return replace(state, change=replace(change, undo=undo))
-        case ChangeFailed(failure):
-            # The actions that were still due run after the undo, unless they might put a failed new resource to use.
-            actions = () if change.is_new else steps.actions
-            return Failed(change, failure, isinstance(state, Changing), actions)
-    return _within_step(state, event)
-
-
-def _within_step(state: Applying, event: Event) -> State | None:
-    """Return the next state after an event of the present step, or None if the event belongs to another step."""
-    change, steps = state.change, _remaining_steps(state)
-    match state, event:
-        case Changing(), ChangeWithdrawn(previous):
-            return previous
-        case Changing(), ChangeAbandoned():
-            # A change that the controller has refused needs no actions. An interrupted one may have happened, and no
-            # retry will follow, so its actions are due even if an earlier attempt has `missed`.
-            on_change = () if steps.error else change.on_change
-            return _after_change(replace(change, on_change=on_change), steps._replace(missed=""))
-        case Changing() | RunningActions(), ErrorNoted(message):
-            return _first_step(change, steps._replace(error=message))
-        case Changing() | RunningActions(), ActionsLeft(actions):
-            return _first_step(change, steps._replace(actions=actions))
-        case RunningActions() | Checking(), CheckOver():
-            return _first_step(change, steps._replace(check=None))
-        case Verifying() | Ineffective(), ValuesAccepted():
-            return Passed(change)
-        case RunningActions() | Checking() | Verifying(), RemovalSeen():
-            # The actions were left out while the removal had no effect.
-            actions = _with_on_change(steps.actions, change) if steps.missed else steps.actions
-            return _first_step(change, steps.without_verification()._replace(actions=actions))
-        case Verifying(), ValuesMissed(message):
-            return Ineffective(change, message)
-        case Verifying(), VerificationWaived():
-            return _first_step(change, steps._replace(must_verify=False))
-        case Passed(), TurnPassed():
-            return Passed(change, is_reported=True)
-        case Passed(), Closed():
-            return Settled()
-    return None
-
-
-def _while_undoing(state: Undoing, event: Event) -> State | None:
-    """Return the next state of a failed change, or None if the event cannot happen now."""
-    change = state.change
-    match state, event:
-        case Failed(), NeverCreated():
-            # There is nothing to remove. An empty `SetBack` undoes nothing, but keeps the change guarded.
-            undo = SetBack() if isinstance(change.undo, Undefine) else change.undo
-            return replace(state, change=replace(change, undo=undo, is_new=False))
-        case Failed(), UndoBegun(attributes):
-            return Reverting(change, state.failure, attributes, state.actions)
-        case Failed(), UndoEnded(has_changed=False):
-            return GivenUp(change, state.failure, state.actions)
-        case Reverting() as reverting, UndoEnded(has_changed=False):
-            # The empty undo keeps a message from saying that the previous values are back.
-            return GivenUp(replace(change, undo=SetBack()), state.failure, state.actions, error=reverting.error)
-        case Failed() | Reverting(), UndoEnded(has_changed=True):
-            return GivenUp(_as_undone(change), state.failure, _with_on_change(state.actions, change))
-        case Reverting() | GivenUp() as retrying, ErrorNoted(message):
-            return replace(retrying, error=message)
-        case GivenUp(), ActionsLeft(actions):
-            return replace(state, actions=actions)
-        case GivenUp() as given_up, LeftBehind(digest):
-            return replace(given_up, left=digest)
-        case GivenUp(), Released():
-            return _first_step(replace(change, undo=None), _Steps(actions=state.actions))
-        case _, RetryAllowed():
-            # The empty version matches no declaration, so the present one counts as not yet tried.
-            return replace(state, change=replace(change, version=""))
-        # A failed change needs its undo, which can therefore be converted but not dropped.
-        case _, UndoReplaced(SetBack() | Undefine() | Restore() as undo):
-            return replace(state, change=replace(change, undo=undo))
-    return _while_verifying_undo(state, event)
-
-
-def _while_verifying_undo(state: Undoing, event: Event) -> State | None:
-    """Return the next state once the call of an undo has succeeded, or None for any other event."""
-    change = state.change
-    match state, event:
-        case Reverting(misses=misses), UndoMade(expected):
-            actions = state.actions if misses else _with_on_change(state.actions, change)
-            return GivenUp(change, state.failure, actions, expected=expected, misses=misses)
-        case GivenUp(misses=misses, error=error), UndoSeen():
-            actions = _with_on_change(state.actions, change) if misses else state.actions
-            return GivenUp(_as_undone(change), state.failure, actions, error=error)
-        case GivenUp(expected=ExpectedResult() as expected, misses=misses), UndoMissed(message):
-            return Reverting(change, state.failure, tuple(expected.replaced), state.actions, message, misses + 1)
-    return None
-
-
-def _as_undone(change: Change) -> Change:
-    """Return a change after its undo. An `Undefine` has removed the new resource, and any other undo leaves it."""
-    return replace(change, is_new=False) if isinstance(change.undo, Undefine) else change
+TURN_FAILED = "its turn has failed after the attempt"
+
+
+@dataclass(eq=False)
+class Attempts:
+    """The tries of a record's present step, which a restart forgets.
+
+    Each step has a new instance, so the result of an action or a check is outdated if the record has another by then.
+    """
+
+    since: float = -math.inf
+    """When the resource was last changed, or the change has failed."""
+    retry_at: float = -math.inf
+    failures: int = 0
+    passes: int = 0
+    """How often in a row the check has succeeded."""
+    deadline: float = math.inf
+    """When the check has run out of time."""
+    observe_at: float = math.inf
+    """A discovery that begins after this time decides whether the change has taken effect.
+
+    It is infinite while actions or checks must still go first.
+    """
+    awaits_actions: bool = False
+    """Whether that discovery has contradicted an undo, whose result may yet show after its actions."""
+    was_interrupted: bool = False
+    """Whether the controller has stopped during an action, which did not count as a failure."""
+    is_unanswered: bool = False
+    """Whether the last call of a removal is in flight or has timed out, so that it may still take effect."""
 
 
 class _Steps(NamedTuple):
@@ -314,27 +77,6 @@ class _Steps(NamedTuple):
     missed: str = ""
     """What the last verification has shown instead of the declared values, or ""."""
     error: str = ""
-
-    def without_verification(self) -> _Steps:
-        """Drop step 4, and what an earlier one has missed."""
-        return self._replace(must_verify=False, missed="")
-
-
-def _remaining_steps(state: Applying) -> _Steps:
-    """Return the step that a state stands for, and those after it. This is the inverse of `_first_step`."""
-    match state:
-        case Changing():
-            return _Steps(state.attributes, state.actions, state.check, missed=state.missed, error=state.error)
-        case RunningActions():
-            return _Steps(actions=state.actions, check=state.check, must_verify=state.must_verify, error=state.error)
-        case Checking():
-            return _Steps(check=state.check, must_verify=state.must_verify)
-        case Verifying():
-            return _Steps(must_verify=True, missed=state.missed)
-        case Ineffective():
-            return _Steps(missed=state.missed)
-        case Passed():
-            return _Steps()
 
 
 def _first_step(change: Change, steps: _Steps) -> Applying:
@@ -352,42 +94,310 @@ def _first_step(change: Change, steps: _Steps) -> Applying:
     return Passed(change)
 
 
-def _open(state: Applying, event: Opened) -> Applying:
-    """Continue a change for the declaration of an event. A guarded change stays so, and keeps its undo."""
-    undo = state.change.undo
-    if undo is None and event.is_guarded:
-        undo = SetBack()  # An empty undo marks the change as guarded. `ChangeBegun` adds what to take back.
-    steps = _remaining_steps(state)._replace(check=event.check)
-    if event.version != state.change.version:
-        steps = steps._replace(missed="")  # That the previous declaration had no effect says nothing about this one.
-    return _first_step(Change(event.version, event.on_change, undo, state.change.is_new), steps)
-
-
-def _after_change(change: Change, steps: _Steps) -> Applying:
-    """Return the state after step 1, with the actions of `on_change` and the verification due.
-
-    If the previous attempt had no effect (`missed`), the actions are not added again, so that each retry does not
-    restart a service in vain.
-    """
-    actions = steps.actions if steps.missed else _with_on_change(steps.actions, change)
-    return _first_step(change, _Steps(actions=actions, check=steps.check, must_verify=True, missed=steps.missed))
-
-
 def _with_on_change(actions: tuple[Trigger, ...], change: Change) -> tuple[Trigger, ...]:
     """Append those actions of a change's `on_change` that are not due already."""
     return (*actions, *(trigger for trigger in change.on_change if trigger not in actions))
 
 
-def actions_of(state: State) -> tuple[Trigger, ...]:
-    """Return the actions that have yet to run."""
-    return state.actions if isinstance(state, Changing | RunningActions | Undoing) else ()
+class Progress(Lifecycle, kw_only=True):
+    """The state of a resource, which only the events below change. Each asserts the states in which it can happen.
 
+    An event that begins a new step replaces the `attempts`. That ends the back-off, and makes the result of a running
+    action or check outdated.
+    """
 
-def is_undo_unverified(state: State) -> bool:
-    """Return whether the call of an undo has succeeded, and no discovery has shown its result yet."""
-    return isinstance(state, GivenUp) and state.expected is not None
+    state: State = Settled()
+    data_step: DataStep | None = None
+    """That of a successful removal lasts until nothing can make the removal fail."""
+    secrets: str = ""
+    """Identifies the secret files that were last sent, by their modification times."""
+    replaced_secrets: str = ""
+    """What `secrets` was before the present change sent other ones."""
+    unfinished_jobs: dict[str, int] = {}
+    """How often in a row each action or check of the present change was started without a result, by its text."""
 
+    @cached_property
+    def attempts(self) -> Attempts:
+        """The tries of the present step. They are not stored."""
+        return Attempts()
 
-def is_unverified(state: State) -> bool:
-    """Return whether the resource has changed, and step 4 is still to come."""
-    return isinstance(state, Verifying) or (isinstance(state, RunningActions | Checking) and state.must_verify)
+    @property
+    def change(self) -> Change | None:
+        """The change that is in progress or has failed."""
+        return None if isinstance(self.state, Settled) else self.state.change
+
+    @property
+    def undo(self) -> Undo | None:
+        """How to take the change back, or None if there is no guarded change."""
+        return None if isinstance(self.state, Settled) else self.state.change.undo
+
+    @property
+    def unknown_attributes(self) -> tuple[str, ...]:
+        """The attributes that an undo leaves as they are, because their previous values are not known."""
+        return self.undo.unknown if isinstance(self.undo, SetBack) else ()
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the resource was created by a change that has not succeeded as a whole."""
+        return self.change is not None and self.change.is_new
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a guarded change is being undone, or has been."""
+        return isinstance(self.state, Undoing)
+
+    @property
+    def actions(self) -> tuple[Trigger, ...]:
+        """The actions that have yet to run."""
+        return self.state.actions if isinstance(self.state, Changing | RunningActions | Undoing) else ()
+
+    @property
+    def check(self) -> RolloutPolicy | None:
+        """The policy whose check has yet to pass."""
+        return self.state.check if isinstance(self.state, Changing | RunningActions | Checking) else None
+
+    @property
+    def error(self) -> str:
+        """Why the last try of the present step has failed, or ""."""
+        return self.state.error if isinstance(self.state, Changing | RunningActions | Reverting | GivenUp) else ""
+
+    @property
+    def missed(self) -> str:
+        """What the last verification of an unguarded change has shown instead of the declared values, or ""."""
+        return self.state.missed if isinstance(self.state, Changing | Verifying | Ineffective) else ""
+
+    @property
+    def is_unverified(self) -> bool:
+        """Whether the resource has changed, and step 4 is still to come."""
+        state = self.state
+        return isinstance(state, Verifying) or (isinstance(state, RunningActions | Checking) and state.must_verify)
+
+    @property
+    def is_undo_unverified(self) -> bool:
+        """Whether the call of an undo has succeeded, and no discovery has shown its result yet."""
+        return isinstance(self.state, GivenUp) and self.state.expected is not None
+
+    @property
+    def _steps(self) -> _Steps:
+        """The step that the state stands for, and those after it. This is the inverse of `_first_step`."""
+        attributes = self.state.attributes if isinstance(self.state, Changing) else None
+        return _Steps(attributes, self.actions, self.check, self.is_unverified, self.missed, self.error)
+
+    # --- the events of a change ---
+
+    def open(
+        self, now: float, version: str, on_change: tuple[Trigger, ...], check: RolloutPolicy | None, is_guarded: bool
+    ) -> None:
+        """Begin to apply a declaration, or continue with a further change. Its `check` is due again."""
+        assert not self.has_failed
+        undo = self.undo  # A guarded change stays so, and keeps its undo.
+        if undo is None and is_guarded:
+            undo = SetBack()  # An empty undo marks the change as guarded. `begin_change` adds what to take back.
+        # That the previous declaration had no effect says nothing about this one.
+        missed = self.missed if self.change and self.change.version == version else ""
+        change = Change(version, on_change, undo, self.is_new)
+        self.state = _first_step(change, self._steps._replace(check=check, missed=missed))
+        self.attempts = Attempts(now)
+
+    def begin_change(self, attributes: tuple[str, ...], undo: Undo | None, is_new: bool) -> None:
+        """The controller is about to be called. `undo` and `is_new` replace those of the `Change`."""
+        assert isinstance(self.state, Applying)
+        change = replace(self.state.change, undo=undo, is_new=is_new)
+        self.state = _first_step(change, self._steps._replace(attributes=attributes))
+        self.unfinished_jobs = {}
+        if (step := self.data_step) and not (step.problem or step.removal):
+            self.data_step = None  # This follows a discovery that has shown no remains of a postponed restoration.
+
+    def withdraw_change(self, previous: State) -> None:
+        """The controller was not called after all."""
+        assert isinstance(self.state, Changing)
+        self.state = previous
+        self.attempts = Attempts()  # The resource has not changed, so `since` stays "long ago".
+
+    def note_changed(self, now: float) -> None:
+        """The resource has changed, or must be treated as if it had, so the actions and a verification are due."""
+        assert isinstance(self.state, Applying)
+        self._end_step_1(now, self.state.change, self.check, self.missed)
+
+    def abandon_change(self, now: float) -> None:
+        """The declaration of an unguarded change was dropped during step 1."""
+        assert isinstance(self.state, Changing)
+        # A change that the controller has refused needs no actions. An interrupted one may have happened, and no
+        # retry will follow, so its actions are due even if an earlier attempt has `missed`.
+        on_change = () if self.error else self.state.change.on_change
+        self._end_step_1(now, replace(self.state.change, on_change=on_change), self.check)
+
+    def note_removed_by_hand(self, now: float, version: str, on_change: tuple[Trigger, ...]) -> None:
+        """Somebody else has done what a tombstone asks for, so only its actions are left."""
+        self._end_step_1(now, Change(version, on_change), check=None)
+        self.data_step = None
+        self.note_removal_ended(version)
+
+    def _end_step_1(self, now: float, change: Change, check: RolloutPolicy | None, missed: str = "") -> None:
+        """Make the actions of `on_change` and the verification due.
+
+        If the previous attempt had no effect (`missed`), the actions are not added again, so that each retry does not
+        restart a service in vain.
+        """
+        actions = self.actions if missed else _with_on_change(self.actions, change)
+        self.state = _first_step(change, _Steps(actions=actions, check=check, must_verify=True, missed=missed))
+        self.attempts = Attempts(now)
+
+    def note_replaced(self) -> None:
+        """The declaration of an unguarded change was replaced or dropped, so there is nothing to verify."""
+        assert isinstance(self.state, Applying)
+        if not isinstance(self.state, Passed):  # That has no step to drop, and must keep its `is_reported`.
+            self.state = _first_step(self.state.change, self._steps._replace(must_verify=False, missed=""))
+
+    def set_error(self, message: str) -> None:
+        """The present step has failed and will be retried. An empty `message` forgets the last error."""
+        assert isinstance(self.state, Changing | RunningActions | Reverting | GivenUp)
+        self.state = replace(self.state, error=message)
+
+    def keep_actions(self, actions: tuple[Trigger, ...]) -> None:
+        """Only these actions are still due. The others have succeeded, or are no longer wanted."""
+        assert isinstance(self.state, Changing | RunningActions | GivenUp)
+        if isinstance(self.state, RunningActions):
+            self.state = _first_step(self.state.change, self._steps._replace(actions=actions))
+        else:
+            self.state = replace(self.state, actions=actions)
+
+    def end_check(self) -> None:
+        """The check has passed, or cannot run on this node."""
+        assert isinstance(self.state, RunningActions | Checking)
+        self.state = _first_step(self.state.change, self._steps._replace(check=None))
+
+    def end_verification(self, missed: str = "") -> None:
+        """A discovery has judged the change. `missed` says what it shows instead, unless the values are accepted."""
+        assert isinstance(self.state, Verifying | Ineffective)
+        self.state = _first_step(self.state.change, _Steps(missed=missed))
+
+    def note_removal_seen(self) -> None:
+        """A discovery shows the result of a removal, or there is none to show. Only the actions are left."""
+        assert isinstance(self.state, RunningActions | Checking | Verifying)
+        # The actions were left out while the removal had no effect.
+        actions = _with_on_change(self.actions, self.state.change) if self.missed else self.actions
+        self.state = _first_step(self.state.change, self._steps._replace(actions=actions, must_verify=False, missed=""))
+        if step := self._successful_removal:
+            self.data_step = replace(step, is_restoring=False)
+
+    @property
+    def _successful_removal(self) -> DataStep | None:
+        return self.data_step if self.data_step and self.data_step.removal and not self.data_step.problem else None
+
+    def note_turn_passed(self) -> None:
+        """The node has reported that the turn of this change has succeeded."""
+        assert isinstance(self.state, Passed)
+        self.state = replace(self.state, is_reported=True)
+
+    def close(self) -> None:
+        """Nothing can make the change fail any more."""
+        assert isinstance(self.state, Passed)
+        self.state = Settled()
+        self.unfinished_jobs = {}
+        self.replaced_secrets = ""
+        if self._successful_removal:
+            self.data_step = None
+        if self.removed:  # The removal can no longer be undone.
+            self.note_origin_ended()
+        else:
+            self.note_removal_reset()
+
+    def replace_undo(self, undo: Undo | None) -> None:
+        """The undo has been converted to other units, or with None it is no longer wanted. A failed change needs it."""
+        assert isinstance(self.state, Applying) or (isinstance(self.state, Undoing) and undo is not None)
+        self.state = replace(self.state, change=replace(self.state.change, undo=undo))
+
+    def fail(self, now: float, failure: Failure) -> None:
+        """A guarded change must be undone."""
+        assert isinstance(self.state, Applying)
+        # The actions that were still due run after the undo, unless they might put a failed new resource to use.
+        actions = () if self.is_new else self.actions
+        self.state = Failed(self.state.change, failure, isinstance(self.state, Changing), actions)
+        self.attempts = Attempts(now)
+        self.given_back = ""  # The undo also takes back the `earlier` values that the change has set.
+        if step := self._successful_removal:
+            self.data_step = replace(step, problem=TURN_FAILED)
+
+    # --- the events of an undo ---
+
+    def note_never_created(self) -> None:
+        """A discovery shows that a failed change has left no resource behind."""
+        assert isinstance(self.state, Failed)
+        # There is nothing to remove. An empty `SetBack` undoes nothing, but keeps the change guarded.
+        undo = SetBack() if isinstance(self.undo, Undefine) else self.undo
+        self.state = replace(self.state, change=replace(self.state.change, undo=undo, is_new=False))
+
+    def begin_undo(self, attributes: tuple[str, ...] = ()) -> None:
+        """There is something to undo. For a `SetBack`, these attributes differ from their previous values."""
+        assert isinstance(self.state, Failed)
+        self.state = Reverting(self.state.change, self.state.failure, attributes, self.actions)
+
+    def skip_undo(self) -> None:
+        """The undo is unnecessary or hopeless, and the resource stays as it is."""
+        assert isinstance(self.state, Failed | Reverting)
+        # The empty undo keeps a message from saying that the previous values are back.
+        undo = SetBack() if isinstance(self.state, Reverting) else self.undo
+        self.state = GivenUp(replace(self.state.change, undo=undo), self.state.failure, self.actions, error=self.error)
+
+    def note_undone_otherwise(self, now: float) -> None:
+        """The aim of the undo is reached without a successful call, so the actions are due."""
+        assert isinstance(self.state, Failed | Reverting)
+        self._end_undo(self.state, _with_on_change(self.actions, self.state.change))
+        self.attempts = Attempts(now)
+
+    def note_undo_made(self, now: float, expected: ExpectedResult) -> None:
+        """The call of an undo has succeeded, so its actions and a verification are due."""
+        state = self.state
+        assert isinstance(state, Reverting)
+        actions = state.actions if state.misses else _with_on_change(state.actions, state.change)
+        self.state = GivenUp(state.change, state.failure, actions, expected=expected, misses=state.misses)
+        self.attempts = Attempts(now)
+
+    def note_undo_seen(self) -> None:
+        """A discovery shows the result of an undo."""
+        assert isinstance(self.state, GivenUp)
+        actions = _with_on_change(self.actions, self.state.change) if self.state.misses else self.actions
+        self._end_undo(self.state, actions, self.error)
+
+    def _end_undo(self, state: Undoing, actions: tuple[Trigger, ...], error: str = "") -> None:
+        """Note that the resource is as it was before the failed change."""
+        change = state.change
+        if isinstance(change.undo, Undefine):  # Any other undo leaves a new resource in place.
+            change = replace(change, is_new=False)
+            self.note_copy_needed()  # The file may have come from that copy.
+            self.note_origin_ended()
+        elif isinstance(change.undo, Restore):
+            self.note_copy_restored()
+        elif self.replaced_secrets and not self.unknown_attributes:
+            # The undo has set every attribute back, so the resource has its previous secrets again.
+            self.secrets = self.replaced_secrets
+        self.state = GivenUp(change, state.failure, actions, error=error)
+
+    def note_undo_missed(self, now: float, message: str) -> None:
+        """The discovery after an undo contradicts its result."""
+        state = self.state
+        assert isinstance(state, GivenUp) and state.expected is not None
+        attributes = tuple(state.expected.replaced)
+        self.state = Reverting(state.change, state.failure, attributes, state.actions, message, state.misses + 1)
+        self.attempts = Attempts(now)
+
+    def note_left_behind(self, digest: str) -> None:
+        """The first discovery after the undo has shown the values that this digest identifies."""
+        assert isinstance(self.state, GivenUp)
+        self.state = replace(self.state, left=digest)
+
+    def allow_retry(self) -> None:
+        """The failure no longer keeps the same declaration from being tried."""
+        assert isinstance(self.state, Undoing)
+        # The empty version matches no declaration, so the present one counts as not yet tried.
+        self.state = replace(self.state, change=replace(self.state.change, version=""))
+
+    def allow_changes(self) -> None:
+        """A resource that was given up may be changed again."""
+        assert isinstance(self.state, GivenUp)
+        self.state = _first_step(replace(self.state.change, undo=None), _Steps(actions=self.actions))
+        self.replaced_secrets = ""
+        if self.removed and isinstance(self.copy, OnlyCopy):  # No undo has brought it back.
+            self.matched_digests = ()
+        self.note_removal_reset()  # If the failed change was a removal, it must be made again.

@@ -12,7 +12,6 @@ from .declared_class import DeclaredClass
 from .entries import Entry, Observation
 from .record import Record, Records
 from .states import GivenUp, Settled
-from .transitions import is_undo_unverified
 
 RUNNING_ATTRIBUTE = "ShouldRun"
 """A resource of any class is meant to be stopped where this is declared as false."""
@@ -152,7 +151,7 @@ class Workload:
         return {
             record.name
             for declared, _, record in self.active()
-            if is_undo_unverified(record.state)
+            if record.is_undo_unverified
             and declared.description is not None
             and not self.observe(declared.description.name).problem
         }
