@@ -16,7 +16,7 @@ def extend_resources(host: ResourcesHost) -> None:
     """Serve the section `resources`, and enforce it on this node and as an actor."""
     bus, variants = host.context.bus, host.cluster.variants
     contents = ContentStore(bus)
-    declared = Enforcement(host.context, host.machine, host.runner, variants, contents)
+    declared = Enforcement(host, contents)
     section = DeclarationSection(bus, variants, contents, declared.own.rollouts)
     handlers = DeclaredHandlers(bus, host.cluster, host.runner, declared, contents, section)
 

@@ -12,15 +12,12 @@ import logging
 from functools import partial
 from pathlib import Path
 
-from .....bus.rpc.component_context import ComponentContext
 from .....errors import Retry
 from ....interfaces.registry import Comparison
 from ....interfaces.resources import DeclaredDifference, DeclaredStatus
 from ....resources.actors.directory import ActorDirectory
-from ....resources.effects import EffectRunner
-from ....resources.machine import ResourcesMachine
+from ....resources.host import ResourcesHost
 from ....resources.messages import ClassesDeclared, Term
-from ....resources.rpc.class_variants import ClassVariants
 from ..model.actors import actor_name, actor_number
 from ..model.declaration import source_name
 from ..model.removals import Removal
@@ -38,23 +35,14 @@ NO_ACTOR_HINT = "see `covey plugin why {}`; if the class has `scope: node` again
 class Enforcement:
     """Passes each request and event to the `DeclaredResources` that it concerns."""
 
-    def __init__(
-        self,
-        context: ComponentContext,
-        machine: ResourcesMachine,
-        runner: EffectRunner,
-        variants: ClassVariants,
-        contents: ContentStore,
-    ) -> None:
-        local = context.local
-        self._context = context
-        self._machine = machine
-        self._runner = runner
-        self._directory = ActorDirectory(context.bus, machine.versions)
-        self._new = partial(DeclaredResources, context, machine, runner, variants, contents, self._announce_classes)
+    def __init__(self, host: ResourcesHost, contents: ContentStore) -> None:
+        local = host.context.local
+        self._host = host
+        self._directory = ActorDirectory(host.context.bus, host.machine.versions)
+        self._new = partial(DeclaredResources, host, contents, self._announce_classes)
         self.own = self._new(Identity(local.node, local.definition_id), FileJournal(Path(local.folder)))
         self._as_actor: dict[str, DeclaredResources] = {}
-        runner.on("class_observed", self._on_class_observed)
+        host.runner.on("class_observed", self._on_class_observed)
 
     @property
     def _all(self) -> list[DeclaredResources]:
@@ -64,7 +52,7 @@ class Enforcement:
     def _announce_classes(self) -> None:
         """Tell the Resource Manager which classes have declarations or records here, so that it reports on them."""
         classes = frozenset(cls for each in self._all for cls in each.workload.classes_in_use())
-        self._runner.feed(ClassesDeclared(classes))
+        self._host.runner.feed(ClassesDeclared(classes))
 
     def _on_class_observed(self, cls: str) -> None:
         """Pass on that a class was discovered, or that its resources or its controller's state have changed."""
@@ -79,7 +67,7 @@ class Enforcement:
         A class may have been node-scoped so far. This drops the pending removals that real nodes have for it, and
         stores its controller in the registry, from which every node learns that the actor is responsible.
         """
-        bus = self._context.bus
+        bus = self._host.context.bus
 
         def is_of_real_node(removal: Removal, node: int) -> bool:
             """Such a removal meant one node's resource, which is now the one that the whole cluster uses."""
@@ -93,7 +81,7 @@ class Enforcement:
         """Enforce the declarations of a controller's actor, until cancelled."""
         name = term.controller
         identity = Identity(actor_number(name), actor_name(name), name, (Comparison(*term.guard),))
-        declared = self._as_actor[name] = self._new(identity, RegistryJournal(self._context.bus, term))
+        declared = self._as_actor[name] = self._new(identity, RegistryJournal(self._host.context.bus, term))
         try:
             await declared.run()
         finally:
@@ -111,7 +99,7 @@ class Enforcement:
 
     def for_class(self, cls: str) -> DeclaredResources:
         """Return the actor's declarations if this node is the actor for a class, and otherwise the node's own."""
-        return self._as_actor.get(self._machine.versions.controller_with_actor(cls), self.own)
+        return self._as_actor.get(self._host.machine.versions.controller_with_actor(cls), self.own)
 
     async def status(self, fresh: bool, wait: float) -> DeclaredStatus:
         """Compare the resources with their declarations. Raises CoveyError if these are not known to be current.
@@ -128,8 +116,8 @@ class Enforcement:
 
         Only the online node with the lowest number returns them, so that the cluster reports each once.
         """
-        number = self._context.local.node
-        online_numbers = self._machine.versions.nodes
+        number = self._host.context.local.node
+        online_numbers = self._host.machine.versions.nodes
         if number != min(online_numbers, default=number):
             return []
         items: list[DeclaredDifference] = []

@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from .....bus.rpc.component_context import ComponentContext
 from .....bus.rpc.timing.retry_delay import RetryDelay
 from .....bus.rpc.timing.wakeups import wait_for_event
 from .....controllers.api.base import Node
@@ -30,10 +29,8 @@ from ....interfaces.resources import (
     DeclaredStatus,
     DeclaredValues,
 )
-from ....resources.effects import EffectRunner
-from ....resources.machine import ResourcesMachine
+from ....resources.host import ResourcesHost
 from ....resources.messages import ChangeRequest
-from ....resources.rpc.class_variants import ClassVariants
 from ..model.actors import actor_name
 from ..model.declaration import Declaration
 from ..model.halts import HaltedStep
@@ -100,26 +97,23 @@ class DeclaredResources:
 
     def __init__(
         self,
-        context: ComponentContext,
-        machine: ResourcesMachine,
-        runner: EffectRunner,
-        variants: ClassVariants,
+        host: ResourcesHost,
         contents: ContentStore,
         on_new_classes: Callable[[], None],
         identity: Identity,
         journal: Journal,
     ) -> None:
         """`on_new_classes` is called whenever `workload.classes_in_use` may have changed."""
-        bus, local = context.bus, context.local
-        self._context = context
+        bus, local = host.context.bus, host.context.local
+        self._context = host.context
         self._on_new_classes = on_new_classes
         self._identity = identity
         self._node_name = actor_name(identity.controller) if identity.controller else local.node_name
         self.mirror = DeclarationMirror(bus, identity.number, identity.definition_id, identity.guards)
         self._journal = journal
-        units = UnitRecord(bus, variants)
+        units = UnitRecord(bus, host.cluster.variants)
         self._surroundings = Surroundings(
-            identity.number, bus, machine, runner, self.mirror, journal, units, contents, identity.controller
+            identity.number, bus, host.machine, host.runner, self.mirror, journal, units, contents, identity.controller
         )
         self._progressed = self._surroundings.progressed
         """Wakes `_follow_up`."""
@@ -139,7 +133,7 @@ class DeclaredResources:
         self._backlog_basis = BacklogBasis()
         """That of its last assignment. An actor runs no service, so it keeps the empty one."""
         self._tasks = asyncio.TaskGroup()
-        self.rollouts = RolloutDriver(bus, identity.number, machine.versions, self.mirror)
+        self.rollouts = RolloutDriver(bus, identity.number, host.machine.versions, self.mirror)
         # On a virtual clock, a discovery that has read the outdated listing may have begun at this very time.
         self.view = ControllerView(lambda cls: self._surroundings.discover(cls, now() + CLOCK_TICK_SECONDS), units)
         """Tells the controllers which of their resources are declared."""
@@ -159,11 +153,10 @@ class DeclaredResources:
         async with self._tasks:
             self._tasks.create_task(self.rollouts.run())
             self._tasks.create_task(self._follow_up())
-            self._start_writer(self._drop_finished_removals, is_due=self._convergence.finished_removals)
+            self._start_writer(self._store_finished_removals, is_due=self._convergence.finished_removals)
             self._start_writer(self._ask_for_turns, is_due=self._convergence.awaiting_turn)
             self._start_writer(self._store_caught_up, is_due=self._unstored_caught_up)
-            self._start_writer(self._store_data_steps)
-            self._start_writer(self._store_readings, is_due=self._has_unstored_readings)
+            self._start_writer(self._store_news)
             await self.mirror.follow(self._on_registry_change)
 
     # --- requests ---
@@ -426,18 +419,14 @@ class DeclaredResources:
         """Have a task write to the registry whenever `_follow_up` has saved the journal and finds that this is due."""
         wake = asyncio.Event()
         self._writers.append((is_due, wake))
+        report = partial(log.info, "cannot store the state of the declared resources yet: %s")
 
         async def serve() -> None:
             while await wake.wait():
                 wake.clear()
-                await work()
+                await RetryDelay(*RETRY_SECONDS).until_success(work, report)
 
         self._tasks.create_task(serve())
-
-    async def _drop_finished_removals(self) -> None:
-        """Take this node out of the pending removals that it has carried out."""
-        report = partial(log.info, "cannot store the finished removals yet: %s")
-        await RetryDelay(*RETRY_SECONDS).until_success(self._store_finished_removals, report)
 
     async def _store_finished_removals(self) -> None:
         """Take this node out of the stored removals that it has finished. Raises CoveyError."""
@@ -448,23 +437,15 @@ class DeclaredResources:
 
         await drop_removals(self._context.bus, is_over)
 
-    async def _store_data_steps(self) -> None:
-        """Store that a step has halted or data are being copied, without waiting for an idle reconciler."""
-        report = partial(log.info, "cannot store the state of deletions and restorations yet: %s")
+    async def _store_news(self) -> None:
+        """Store halted steps, that data are being copied, and readings, without waiting for an idle reconciler."""
+        if self._labels is None:
+            return  # The node has no assignment yet.
         stored = self.mirror.applied
-        is_assigned = self._labels is not None
-        if is_assigned and (stored.halted, stored.is_copying) != (self._list_halted(), self._is_copying()):
-            await RetryDelay(*RETRY_SECONDS).until_success(partial(self.mirror.save_applied, self._applied), report)
-
-    def _has_unstored_readings(self) -> bool:
-        stored = self.mirror.applied
+        has_other_steps = (stored.halted, stored.is_copying) != (self._list_halted(), self._is_copying())
         is_own = not stored.readings or stored.definition_id == self._identity.definition_id
-        return self._labels is not None and not (is_own and stored.readings == self.mirror.readings)
-
-    async def _store_readings(self) -> None:
-        """Store the values that the references of other nodes need."""
-        report = partial(log.info, "cannot store the values for references yet: %s")
-        await RetryDelay(*RETRY_SECONDS).until_success(partial(self.mirror.save_applied, self._applied), report)
+        if has_other_steps or not is_own or stored.readings != self.mirror.readings:
+            await self.mirror.save_applied(self._applied)
 
     def _list_halted(self) -> list[HaltedStep]:
         return reports.list_halted(self.workload.classes)[:MAX_STORED_HALTS]

@@ -211,7 +211,7 @@ def _find_differences(declared: DeclaredClass, entry: Entry, actual: Mapping[str
 
 def _must_wait_with_secrets(declared: DeclaredClass, entry: Entry, observation: Observation) -> bool:
     """Return whether a declaration with `rollout:` has a changed secret file, and is not part of the node's turn."""
-    if not declared.secrets_take_turns or entry.declaration.rollout is None:
+    if entry.declaration.rollout is None:
         return False
     # The present turn includes the declaration, so this is the time to apply its secrets.
     if declared.names_by_id[entry.id] in declared.guarded:

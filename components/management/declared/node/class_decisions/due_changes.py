@@ -41,9 +41,9 @@ NORMAL_FORM_HINT = "if that is another form of the same value, the controller's 
 
 def plan(now: float, declared: DeclaredClass, observation: Observation) -> Work:
     """Decide what to do next about a class, and update the standing of each of its declarations."""
-    work = Work()
-    review_records(now, declared, observation, work)
-    planner = _Planner(now, declared, observation, work)
+    work = Work(now, observation)
+    review_records(declared, work)
+    planner = _Planner(declared, work)
     for name, entry in declared.entries.items():
         entry.standing, entry.reason = planner.plan_entry(name, entry)
     return work
@@ -52,13 +52,14 @@ def plan(now: float, declared: DeclaredClass, observation: Observation) -> Work:
 class _Planner:
     """One pass over the declarations of a class, which adds to `work`."""
 
-    def __init__(self, now: float, declared: DeclaredClass, observation: Observation, work: Work) -> None:
-        self._now = now
+    def __init__(self, declared: DeclaredClass, work: Work) -> None:
+        self._now = work.now
         self._declared = declared
-        self._observation = observation
+        self._observation = work.observation
         self._work = work
-        self._changed_at = max((entry.changed_at for entry in declared.entries.values()), default=-math.inf)
-        """When a resource of the class was last changed."""
+        changed_at = max((entry.changed_at for entry in declared.entries.values()), default=-math.inf)
+        self._after_changes = changed_at + CLOCK_TICK_SECONDS
+        """The time just after the last change of a resource of the class."""
 
     def plan_entry(self, name: str, entry: Entry) -> tuple[Standing, str]:
         """Schedule what one declaration needs, and return its standing with the reason."""
@@ -114,7 +115,7 @@ class _Planner:
         if self._observation.is_outstanding(entry.id):
             return ("failed", record.error) if record.error else ("unknown", OUTSTANDING)
         # The discovery must follow all changes of the class, since a concurrent call may have undone the removal.
-        if self._has_unseen_removal(entry, record) and self._awaits_discovery(self._changed_at + CLOCK_TICK_SECONDS):
+        if self._has_unseen_removal(entry, record) and self._work.await_discovery(self._after_changes):
             return "busy", ""
         return None
 
@@ -195,9 +196,6 @@ class _Planner:
         """Return whether the call of a removal has succeeded, and a discovery can and must still confirm that."""
         return record.removed == entry.version and record.is_unverified and not self._observation.problem
 
-    def _awaits_discovery(self, since: float) -> bool:
-        return self._work.await_discovery(self._now, self._observation, since)
-
     def _verify_removal(self, entry: Entry, record: Record) -> None:
         """Judge a removal by the last discovery. One without effect is made again, or undone if it is guarded."""
         assert record.change is not None
@@ -243,7 +241,7 @@ class _Planner:
         The declared values end the verification. A difference fails it if the change is to blame, and otherwise ends it
         without a failure. An `Ineffective` change stops counting as a failure once an obstacle forbids its repetition.
         """
-        if record.is_unverified and self._awaits_discovery(record.attempts.observe_at):
+        if record.is_unverified and self._work.await_discovery(record.attempts.observe_at):
             # A new value may show only after the actions, such as a reload. So a difference counts as a match for now,
             # and the change is not repeated, unless a step is failing or the difference has another cause.
             may_yet_match = assessment.differs and not record.error and not self._has_other_cause(entry, assessment)
@@ -321,7 +319,7 @@ class _Planner:
         not_before = self._declared.decisive_from(entry)
         if assessment.action:
             not_before = max(not_before, entry.retry_at)
-        if not self._awaits_discovery(not_before) and assessment.action:
+        if not self._work.await_discovery(not_before) and assessment.action:
             self._work.due.append(name)
 
     def _standing(self, entry: Entry, assessment: Assessment) -> tuple[Standing, str]:

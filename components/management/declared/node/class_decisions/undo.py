@@ -59,20 +59,21 @@ MAX_FORMER_RESOURCES = 500
 """The removed resources of a class whose records stay for a later rollback."""
 
 
-def review_records(now: float, declared: DeclaredClass, observation: Observation, work: Work) -> None:
+def review_records(declared: DeclaredClass, work: Work) -> None:
     """Take each record through the states that need no call to the controller, and add the due undos to `work`.
 
     This also drops the settled records that are no longer needed.
     """
-    for resource_id in declared.records:
-        _review_data_step(declared, resource_id)
+    for resource_id, record in declared.records.items():
+        _review_data_step(declared, resource_id, record)
     if declared.description is None:
         return  # Without the class, it is not known which declaration belongs to which record.
+    observation = work.observation
     former_resources = 0
     upcoming = declared.find_upcoming() if declared.records.keys() - declared.names_by_id.keys() else {}
     for resource_id, record in reversed(list(declared.records.items())):  # The last change is undone first.
-        _review_options(declared, resource_id, observation)
-        _review_postponed_restoration(now, record, resource_id, observation)
+        _review_options(declared, resource_id, record, observation)
+        _review_postponed_restoration(work.now, record, resource_id, observation)
         # An undo never deletes data, whatever the journal says. Only the class's description shows that it has data.
         if declared.restores_deleted and isinstance(record.undo, Undefine):
             _drop_undo(record, LEFT_AS_IT_IS)
@@ -82,7 +83,7 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
                 continue
             if record.data_step or resource_id in upcoming or _is_declared(declared, resource_id):
                 continue
-            is_needed = _note_release(declared, resource_id, observation)
+            is_needed = _note_release(declared, resource_id, record, observation)
             if is_needed and record.is_released:
                 continue  # Only the last rollback has such records, and finishing it needs them all.
             former_resources += is_needed
@@ -94,12 +95,11 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
             continue  # The undo waits for the controller, which is starting.
         else:
             _convert_units(declared.description, record)
-            _Review(now, declared, resource_id, observation, work).run()
+            _Review(declared, resource_id, work).run()
 
 
-def _review_data_step(declared: DeclaredClass, resource_id: str) -> None:
+def _review_data_step(declared: DeclaredClass, resource_id: str, record: Record) -> None:
     """End a halted step about which somebody has decided."""
-    record = declared.records[resource_id]
     if (step := record.halted) is None:
         return
     entry = declared.entry_of(resource_id)
@@ -135,13 +135,12 @@ def _drop_undo(record: Record, reason: str) -> None:
         record.replace_undo(SetBack())
 
 
-def _review_options(declared: DeclaredClass, resource_id: str, observation: Observation) -> None:
+def _review_options(declared: DeclaredClass, resource_id: str, record: Record, observation: Observation) -> None:
     """Keep a record from being applied to a namesake on another backend, if the controller's options have changed.
 
     A resource that is still declared is adopted under the new options. Any other record keeps its earlier digest, which
     stops its removal. A record without a digest is assumed to be about the present backend.
     """
-    record = declared.records[resource_id]
     if not record.options_digest:
         record.options_digest = declared.options_digest
     if not declared.has_other_options(record):
@@ -173,14 +172,13 @@ def _is_declared(declared: DeclaredClass, resource_id: str) -> bool:
     return name in declared.entries and declared.entries[name].target is None
 
 
-def _note_release(declared: DeclaredClass, resource_id: str, observation: Observation) -> bool:
+def _note_release(declared: DeclaredClass, resource_id: str, record: Record, observation: Observation) -> bool:
     """Update the record of a resource that is no longer declared. Return whether the record must be kept.
 
     After a rollback, the user may repeat the command with `--undefine` to delete or restore the resource, which needs
     the record. That is possible only until any declaration changes again. `finishing_token` identifies the rollback
     that can now be repeated, or is None. `released_for` identifies the rollback that has dropped this resource.
     """
-    record = declared.records[resource_id]
     is_changed_by_covey = isinstance(record.origin, Created) or record.origin.has_original
     if not (is_changed_by_covey or record.has_had_other_options) or observation.is_gone(resource_id):
         # `--undefine` has nothing to do here. Keep the record only if a rollback could restore a removed resource.
@@ -256,24 +254,19 @@ def note_undo_error(now: float, declared: DeclaredClass, record: Record, error: 
 class _Review:
     """The review of one record that is not settled."""
 
-    def __init__(
-        self, now: float, declared: DeclaredClass, resource_id: str, observation: Observation, work: Work
-    ) -> None:
-        self._now = now
+    def __init__(self, declared: DeclaredClass, resource_id: str, work: Work) -> None:
+        self._now = work.now
         self._declared = declared
         self._id = resource_id
         self._record = declared.records[resource_id]
         self._entry = declared.entry_of(resource_id)
-        self._observation = observation
+        self._observation = work.observation
         self._work = work
 
     @property
     def _is_outdated(self) -> bool:
         """Whether the record's change is about something other than the present declaration of its resource."""
         return self._declared.is_outdated(self._id)
-
-    def _awaits_discovery(self, since: float) -> bool:
-        return self._work.await_discovery(self._now, self._observation, since)
 
     def run(self) -> None:
         """Advance the record as far as possible. Each part may lead to the state that the next one deals with."""
@@ -324,7 +317,7 @@ class _Review:
         record, observation = self._record, self._observation
         is_effect_unknown = state.was_changing and (record.has_something_to_undo or record.is_new)
         if is_effect_unknown and not observation.problem:
-            if self._awaits_discovery(record.attempts.since) or observation.is_settling(self._id):
+            if self._work.await_discovery(record.attempts.since) or observation.is_settling(self._id):
                 return
             if observation.is_gone(self._id):
                 record.note_never_created()  # This turns an `Undefine` into an empty `SetBack`.
@@ -385,23 +378,16 @@ class _Review:
             _drop_undo(record, record.error or LEFT_AS_IT_IS)
         elif observation.problem or observation.is_outstanding(self._id):
             record.set_error(observation.problem or OUTSTANDING)  # The turn reports this, and ends.
-        elif not self._awaits_discovery(since) and not observation.is_settling(self._id):
+        elif not self._work.await_discovery(since) and not observation.is_settling(self._id):
             if observation.is_gone(self._id):
                 return True
             _drop_undo(record, LEFT_AS_IT_IS)
         return False
 
-    def _halt_undo(self, problem: str) -> None:
-        """Note that an undo has not brought back the data of a resource."""
-        record = self._record
-        if self._declared.restores_deleted and isinstance(record.undo, Restore):
-            step = DataStep(record.undo.key, problem, record.name, is_restoring=True)
-            record.begin_data_step(self._now, self._id, step)
-
     def _verify_undo(self) -> None:
         """Judge an undo by a discovery that follows it, and have it repeated if it has had no effect."""
         record, observation = self._record, self._observation
-        if self._awaits_discovery(record.attempts.observe_at):
+        if self._work.await_discovery(record.attempts.observe_at):
             return
         if observation.problem or observation.is_settling(self._id) or record.attempts.awaits_actions:
             return
@@ -414,7 +400,9 @@ class _Review:
             return
         record.note_undo_missed(self._now, f"a discovery after the return shows that it {contradiction}")
         assert isinstance(record.state, Reverting)
-        self._halt_undo(record.error)
+        if self._declared.restores_deleted and isinstance(record.undo, Restore):  # The data are not back, so it halts.
+            step = DataStep(record.undo.key, record.error, record.name, is_restoring=True)
+            record.begin_data_step(self._now, self._id, step)
         self._declared.back_off(self._now, record, record.state.misses)
 
     def _find_contradiction(self) -> str:
@@ -456,7 +444,7 @@ class _Review:
         is_partly_unreadable = actual is not None and not entry.target.values.keys() <= actual.keys()
         if entry.awaited or observation.listed_at < entry.declared_at:
             return None
-        if observation.problem or is_partly_unreadable or self._awaits_discovery(self._record.attempts.since):
+        if observation.problem or is_partly_unreadable or self._work.await_discovery(self._record.attempts.since):
             return None
         # For a resource that does not exist, `actual` is None, and the digest identifies that.
         values = [actual[name] for name in sorted(entry.target.values)] if actual else actual

@@ -68,7 +68,7 @@ class ClassReconciler:
         observation = await self._observe()
         work = self._convergence.plan(now(), self._cls, observation)
         self._sender.confirm_corrections(observation)
-        work.await_discovery(now(), observation, surroundings.settled_at(observation.description))
+        work.await_discovery(surroundings.settled_at(observation.description))
         surroundings.progressed.set()  # The plan may have made an action, a check or an outcome due.
         if work.discover_since is not None:
             surroundings.discover(self._cls, work.discover_since)

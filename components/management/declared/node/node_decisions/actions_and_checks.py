@@ -79,8 +79,7 @@ class JobScheduler:
         `sources` are the declarations to which others refer.
         """
         taken = {id(record) for job in self._running for record in job.current}
-        waiting = [record for record in self._workload.active_records() if _needs_job(record)]
-        waiting = [record for record in waiting if id(record) not in taken]
+        waiting = [each for each in self._workload.active_records() if _needs_job(each) and id(each) not in taken]
         if not waiting:
             return [], math.inf
         changing = self._describe_unfinished(self._changing_names(), turn)
@@ -123,8 +122,11 @@ class JobScheduler:
             if entry.is_busy and not self._workload.record_of(name).attempts.awaits_actions
         }
         names |= {record.name for record in self._workload.active_records() if record.is_about_to_be_undone}
-        # An undo is *settling* if it has been made, but a slow backend does not show it yet.
-        return names | self._workload.list_settling_undos()
+        # An undo is *settling* if it has been made, but a backend with a `settle` time does not show it yet.
+        for observation, resource_id, record in self._workload.observe_active():
+            if isinstance(record.state, GivenUp) and not observation.problem and observation.is_settling(resource_id):
+                names.add(record.name)
+        return names
 
     def _acting_names(self) -> set[str]:
         """Return the declarations that are past step 1, and have actions left whose last try has not failed."""

@@ -153,7 +153,7 @@ class Convergence:
                     self.workload.learn_dependencies(other, description.depends)
         work = due_changes.plan(now, declared, observation)
         for name in self.sources.names & declared.entries.keys():
-            work.await_discovery(now, observation, self.sources.readable_from(name))
+            work.await_discovery(self.sources.readable_from(name))
         update_waits(self.workload, self._turn)
         # The new waits may hold a due change up, or require a newer discovery for it.
         due = ((name, declared.entries[name]) for name in work.due if self.sources.is_current(name))

@@ -136,15 +136,11 @@ class LocalTurn:
 
         This concerns only a class with `settle`, which is the time that its changes may take to become visible.
         """
-        for declared, resource_id, record in self._workload.active():
-            description = declared.description
-            if description is None or not description.settle:
-                continue
-            if record.name not in self.names or record.error:  # A failing step must not stop the turn's clock.
-                continue
-            if self._workload.observe(description.name).is_settling(resource_id):
-                return True
-        return False
+        return any(
+            observation.description and observation.description.settle and observation.is_settling(resource_id)
+            for observation, resource_id, record in self._workload.observe_active()
+            if record.name in self.names and not record.error  # A failing step must not stop the turn's clock.
+        )
 
     def _needed_classes(self) -> set[str]:
         """Return the classes of the turn's declarations, of their actions, and of what they wait for."""
@@ -297,7 +293,9 @@ class LocalTurn:
         stays, one whose undo or actions are failing, and one whose previous values are not known.
         """
         records = self._failed_records()
-        unverified = self._workload.list_unverified_undos()
+        observed = self._workload.observe_active()
+        # A discovery must confirm an undo, unless its class cannot be discovered.
+        unverified = {record.name for each, _, record in observed if record.is_undo_unverified and not each.problem}
         for record in records:
             is_finished = isinstance(record.state, GivenUp) and not record.actions and record.name not in unverified
             if not is_finished and not record.error:

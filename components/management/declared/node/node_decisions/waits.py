@@ -25,7 +25,6 @@ import math
 from collections.abc import Collection, Iterable
 
 from ..state.entries import Entry, Wait
-from ..state.states import Passed, Settled
 from ..state.workload import Workload
 from .removal_order import find_early_removals, find_late_removals
 from .turn_outcome import LocalTurn, is_rename
@@ -71,7 +70,7 @@ def _find_unsettled_change(workload: Workload, owner: str | None) -> Wait | None
         record = workload.record_of(name)
         if record.has_failed:
             return Wait(name, "failed")
-        is_finished = entry.standing != "busy" and isinstance(record.state, Settled | Passed)
+        is_finished = entry.standing != "busy" and record.has_passed
         if not is_finished and first_unfinished is None:
             first_unfinished = Wait(name, "postponed")
     return first_unfinished

@@ -12,7 +12,6 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from .....interfaces.catch_up import Backlog
-from ..state.states import Passed, Settled
 from ..state.workload import Workload
 
 MAX_LISTED = 20
@@ -54,8 +53,7 @@ def _is_unapplied(workload: Workload, name: str) -> bool:
     entry = workload.entries[name]
     if entry.declaration.tombstone:
         return False  # A removal may wait for a check of the running service.
-    has_unfinished_change = not isinstance(workload.record_of(name).state, Settled | Passed)
-    if has_unfinished_change:
+    if not workload.record_of(name).has_passed:
         return True
     # A declaration that waits for another one is judged by the progress (`standing`) of that other one.
     standing = entry.wait.standing if entry.wait else entry.standing

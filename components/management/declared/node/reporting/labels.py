@@ -6,7 +6,6 @@ from collections.abc import Collection, Mapping
 
 from ......config.labels import matches
 from .....interfaces.catch_up import CaughtUp, Prerequisites
-from ..state.states import Applying, Passed, Settled
 from ..state.workload import Workload
 
 
@@ -58,7 +57,7 @@ def _has_succeeded(workload: Workload, name: str) -> bool:
         return False  # The turn may still fail, and undo it.
     # What is skipped may be waiting for the very service that waits for this node.
     is_in_place = workload.entries[name].standing in ("ok", "skipped")
-    return is_in_place and isinstance(workload.record_of(name).state, Settled | Passed)
+    return is_in_place and workload.record_of(name).has_passed
 
 
 def _is_in_progress(workload: Workload, name: str) -> bool:
@@ -66,8 +65,7 @@ def _is_in_progress(workload: Workload, name: str) -> bool:
     if entry.standing != "ok":
         return entry.is_busy
     record = workload.record_of(name)
-    has_steps_left = isinstance(record.state, Applying) and not isinstance(record.state, Passed)
-    return has_steps_left and not record.error
+    return not (record.has_passed or record.has_failed or record.error)
 
 
 def list_selected(workload: Workload, before: Collection[str]) -> list[str]:

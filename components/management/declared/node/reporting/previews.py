@@ -25,6 +25,7 @@ from ......controllers.schema.queries import AssignedResource
 from ......errors import CoveyError
 from .....interfaces.resources import DeclaredChange, Origin
 from .....resources.change_roles import requires_admin
+from ...model.assignment import Assignment
 from ...model.declaration import Declaration, interpret
 from ...model.fate import ability_of
 from ...model.released_rows import COPY_UNKNOWN, add_released_fields
@@ -82,10 +83,13 @@ class NodePreview:
             rows += [DeclaredChange("", cls, text, action="missing", note="") for text in missing]
         return list(map(add_released_fields, rows))
 
+    def _running(self, cls: str) -> DeclaredClass:
+        """Return what the node enforces for a class, which may be nothing."""
+        return self._workload.classes.get(cls) or self._new_class()
+
     def _list_changed(self, cls: str, declarations: Mapping[str, Declaration]) -> list[str]:
         """Return the declarations of a class whose values this node does not enforce yet."""
-        running = self._workload.classes.get(cls)
-        enforced = {name: entry.declaration.values for name, entry in running.entries.items()} if running else {}
+        enforced = {name: entry.declaration.values for name, entry in self._running(cls).entries.items()}
         return [name for name, each in declarations.items() if enforced.get(name) != each.values]
 
     async def _discover(self, classes: Sequence[str]) -> set[str]:
@@ -122,6 +126,7 @@ class NodePreview:
         old.declare(0.0, before, applied={})  # Nothing is planned for these copies, so any time will do.
         new = self._copy_class(cls)
         new.declare(0.0, after, applied={})
+        new.guarded = dict.fromkeys(after, "")  # A plan shows what a turn would do, also with changed secrets.
         observation = await self._with_unlisted(new, await self._surroundings.observe_with_secrets(cls, new))
         old.describe(observation.description)
         if not all(map(self._is_enforced, old.entries.values())):  # As when a repeated rollback asks what it has left.
@@ -146,8 +151,7 @@ class NodePreview:
 
     def _note_shown(self, cls: str, resource_ids: Iterable[str], observation: Observation) -> None:
         """Note the values of the resources whose removal a user may confirm. A pending removal keeps its own."""
-        if (running := self._workload.classes.get(cls)) is None:
-            return
+        running = self._running(cls)
         for resource_id in resource_ids:
             present = running.entry_of(resource_id)
             if present is None or not present.declaration.tombstone:
@@ -155,8 +159,7 @@ class NodePreview:
 
     def _list_maintained(self, cls: str) -> set[str]:
         """Return the ids of the applied resources that this node would recreate if they went missing."""
-        running = self._workload.classes.get(cls)
-        entries = running.entries.values() if running else ()
+        entries = self._running(cls).entries.values()
         applied = [entry for entry in entries if entry.applied and not entry.declaration.tombstone]
         return {entry.id for entry in applied if entry.declaration.drift == "correct"}
 
@@ -167,12 +170,12 @@ class NodePreview:
         and only read.
         """
         declared = self._new_class()
-        if running := self._workload.classes.get(cls):
-            declared.describe(running.description, running.units)  # Unchanged entries then keep their targets.
-            declared.entries = {name: copy.copy(entry) for name, entry in running.entries.items()}
-            declared.records = dict(running.records)
-            declared.copying = running.copying
-            declared.normal_forms = running.normal_forms
+        running = self._running(cls)
+        declared.describe(running.description, running.units)  # Unchanged entries then keep their targets.
+        declared.entries = {name: copy.copy(entry) for name, entry in running.entries.items()}
+        declared.records = dict(running.records)
+        declared.copying = running.copying
+        declared.assignment = Assignment({}, normal_forms=running.assignment.normal_forms)
         return declared
 
     async def _with_unlisted(
@@ -203,8 +206,7 @@ class NodePreview:
 
     def _is_enforced(self, entry: Entry) -> bool:
         """Return whether this node already has a declaration, other than a removal, of the resource of `entry`."""
-        running = self._workload.classes.get(entry.declaration.cls)
-        present = running.entry_of(entry.id) if running else None
+        present = self._running(entry.declaration.cls).entry_of(entry.id)
         return present is not None and not present.declaration.tombstone
 
     async def _with_warnings(

@@ -22,7 +22,6 @@ from ..execution.surroundings import Surroundings, now
 from ..node_decisions.sources import Sources
 from ..state.declared_class import DeclaredClass
 from ..state.entries import Entry
-from ..state.states import Passed, Settled
 from ..state.workload import Workload
 
 MAX_LISTED_ADJUSTMENTS = 100
@@ -164,11 +163,8 @@ class NodeStatus:
             yield msgspec.structs.replace(item, is_in_flight=True) if name in in_flight else item
 
     def _list_in_flight(self) -> Iterator[str]:
-        """Yield the tombstones with a call that may still take effect."""
-        for declared, resource_id, record in self._workload.active():
-            if declared.description is None or record.name not in self._mirror.tombstones:
-                continue
-            observation = self._surroundings.observe(declared.description.name)
+        """Yield the declarations with a call that may still take effect."""
+        for observation, resource_id, record in self._workload.observe_active():
             is_awaited = observation.is_outstanding(resource_id) or observation.is_settling(resource_id)
             if record.attempts.is_unanswered or is_awaited:
                 yield record.name
@@ -181,10 +177,8 @@ class NodeStatus:
     def _is_removed(self, name: str, entry: Entry) -> bool:
         """Return whether a removal has passed all its steps, and no failure of the present turn could undo it."""
         record = self._workload.record_of(name)
-        is_carried_out = record.removed == entry.version
-        if not is_carried_out or not isinstance(record.state, Settled | Passed):
-            return False
-        return record.undo is None or not self._is_in_turn
+        is_carried_out = record.removed == entry.version and record.has_passed
+        return is_carried_out and (record.undo is None or not self._is_in_turn)
 
     def _rollout_obstacle(self, name: str) -> str:
         """Return why the rollout keeps this node from carrying out a removal or a declaration, or ""."""

@@ -40,12 +40,7 @@ class DeclaredClass:
         self.options_digest = ""
         """Identifies the present options of the class's controller, or is empty if they are not known."""
         self.guarded: Mapping[str, str] = {}
-        """The declarations of a guarded turn, each with the turn's id."""
-        self.secrets_take_turns = False
-        """Whether a changed secret of a declaration with `rollout:` waits until that is among the `guarded`.
-
-        It does not in the copy that a plan uses, which shows what the turn would do.
-        """
+        """The declarations of a guarded turn, each with the turn's id. Changed secrets may have to wait for one."""
         self.awaited: Collection[str] = ()
         """The declarations that a later turn may bring to this node, or remove. Their records are kept."""
         self.assignment = Assignment({})
@@ -53,7 +48,6 @@ class DeclaredClass:
         self.watched_removals: set[str] = set()
         """The tombstones whose resources had no copy when this run first looked, so it knows all their attempts."""
         self.verdicts: Mapping[str, Verdict] = {}
-        self.normal_forms: Mapping[str, Mapping[str, str]] = {}
         self.copying: set[str] = set()
         """The ids of the resources whose data a running call saves, deletes or restores."""
         self.needs_plan = False
@@ -243,14 +237,14 @@ class DeclaredClass:
         """Yield the items of `Applied.normal_forms`, with those that only the registry still has."""
         for name in self.applied_digests():
             recorded = {each: digest(forms) for each, forms in self.record_of(self.entries[name]).normal.items()}
-            if digests := {**self.normal_forms.get(name, {}), **recorded}:
+            if digests := {**self.assignment.normal_forms.get(name, {}), **recorded}:
                 yield name, digests
 
     def is_normal_form(self, entry: Entry, attribute: str, wanted: Any, actual: Any) -> bool:
         """Return whether the controller is known to turn the declared value of an attribute into `actual`."""
         if self.record_of(entry).normal.get(attribute) == (wanted, actual):
             return True
-        stored = self.normal_forms.get(self.names_by_id.get(entry.id, ""), {})
+        stored = self.assignment.normal_forms.get(self.names_by_id.get(entry.id, ""), {})
         return attribute in stored and stored[attribute] == digest((wanted, actual))
 
     def remember_applied(self, entry: Entry) -> None:

@@ -329,8 +329,10 @@ class Entry:
 
 @dataclass
 class Work:
-    """What to do about a class."""
+    """What to do about a class, given an observation of it."""
 
+    now: float
+    observation: Observation
     due: list[str] = field(default_factory=list)
     """The names of the declarations whose resources must be changed now."""
     undos: list[str] = field(default_factory=list)
@@ -342,14 +344,14 @@ class Work:
         """Ask for another plan no later than `at`."""
         self.next_at = at if self.next_at is None else min(self.next_at, at)
 
-    def await_discovery(self, now: float, observation: Observation, since: float) -> bool:
+    def await_discovery(self, since: float) -> bool:
         """Ask for a discovery that begins at `since` or later, and return whether it is still to come.
 
         Before that time, ask for another plan instead, unless `since` is infinite, which means "not scheduled yet".
         """
-        if observation.listed_at >= since:
+        if self.observation.listed_at >= since:
             return False
-        if since <= now:
+        if since <= self.now:
             self.discover_since = since if self.discover_since is None else max(self.discover_since, since)
         elif since < math.inf:
             self.plan_at(since)

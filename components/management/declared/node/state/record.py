@@ -10,7 +10,7 @@ from .....interfaces.resources import Origin
 from ...model.declaration import Declaration, source_name
 from .entries import digest
 from .lifecycle import Created, Deleted, Foreign, OnlyCopy, Unclaimed
-from .states import Changing, DataStep, Failed, GivenUp, Reverting, SetBack, Settled, Undefine, Undoing
+from .states import Changing, DataStep, Failed, GivenUp, Passed, Reverting, SetBack, Settled, Undefine, Undoing
 from .transitions import Progress
 
 MAX_MATCHED_DIGESTS = 20
@@ -123,6 +123,11 @@ class Record(Progress, kw_only=True):
     def is_removing(self) -> bool:
         """Whether a removal has begun, and none of its calls has succeeded. Only a tombstone's name has a suffix."""
         return isinstance(self.state, Changing) and source_name(self.name) != self.name
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether no change has failed or has a step left."""
+        return isinstance(self.state, Settled | Passed)
 
     @property
     def failed_turn(self) -> str | None:

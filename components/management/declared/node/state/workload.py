@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 
 from ......controllers.schema.key_notation import names_resource, to_key_text
 from ...model.assignment import Assignment
@@ -11,7 +11,7 @@ from ...model.order import sort_declarations
 from .declared_class import DeclaredClass
 from .entries import Entry, Observation
 from .record import Record, Records
-from .states import GivenUp, Settled
+from .states import Settled
 
 RUNNING_ATTRIBUTE = "ShouldRun"
 """A resource of any class is meant to be stopped where this is declared as false."""
@@ -65,9 +65,7 @@ class Workload:
             declared.node_name = node_name
             declared.awaited = awaited
             declared.assignment = assignment
-            declared.secrets_take_turns = True
             declared.declare(since, by_class.get(cls, {}), applied)
-            declared.normal_forms = assignment.normal_forms
             declared.note_verdicts(since, assignment.verdicts)
             self.entries |= declared.entries
         self._sort()
@@ -132,29 +130,13 @@ class Workload:
         """Return the records that are not settled, of all declarations or of those with these `names`."""
         return [record for _, _, record in self.active() if names is None or record.name in names]
 
-    def list_settling_undos(self) -> set[str]:
-        """Return the declarations whose undo is made, but which no discovery has shown yet.
-
-        This concerns only a class with `settle`, which is the time that its changes may take to become visible.
-        """
-        names = set()
-        for declared, resource_id, record in self.active():
-            if not isinstance(record.state, GivenUp) or declared.description is None:
-                continue
-            observation = self.observe(declared.description.name)
-            if not observation.problem and observation.is_settling(resource_id):
-                names.add(record.name)
-        return names
-
-    def list_unverified_undos(self) -> set[str]:
-        """Return the declarations whose undo is made, and which a discovery can and must still confirm."""
-        return {
-            record.name
-            for declared, _, record in self.active()
-            if record.is_undo_unverified
-            and declared.description is not None
-            and not self.observe(declared.description.name).problem
-        }
+    def observe_active(self) -> Iterator[tuple[Observation, str, Record]]:
+        """Like `active`, with an observation in place of the class. It omits the classes without a description."""
+        for cls, declared in self.classes.items():
+            active = {each: record for each, record in declared.records.items() if record.change}
+            if active and declared.description is not None:
+                observation = self.observe(cls)
+                yield from ((observation, resource_id, record) for resource_id, record in active.items())
 
     def proves_nothing(self, name: str) -> bool:
         """Return whether this node cannot show that a declaration works, because its actions or check do not run.
