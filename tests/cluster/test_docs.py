@@ -22,6 +22,9 @@ from covey.plugins.manager import PluginManager
 from support.daemon_logs import following
 from support.manual import BLOCK, PAGES, ROOT, build_script, run_page
 
+EXTENDED_PAGES = {"how-to.md", "nodes.md"}
+"""Pages that replace a host in a lab of three nodes, which takes too long for CI."""
+
 
 def blocks(page: Path, *languages: str) -> list[tuple[str, str]]:
     """Return (language, text) of the page's code blocks in those languages."""
@@ -30,6 +33,13 @@ def blocks(page: Path, *languages: str) -> list[tuple[str, str]]:
 
 def pages_with(*languages: str) -> list[Path]:
     return [page for page in PAGES if blocks(page, *languages)]
+
+
+def runnable_pages() -> Iterator[object]:
+    """Yield one test case per page that has commands or programs."""
+    for page in pages_with("sh", "console", "python"):
+        marks = [pytest.mark.extended] if page.name in EXTENDED_PAGES else []
+        yield pytest.param(page, id=page.name, marks=marks)
 
 
 def yaml_blocks() -> Iterator[object]:
@@ -88,7 +98,7 @@ def test_packaging_block_matches_the_example_package() -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("page", pages_with("sh", "console", "python"), ids=lambda page: page.name)
+@pytest.mark.parametrize("page", list(runnable_pages()))
 def test_commands_and_programs_run(page: Path, directory: Path) -> None:
     run_page(page.name, page.read_text(), directory)
 
