@@ -22,7 +22,7 @@ from covey.components.client.blocking.methods import Forwarded
 from covey.plugins import hookspecs
 from covey.plugins.manager import PluginManager
 from markup import code, prose, table
-from readers import READERS, group_by_reader, public_names
+from readers import READERS, Reader, group_by_reader, public_names
 
 
 def pages() -> Iterator[tuple[str, str]]:
@@ -34,32 +34,41 @@ def pages() -> Iterator[tuple[str, str]]:
 # --- Python API ----------------------------------------------------------------------------------------------
 
 
-def python() -> Iterator[str]:
-    """Yield the public API, with a section for each kind of reader."""
-    yield from ("# Python API", "")
-    links = ", ".join(f"[{reader.title.lower()}](#{reader.title.lower()})" for reader in READERS)
-    yield from (f"The names are grouped by what you write: {links}.", "")
-    yield from ("Import them from `covey` or `covey.testing`. The modules that define them are private.", "")
-    yield from ("`covey` also exports the exception classes; see [Errors and exit codes](codes.md).", "")
+def python_pages() -> Iterator[tuple[str, Iterator[str]]]:
+    """Yield the name and lines of each page of the public API. Each kind of reader has one."""
     for reader, names in group_by_reader(public_names()).items():
-        yield from (f"## {reader.title}", "", reader.introduction, "")
-        links = ", ".join(
-            f"[`{name.removeprefix('testing.')}`](#covey{name.replace('.', '').lower()})" for name in names
-        )
-        yield from (links, "")
-        for name in names:
-            yield from _describe_public(name)
+        yield reader.page, _python_page(reader, names)
+
+
+def _python_page(reader: Reader, names: list[str]) -> Iterator[str]:
+    yield from (f"# Python API for {reader.subject}", "", reader.introduction, "")
+    yield "Import each name as its heading shows, from `covey` or `covey.testing`. All other modules are private."
+    others = ", ".join(f"[{other.subject}]({other.page}.md)" for other in READERS if other is not reader)
+    yield from (f"Other pages have the [exception classes](codes.md), and the names for {others}.", "")
+    yield from (", ".join(f"[`{name.removeprefix('testing.')}`]({_anchor(name)})" for name in names), "")
+    for name in names:
+        yield from _describe_public(name)
+
+
+def _anchor(name: str) -> str:
+    return f"#covey{name.replace('.', '').lower()}"
+
+
+def _link_to(name: str) -> str:
+    """Return a link to the entry of a public name, which works from any page of the API."""
+    [page] = [reader.page for reader, names in group_by_reader(public_names()).items() if name in names]
+    return f"[`covey.{name}`]({page}.md{_anchor(name)})"
 
 
 def _describe_public(name: str) -> Iterator[str]:
     """Yield the entry of a name such as `App` or `testing.FakeNode`."""
     value = attrgetter(name)(covey)
     if get_origin(value) is not None:  # This is a type alias.
-        yield from (f"### covey.{name}", "", prose(_attribute_docstring(name)), "")
+        yield from (f"## covey.{name}", "", prose(_attribute_docstring(name)), "")
     elif value is covey.hookimpl:  # Its own docstring is pluggy's.
-        yield from (f"### covey.{name}", "", "Mark a function of a plugin as the implementation of a hook.", "")
+        yield from (f"## covey.{name}", "", "Mark a function of a plugin as the implementation of a hook.", "")
     else:
-        yield from describe(f"covey.{name}", value, "###")
+        yield from describe(f"covey.{name}", value)
 
 
 def _attribute_docstring(name: str) -> str:
@@ -89,7 +98,7 @@ def _link_public_bases(cls: type) -> Iterator[str]:
     """Yield a link to each base class that has an entry of its own, where the inherited members are described."""
     for base in cls.__bases__:
         if base.__name__ in covey._HOMES and getattr(covey, base.__name__) is base:
-            yield from (f"It also has the members of [`covey.{base.__name__}`](#covey{base.__name__.lower()}).", "")
+            yield from (f"It also has the members of {_link_to(base.__name__)}.", "")
 
 
 def _describe_members(title: str, cls: type, level: str) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Decide in which section of the Python reference each public name appears.
+"""Decide on which page of the Python reference each public name appears.
 
 A name goes to the reader of the module that defines it. There is no default: a name from a module that no reader lists
 stops `make reference`, so that its author has to choose.
@@ -17,12 +17,13 @@ from markup import prose
 
 @dataclass(frozen=True)
 class Reader:
-    """A section of the reference."""
+    """A page of the reference."""
 
-    title: str
+    page: str
+    subject: str
     introduction: str
     first: str
-    """The most used names, which open the section in this order, whichever module defines them."""
+    """The most used names, which open the page in this order, whichever module defines them."""
     modules: str
     """Patterns for the modules of its other names. Use `*` only where a new module would have the same reader."""
 
@@ -32,7 +33,8 @@ class Reader:
 
 READERS = (
     Reader(
-        "Programs",
+        "python",
+        "programs",
         "Write an [`App`](../develop/app.md), or open a connection with `connect` or `connect_sync` and "
         "[use the bus](../develop/bus.md) directly.\nA class whose name begins with `Sync` is the blocking form of the "
         "class without that prefix, which describes the methods of both.",
@@ -51,21 +53,33 @@ READERS = (
         """,
     ),
     Reader(
-        "Controllers",
+        "python-controllers",
+        "controllers",
         "A [controller](../develop/authors.md) is a subclass of `Controller`, which yields a `Found` for each resource "
         "and marks its actions with `action`.\nThe helpers for files, processes and secrets also serve components.",
         first="""
             Controller Found Resource action Node run_command CommandResult progress setup task teardown Reporter
         """,
         modules="""
-            controllers.api.* controllers.commands.* controllers.runtime.lifecycle controllers.schema.*
-            config.utilities.*
+            controllers.api.abilities controllers.api.base controllers.api.escaping controllers.api.partial_discovery
+            controllers.commands.* controllers.runtime.lifecycle controllers.schema.* config.utilities.*
         """,
     ),
     Reader(
-        "Components",
+        "python-replication",
+        "replication",
+        "With these names, a controller lets failover run a database as a "
+        "[primary with replicas](../develop/replicable.md).",
+        first="""
+            Replicable InstanceStatus Primary PrimarySettings testing.replication_contract testing.InstanceDriver
+        """,
+        modules="controllers.api.replication",
+    ),
+    Reader(
+        "python-components",
+        "components",
         "A plugin declares a [component](../develop/components.md) with `Component`, and its `main` gets a "
-        "`ComponentContext`.\nIt uses the bus as [programs](#programs) do. The types for settings, such as `Duration` "
+        "`ComponentContext`.\nIt uses the bus as [programs](python.md) do. The types for settings, such as `Duration` "
         "and `Secret`, also serve a controller's options.",
         first="Component hookimpl ComponentContext RegistryMirror TrustedClock Section SectionDraft Finding",
         modules="""
@@ -76,8 +90,9 @@ READERS = (
         """,
     ),
     Reader(
-        "Tests",
-        "Import these names from `covey.testing`.\n\n" + prose(covey.testing.__doc__ or "").partition("\n\n")[2],
+        "python-testing",
+        "tests",
+        prose(covey.testing.__doc__ or "").partition("\n\n")[2],
         first="""
             testing.Apps testing.wait_until_idle testing.running_cluster testing.Cluster testing.Node
             testing.check_controller testing.contract testing.FakeNode testing.HostedNode testing.HostedCluster

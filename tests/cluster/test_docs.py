@@ -59,7 +59,7 @@ def directory() -> Iterator[Path]:
 def test_blocks_are_in_languages_that_are_executed() -> None:
     known = {"sh", "console", "python", "text", "yaml", "toml"}
     for page in PAGES:
-        if page.name != "python.md":  # It is generated, and its blocks are signatures.
+        if not page.match("python*.md"):  # These are generated, and their blocks are signatures.
             assert {match[1] for match in BLOCK.finditer(page.read_text())} <= known, page
 
 
@@ -149,7 +149,8 @@ def test_the_generated_references_are_current() -> None:
 
 
 def test_the_python_reference_has_one_entry_for_each_public_name() -> None:
-    entries = re.findall(r"^### covey\.(\S+)$", (ROOT / "docs/reference/python.md").read_text(), re.MULTILINE)
+    text = "".join(page.read_text() for page in ROOT.glob("docs/reference/python*.md"))
+    entries = re.findall(r"^## covey\.(\S+)$", text, re.MULTILINE)
     names = [name for name in covey.__all__ if not hasattr(covey.errors, name)]
     assert sorted(entries) == sorted([*names, *(f"testing.{name}" for name in covey.testing.__all__)])
 
