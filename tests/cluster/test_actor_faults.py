@@ -1,6 +1,13 @@
 """Long suite `actor`: examples/controller-roles and a real PostgreSQL through seeded faults, one test for each round.
 
-The rounds share one cluster, and build a new one after a failure.
+Each round applies new values, some of which fail their check. It fails if:
+
+- the database's log has a change from a node that did not hold the actor's lock, which is sampled four times a second;
+- a declared database has lost a row;
+- the rollout has neither completed with the new values nor halted with the previous ones;
+- the next actor's first statement comes more than 15 s after the fault.
+
+The rounds share one cluster, and build a new one after a failure, whose logs are kept in `.venv/actor-logs`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Long suite `celery`: each of Celery's own integration tests that passes on Redis also passes on covey."""
+"""Long suite `celery`: each of Celery's own integration tests that passes on Redis also passes on covey.
+
+The tests come from the source distribution of the installed Celery, which the suite downloads. Those that Celery
+reserves for a Redis backend also run.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""Runs episodes until the time is up, and shortens the steps of each new kind of violation."""
+"""Runs episodes until the time is up, and shortens the steps of each new kind of violation.
+
+An episode starts four nodes with failover services, declared resources, alerts, backups and clients. It draws its
+steps from only a few themes, because almost no promise could be checked with all kinds of fault at once. Seven episodes
+in eight run in one process on a virtual clock, and the eighth has real daemons. None needs root.
+
+A violation is printed with its seed and its remaining steps, and its logs are kept in `.venv/explore/`.
+`make explore SEED=40 DURATION=0` runs only that seed, `OPTIONS='--replay FILE'` runs the steps in a file, and
+`OPTIONS=--help` lists the other options. A seed fixes the steps but not the scheduling of threads, so a race may need
+several replays. On an overloaded host the virtual clock falls behind the real one, which can make a long poll lose its
+response.
+"""
 
 from __future__ import annotations
 

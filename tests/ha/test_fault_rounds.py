@@ -1,6 +1,21 @@
 """`make long-test SUITE=ha`: seeded faults against PostgreSQL under failover, one test for each round.
 
-Each pytest worker keeps one cluster from round to round, and builds a new one after a failure.
+A round injects one fault from `support/ha/`, waits until the client is served again, and undoes the fault. Its only
+repair is `failover clear`, because the rounds come faster than recorded failures expire. The suite `extended` plants a
+violation of each rule, to show that the checker notices it.
+
+`SERIES=` and `FAULTS=` select rounds by name. A series with `+fence` has the fence device `fence_dummy`.
+
+- `agent`, `agent+fence` and `su` run PostgreSQL through `ocf:heartbeat:pgsql`, the last in a login session.
+- `unit` and `unit+fence` run it as a systemd unit, with a query as a check.
+- `group+fence` runs it with a mount, an address and nginx, beside three other services.
+- `replicated` and `replicated+fence` have three copies, and `witness` has two copies and a witness.
+
+Each pytest worker keeps one cluster from round to round, and builds a new one after a failure. The logs of a failed
+round are kept in `.venv/ha-logs`.
+
+`CASES=` runs the files `*_cases.py` instead. Some need Debian's `pgbackrest` or `haproxy`, and the major upgrade needs
+a second version of PostgreSQL, whose programs are in the directory `COVEY_TEST_POSTGRESQL`.
 """
 
 from __future__ import annotations

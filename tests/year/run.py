@@ -1,4 +1,8 @@
-"""Puts three nodes through a year of new names, and checks that they stay level and keep working."""
+"""Puts three nodes through a year of new names, and checks that they stay level and keep working.
+
+A sample is taken after each simulated week, and written to `.venv/year/samples.csv`. With `DAYS=` below 365, caches
+are still filling, so growth is listed but does not fail the test.
+"""
 
 from __future__ import annotations
 

@@ -8,7 +8,9 @@ Invariants (INV-40 to INV-44 in docs/internals/invariants.md):
 1. A cluster is bootstrapped only by the first server in sorted order, after every other one has responded in this
    round, holds no cluster state and consents to this instance. No entry may lead to several hosts, no member may have
    announced itself, and etcd must not have the cluster. The only server on a network must have heard from some node.
-2. A node records the cluster's id before it applies. From then on it neither bootstraps nor consents.
+   A silent server may hold the cluster, and two hosts may both take themselves for the first server.
+2. A node records the cluster's id before it applies. From then on it neither bootstraps nor consents, so undefining a
+   cluster does not create the next one.
 3. A node that has a definition never applies, so enrolment cannot undo a move or bring it online.
 4. A listed node makes itself a registry server once per definition, so a removal by an administrator lasts.
 
