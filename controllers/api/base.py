@@ -213,7 +213,7 @@ class Controller:
         """Return classes that depend on the options, in the format of `classes` in a description file.
 
         Called once, after `__init__`. The result may be empty. Actions are dispatched to `run`. For description format
-        2, return `{"covey": 2, "classes": {…}}`.
+        6, return `{"covey": 6, "classes": {…}}`.
         """
         raise NotImplementedError
 
