@@ -441,3 +441,10 @@ def find_citations() -> list[str]:
 
 def test_nothing_cites_a_document_outside_the_repository() -> None:
     assert not find_citations(), "state the fact in place"
+
+
+def test_each_walkthrough_links_to_the_next_page_of_the_index() -> None:
+    names = re.findall(r"\]\(start/([\w-]+\.md)\)", (ROOT / "docs/index.md").read_text())
+    assert sorted(names) == sorted(page.name for page in ROOT.glob("docs/start/*.md"))
+    for name, following in pairwise(names):
+        assert re.findall(r"Next, .*?\]\((.+?)\)", (ROOT / "docs/start" / name).read_text()) == [following], name
