@@ -1,7 +1,8 @@
 """How a session message (session frame, envelope, body) is laid out in ZeroMQ frames between nodes.
 
-A small message is one frame, because CURVE encrypts each frame separately. Under CURVE a large body is a length frame
-followed by pieces. See docs/reference/wire.md.
+A small message is one frame, because CURVE encrypts each frame separately: the session frame, the envelope's length
+(2 bytes), the envelope and the body. A larger one is three frames. Under CURVE, a large body is replaced by a frame
+with its length (8 bytes) and its pieces. Numbers are big-endian, and a receiver accepts any of these layouts.
 """
 
 from __future__ import annotations

@@ -2,7 +2,9 @@
 
 ZeroMQ silently loses messages in flight when a connection breaks. So each side numbers its messages, keeps them until
 they are acknowledged, and resends them on the next connection. An acknowledgement means that the other broker has the
-message, not that a client has read it. docs/reference/wire.md has the frames' layout.
+message, not that a client has read it. Each message begins with a *session frame* of 34 bytes, big-endian: the version
+and the type (1 byte each), and the session id, sequence, acknowledgement and extra (8 each). The acknowledgement is the
+number of the last message received in order.
 
 A session is *paced* if both sides support that. It then numbers and sends only as much as its `Pacer` allows, and cuts
 large messages into pieces. The rest waits in its `Backlog`, which decides the order. Acknowledgements make room, so

@@ -12,6 +12,9 @@ The caller's broker knows another node's capacity, but not how many slots other 
 3. When a slot becomes free, that node reserves the slot and *invites* the broker.
 4. The broker offers its oldest balanced request. If it has none, it *passes*, which releases the slot.
 
+A node declines with the error `bus.no_service` and the detail `busy`. The control messages `invite` and `pass` have
+the service as their destination. Capacities are read from `pools` in `bus.status`, and sent with `bus.set_capacities`.
+
 A request thus waits only on its caller's node, for whichever worker is free first. There are two special cases:
 
 - A node whose last worker *drains* (finishes its work before leaving) reports a capacity of 0. The node keeps inviting
