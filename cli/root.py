@@ -24,28 +24,41 @@ from .core.repeats import warn_of_repeats
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-# The module and summary of each command, under its heading in `covey --help`.
+# The module and summary of each command, under its heading in `covey --help`. The main uses come first.
 # `covey NAME` runs the module's `command`, or else its attribute NAME.
 COMMANDS_BY_TASK: dict[str, dict[str, tuple[str, str]]] = {
-    "Set up a cluster": {
+    "Run nodes from YAML": {
         "lab": ("lab.commands", "Run a test cluster on this host."),
         "node": ("node.commands", "Set up, start and manage nodes."),
-        "cluster": ("cluster.commands", "Create, inspect and manage clusters."),
         "config": ("config.commands", "Validate and inspect a node's configuration file."),
         "reload": ("config.reload", "Reload this node's configuration file."),
+        "cluster": ("cluster.commands", "Create, inspect and manage clusters."),
     },
-    "Manage resources, services and alerts": {
+    "Write controllers and programs": {
+        "plugin": ("plugin.commands", "Inspect, block and develop plugins."),
         "resource": ("resource.commands", "Inspect and manage hosts, disks and other resources."),
+        "run": ("run.commands", "Run an app: its methods, event handlers and jobs."),
+        "call": ("bus.messaging", "Call a method of a service."),
+        "publish": ("bus.messaging", "Publish an event."),
+        "subscribe": ("bus.messaging", "Print the events of a topic."),
+    },
+    "Watch the bus": {
+        "tap": ("tap.commands", "Capture, record and replay bus traffic."),
+        "top": ("top.commands", "Monitor nodes, requests and resources live."),
+        "web": ("web.commands", "Serve a live console for the browser."),
+        "log": ("diagnostics.log", "Read a node's audit log and process log."),
+    },
+    "Share data and jobs between programs": {
+        "registry": ("registry.commands", "Use and administer the replicated key-value store."),
+        "queue": ("queue.commands", "Inspect queues, and add, retry and remove their jobs."),
+        "lock": ("locks.lock", "Run a command while holding a cluster-wide lock."),
+        "lease": ("locks.lease", "Manage leases, which make registry keys expire."),
+        "group": ("cluster.group", "Inspect and manage process groups."),
+    },
+    "Operate services and alerts": {
         "failover": ("failover.commands", "Run services on one node at a time, and move them when it fails."),
         "condition": ("resource.condition", "Manage alert conditions on resources."),
         "response": ("resource.response", "Manage the actions that conditions trigger."),
-        "plugin": ("plugin.commands", "Inspect, block and develop plugins."),
-    },
-    "Watch a cluster": {
-        "top": ("top.commands", "Monitor nodes, requests and resources live."),
-        "web": ("web.commands", "Serve a live console for the browser."),
-        "tap": ("tap.commands", "Capture, record and replay bus traffic."),
-        "log": ("diagnostics.log", "Read a node's audit log and process log."),
         "metrics": ("metrics.commands", "Serve this node's metrics to Prometheus."),
     },
     "Diagnose problems": {
@@ -57,17 +70,6 @@ COMMANDS_BY_TASK: dict[str, dict[str, tuple[str, str]]] = {
         "components": ("plugin.components", "Show the dependencies between components."),
         "support-bundle": ("support.command", "Collect logs, status and settings in one archive."),
         "version": ("diagnostics.version", "Print the versions of covey and its dependencies."),
-    },
-    "Share data and send messages": {
-        "run": ("run.commands", "Run an app: its methods, event handlers and jobs."),
-        "registry": ("registry.commands", "Use and administer the replicated key-value store."),
-        "lock": ("locks.lock", "Run a command while holding a cluster-wide lock."),
-        "lease": ("locks.lease", "Manage leases, which make registry keys expire."),
-        "queue": ("queue.commands", "Inspect queues, and add, retry and remove their jobs."),
-        "group": ("cluster.group", "Inspect and manage process groups."),
-        "call": ("bus.messaging", "Call a method of a service."),
-        "publish": ("bus.messaging", "Publish an event."),
-        "subscribe": ("bus.messaging", "Print the events of a topic."),
     },
     "Configure networks": {
         "network": ("network.commands", "Manage networks and choose which services use them."),

@@ -55,7 +55,7 @@ def test_help_lists_every_command_once_under_a_task() -> None:
     sections = [section.partition(":\n") for section in root.get_help(context).split("\n\n")]
     tasks = {title: re.findall(r"^  (\S+)", rows, re.M) for title, _, rows in sections if title in COMMANDS_BY_TASK}
     assert sorted(name for names in tasks.values() for name in names) == sorted(root.list_commands(context))
-    assert "tap" in tasks["Watch a cluster"]
+    assert "tap" in tasks["Watch the bus"]
 
 
 @pytest.mark.parametrize("path", sorted(TREE))
