@@ -20,16 +20,17 @@ from covey.components.management.alerts.silences import active_silences
 from covey.components.management.declared.model.compatibility import ReleasedJournal
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.model.removals import Removals
-from covey.components.management.declared.node.execution.journal import FileJournal, _File
+from covey.components.management.declared.node.execution.journal import FileJournal, _File, decode_records
 from covey.components.management.declared.node.state.states import Checking, GivenUp, SetBack
 from covey.components.management.declared.rollouts.state import Progress, Report
-from covey.components.management.declared.rollouts.stored import decode_changes
+from covey.components.management.declared.rollouts.stored import Applied, decode_changes
 from covey.components.management.failover.model.messages import Device
+from covey.components.resources.messages import APPLIED_PREFIX
 from covey.controllers.api.base import Node as ControllerNode
 from covey.controllers.builtin.file.changes import Changer
 from covey.controllers.builtin.file.store import Store
 from covey.controllers.schema.description import load_description
-from upgrade.releases import FIXTURES, V0_4, V0_5, since
+from upgrade.releases import FIXTURES, V0_4, V0_5, V0_9, since
 from upgrade.test_released_files import contains
 
 MOTD = "/proc/self/cwd/host/motd"
@@ -79,6 +80,19 @@ def test_registry_values_keep_their_meaning(release: Path, prefix: str) -> None:
     assert is_whole(msgspec.convert(values, list[VALUE_TYPES[prefix]]), values)
 
 
+@pytest.mark.parametrize("release", since(V0_9), indirect=True)
+def test_what_a_node_has_applied_is_read_whole(release: Path) -> None:
+    (stored,) = [value for key, value in read_json(release / "registry.json").items() if key.startswith(APPLIED_PREFIX)]
+    del stored["node"]
+    assert stored["digests"] and is_whole(msgspec.convert(stored, Applied), stored)
+
+
+def test_a_failure_in_a_journal_of_0_9_is_not_collateral() -> None:
+    journals = [base64.b64decode(case["journal"]) for case in read_json(FIXTURES / V0_9 / "journals.json")]
+    states = [record.state for data in journals for by_id in decode_records(data).values() for record in by_id.values()]
+    assert {state.failure.is_collateral for state in states if hasattr(state, "failure")} == {False}
+
+
 def test_the_changes_of_a_rollout_keep_their_meaning(release: Path) -> None:
     value = read_json(release / "registry.json")["/declared-rollout/changes"]
     changes = decode_changes(value)
@@ -120,6 +134,14 @@ def test_each_saved_copy_is_found_by_its_content(state: Path) -> None:
         copy = store.find_copy(MOTD, store.identify(MOTD, "file", content))
         assert (copy.data, copy.mode) == (content, mode)
     assert store.was_written(MOTD, store.identify(MOTD, "file", b"second\n"))
+
+
+@pytest.mark.parametrize("release", [V0_9], indirect=True)
+def test_the_history_of_a_file_in_format_4_is_read_whole(state: Path) -> None:
+    store = Store(state / "files")
+    stored = read_json(store.copies_directory(MOTD) / ".history.json")
+    assert stored["format"] == 4
+    assert is_whole(store.history(MOTD), stored | {"format": 5, "known": None})
 
 
 def test_a_change_whose_validation_was_interrupted_is_undone(release: Path, state: Path) -> None:
