@@ -23,7 +23,7 @@ def command() -> int:
 
     Checks each node's identity, state, local files, disk space, crashes, plugins, clock, version, listening addresses
     and connectivity, and includes `covey cluster drift`. Each finding has a code (see `covey explain CODE`), a severity
-    and a suggested fix.
+    and a suggested fix. On a node of the previous release, it also lists the upgrade steps that it can see.
 
     Makes no changes, and also works on an offline or stopped node. Exits with code 3 on errors, and 0 if there are only
     warnings.
@@ -46,7 +46,12 @@ def command() -> int:
 
 async def _fetch_findings(session: Session) -> list[Finding]:
     session.timeout_hint = "a node may be overloaded; use --timeout to wait longer"
-    return await session.dcm().doctor()
+    findings = await session.dcm().doctor()
+    if await session.dcm().version() == "0.9.0":
+        from .upgrade_steps import find_upgrade_steps
+
+        findings += await find_upgrade_steps(session)
+    return findings
 
 
 def _exit_code(data: list[Finding]) -> int:

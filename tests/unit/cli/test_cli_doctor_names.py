@@ -1,6 +1,7 @@
 """`covey doctor` names the node of each finding once, and explains a timeout."""
 
 import pytest
+from covey import __version__
 
 
 @pytest.mark.parametrize(
@@ -13,6 +14,7 @@ import pytest
 )
 def test_a_finding_names_its_node(fields, line, covey, bus):
     bus.responses["dcm", "doctor"] = [{"code": "doctor.x", "severity": "warning", "node": 3, "hint": ""} | fields]
+    bus.responses["dcm", "version"] = __version__
     assert covey("doctor").stdout.splitlines()[0] == f"warning[doctor.x]: {line}"
 
 
