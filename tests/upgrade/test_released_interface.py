@@ -7,7 +7,7 @@ from upgrade.interface import breaks, current
 from upgrade.releases import FIXTURES, PREVIOUS
 
 REMOVED = {f"{command}: lost --story{value}" for command in ("covey tap", "covey tap read") for value in ("", " VALUE")}
-"""What was removed on purpose. The previous release's manual does not teach it, and the upgrade notes list it."""
+"""What was removed on purpose. The previous release's manual does not teach it, and the changelog lists it."""
 
 PRIVATE_METHODS = {
     "backups": "findings",

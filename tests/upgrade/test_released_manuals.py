@@ -38,7 +38,7 @@ CORRECTIONS: list[Correction] = [
         "docs/start/first-failover.md",
         "    resources: [{class: Flag, key: web}]\n",
         "    resources: [{class: Flag, key: web}]\n    fence: none\n",
-        "A new failover service needs fencing or `fence: none`, as the upgrade notes say.",
+        "A new failover service needs fencing or `fence: none`, as the changelog says.",
     ),
 ]
 
