@@ -102,7 +102,7 @@ def validate_options(model: type[BaseModel], options: Mapping[str, Any], directo
     instance, findings = read_bytes(text, model, file="options", context={"folder": Path(directory)}, literal=True)
     if instance is None:
         raise PluginError(
-            f"invalid options: {format_findings_inline(findings)}", "run `covey config check` for details"
+            f"invalid options: {format_findings_inline(findings)}", "correct them in the node file or the cluster file"
         )
     for name, value in instance:
         if isinstance(value, Path) and name in options:  # pydantic's own path types do not resolve it.
