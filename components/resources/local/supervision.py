@@ -29,6 +29,10 @@ from .settling import Values
 from .validation import MAX_FAILURE_LENGTH, LocalClass, decode_classes, validate_read
 
 State = Literal["starting", "discovering", "running", "failed"]
+"""A controller is *starting* until it has described its classes and the dependencies of its first discovery are ready.
+
+It has *failed* if its last call or a background task has, or if no resource is readable.
+"""
 Outcome = Literal["done", "failed"]
 
 TRANSITIONS: dict[tuple[State, str], State] = {
