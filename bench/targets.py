@@ -1,7 +1,7 @@
 """Print the headline figures: the bus on one and two nodes against NATS, the registry against etcd, and node memory.
 
-The blocking client is compared with that of redis-py, and an app with FastStream. Runs bus.py, registry.py and dcm.py,
-and prints one table.
+The blocking client is compared with that of redis-py, an app with FastStream, and the bus also with Zenoh. Runs bus.py,
+registry.py and dcm.py, and prints one table.
 """
 
 from __future__ import annotations
@@ -35,6 +35,10 @@ BUS_COMPARISONS = (
     Comparison("pipelined, async handler / NATS", "pipelined", "covey-async", "rate"),
     Comparison("events / NATS", "events", "covey", "rate"),
 )
+ZENOH_COMPARISONS = (
+    Comparison("round trip / Zenoh", "round_trip", "covey", "p50"),
+    Comparison("events / Zenoh", "events", "covey", "rate"),
+)
 BLOCKING_COMPARISONS = (
     Comparison("blocking: round trip / redis-py", "round_trip", "covey-blocking", "p50"),
     Comparison("blocking: events / redis-py", "events", "covey-blocking", "rate"),
@@ -54,7 +58,7 @@ REGISTRY_COMPARISONS = (
     Comparison("puts per second / etcd", "puts", "covey", "rate"),
 )
 
-PARTS = ("bus", "blocking", "app", "links", "registry", "memory")
+PARTS = ("bus", "zenoh", "blocking", "app", "links", "registry", "memory")
 LINE_FORMAT = "{:<34}{:>13}{:>13}{:>21}  {}"
 
 
@@ -93,6 +97,9 @@ def main() -> None:
             "bus.py", *common, "--systems=covey,covey-async,nats", "--only=round_trip,pipelined,events"
         )
         lines += ratio_lines(result, BUS_COMPARISONS, "nats")
+    if "zenoh" in options.only:
+        result = run_benchmark("bus.py", *common, "--systems=covey,zenoh", "--only=round_trip,events")
+        lines += ratio_lines(result, ZENOH_COMPARISONS, "zenoh")
     if "blocking" in options.only:
         result = run_benchmark("bus.py", *common, "--systems=covey-blocking,redis-blocking", "--only=round_trip,events")
         lines += ratio_lines(result, BLOCKING_COMPARISONS, "redis-blocking")
