@@ -11,7 +11,7 @@ from typing import Literal
 
 import msgspec
 
-from ...errors import Denied
+from ...errors import Denied, NoService
 from ..messages import Role, topic_matches
 from ..peers.endpoints import Endpoint, LocalClient
 from .read_methods import changes_nothing
@@ -80,16 +80,20 @@ class Grants:
     def role_of_call(self, origin: Endpoint, destination: str, topic: str) -> Role:
         """Return the role of a request: operator if a grant covers its service, since methods need that by default.
 
-        A read-only client has its user's role for a method that changes nothing.
+        A read-only client has its user's role for a method that changes nothing. Raises NoService while the grants are
+        unknown, because the service would deny a caller who only has to wait.
         """
         if not isinstance(origin, LocalClient):
             return Role.LOOK
         service = destination.partition("@")[0]
         if origin.read_only:
             return origin.reading_role if changes_nothing(service, topic) else Role.LOOK
+        if self._is_reserved(service):
+            return Role.LOOK
+        if self.by_uid is None:
+            raise NoService(f"'{service}' cannot be called yet", UNKNOWN_GRANTS_HINT)
         grant = self.of(origin.uid, read_only=False)
-        is_covered = matches_any((*grant.services, *grant.calls), service)
-        return Role.OPERATOR if is_covered and not self._is_reserved(service) else Role.LOOK
+        return Role.OPERATOR if matches_any((*grant.services, *grant.calls), service) else Role.LOOK
 
     def may_keep_serving(self, client: LocalClient) -> bool:
         """Whether a client's grant covers all of its services."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
@@ -14,6 +15,7 @@ from ...components.client.registry.listing import read_prefix
 from ...components.interfaces import failover
 from ...components.interfaces.declarations import list_places
 from ...components.interfaces.health import Finding
+from ...components.interfaces.registry import call_registry
 from ...components.management.declared.apply.file_modes import find_private_keys
 from ...components.management.declared.model.references import find_references
 from ...components.management.declared.rollouts.services import values_under
@@ -26,9 +28,11 @@ from ...controllers.schema.content import is_content_reference
 from ...errors import CoveyError, Denied
 from ...plugins.discovery import RESERVED
 from ..core.session import Session
+from ..node.systemd_unit import UNITS
 
 TIMEOUT_SECONDS = 10.0
 NEW_CONDITIONS = {"cluster-held", "plugin-failed", "queues-full", "queues-nearly-full", "service-paused"}
+_OLD_PYTHON = re.compile(r"^ExecStart=(\S+/python3\.1[123])\b", re.MULTILINE)
 _RULES = Grants(is_reserved=lambda topic: topic.partition(".")[0] in RESERVED)
 
 type Steps = AsyncIterator[Finding]
@@ -36,7 +40,12 @@ type Steps = AsyncIterator[Finding]
 
 async def find_upgrade_steps(session: Session) -> list[Finding]:
     """Return a warning for each step, and a last one about what no check can see."""
-    checks = {"failover services": _check_fencing, "settings": _check_settings, "programs": _check_programs}
+    checks = {
+        "failover services": _check_fencing,
+        "settings": _check_settings,
+        "programs": _check_programs,
+        "systemd units": _check_units,
+    }
     found = await asyncio.gather(*(_run(session, subject, check) for subject, check in checks.items()))
     limits = _warn(
         "this node runs 0.9.0; doctor cannot see programs' code, scripts, or the programs of other nodes",
@@ -52,7 +61,7 @@ async def _run(session: Session, subject: str, check: Callable[[Session], Steps]
             return [finding async for finding in check(session)]
     except Denied as error:
         return [_warn(f"{failure}: {error.message}", "run `covey doctor` as root, or with the role operator")]
-    except (CoveyError, TimeoutError) as error:
+    except (CoveyError, OSError) as error:
         return [_warn(f"{failure}: {str(error) or 'timed out'}", "repeat this once the node is online and quorate")]
 
 
@@ -86,7 +95,10 @@ async def _check_settings(session: Session) -> Steps:
     settings = await session.dcm().cluster_dump()
     for name, application in settings.get("applications", {}).items():
         for prefix in application.get("keys", ()):
-            if not prefix.endswith("/"):
+            if prefix.endswith("/"):
+                continue
+            listing = await call_registry(session).ls(prefix=prefix, limit=2)
+            if [entry.key for entry in listing.items] != [prefix]:  # Otherwise it names a single key.
                 yield _warn(
                     f"{prefix} of the application {name} will no longer cover keys such as {prefix}2",
                     f"before the upgrade, list each key or directory that it uses in `keys`, such as {prefix}2/",
@@ -136,6 +148,15 @@ async def _check_programs(session: Session) -> Steps:
                 yield _warn(f"{program} will lose its subscription to '{pattern}'", refusal.hint)
     if status.plain_subscribers:
         yield _warn("a program reads events.sock, which will need a role", "list its user in `security.roles.operator`")
+
+
+async def _check_units(session: Session) -> Steps:
+    for unit in sorted(UNITS.glob("covey*.service")):
+        if python := _OLD_PYTHON.search(unit.read_text(errors="replace")):
+            yield _warn(
+                f"{unit} starts {python[1]}, which an environment with Python 3.14 will lack",
+                "once you have installed the release, write the unit again as the changelog says",
+            )
 
 
 def _lists_user(application: dict[str, Any], uid: int) -> bool:

@@ -98,7 +98,6 @@ class Requests:
         """
         ids, destination, count = envelope.ids, envelope.destination, envelope.count
         directory = self._directory
-        role = role or self._grants.role_of_call(origin, destination, envelope.topic)  # The read-only role is 0.
         if envelope.abouts:  # In a mixed batch, id 0 marks a one-way request, which is not tracked.
             ids = tuple(filter(None, ids))
         table = self._pending.by_source.get(source)
@@ -107,6 +106,7 @@ class Requests:
             count_malformed(self._counters, "replayed")
             return []
         try:
+            role = role or self._grants.role_of_call(origin, destination, envelope.topic)  # The read-only role is 0.
             if envelope.headers:
                 check_received_headers(envelope.headers)
             routes = directory.peer_routes if isinstance(origin, InboundPeer) else directory.routes

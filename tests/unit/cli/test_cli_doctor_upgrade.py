@@ -4,6 +4,7 @@ import json
 
 import pytest
 from covey import __version__
+from covey.cli.diagnostics import upgrade_steps
 from covey.controllers.schema.content import content_reference
 from covey.errors import Denied, Overloaded
 from support.bus.other_users import UID, USER
@@ -31,7 +32,7 @@ def connect(bus, uid, *patterns, role="look"):
 
 
 @pytest.fixture
-def find_steps(covey, bus):
+def find_steps(covey, bus, tmp_path, monkeypatch):
     """Fake a node of 0.9.0 that needs no step, and return a function that lists its steps as lines."""
     nodes = [node_status(1) | {"labels": {"role": "web"}}, node_status(2), node_status(3)]
     bus.responses |= {
@@ -44,6 +45,7 @@ def find_steps(covey, bus):
         ("resources", "content"): lambda reference: KEY if reference == content_reference(KEY) else b"text",
     }
     store(bus, {})
+    monkeypatch.setattr(upgrade_steps, "UNITS", tmp_path)
 
     def find():
         result = covey("doctor", "-o", "json")
@@ -95,6 +97,23 @@ def test_only_the_settings_that_change_their_meaning_are_named(bus, find_steps):
     assert undo.startswith("a change of reloaded will") and "rollout: {timeout: 10m}" in undo
     assert reference.startswith("About of note")
     assert mode.startswith("the file exposed") and "Mode: '0600'" in mode
+
+
+def test_a_grant_of_a_single_key_needs_no_step(bus, find_steps):
+    bus.responses["dcm", "cluster_dump"] = {"applications": {"shop": {"users": [USER], "keys": ["/app/rate"]}}}
+    empty = bus.responses["registry", "ls"]
+    items = [{"key": "/app/rate", "value": 1, "mod_revision": 1}]
+    bus.responses["registry", "ls"] = lambda prefix, **_: empty | {"items": items if prefix == "/app/rate" else []}
+    assert find_steps() == []
+    items.append(items[0] | {"key": "/app/rate2"})
+    assert len(find_steps()) == 1
+
+
+def test_a_unit_that_names_an_old_python_is_named(find_steps, tmp_path):
+    for name, python in {"covey": "python3.11", "covey-web": "python3.14", "other": "python3.11"}.items():
+        (tmp_path / f"{name}.service").write_text(f"[Service]\nExecStart=/opt/covey/bin/{python} -P -m covey.cli\n")
+    (step,) = find_steps()
+    assert "covey.service starts /opt/covey/bin/python3.11" in step
 
 
 def test_connected_programs_are_compared_with_their_grants(bus, find_steps):

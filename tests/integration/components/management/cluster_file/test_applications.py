@@ -164,8 +164,12 @@ def test_connected_clients_follow_edits_and_have_nothing_while_their_node_is_off
                 await second.bus.wait_for_service("shop")
             await second.bus.call("dcm", "node_offline", wait=True, timeout=60)
             assert "until the node has joined" in await refusal(serve(app, "shop"))
-            await second.bus.call("dcm", "node_online", timeout=60)
-            await until_state(second.bus, "online")
+            async with second.bus.serve("bank", {"role": role}):
+                with pytest.raises(covey.NoService, match="cannot be called yet"):
+                    await app.call("bank", "role")
+                await second.bus.call("dcm", "node_online", timeout=60)
+                await until_state(second.bus, "online")
+                assert await app.call("bank", "role") == "OPERATOR"
             await app.registry.put("/app/shop/a", 2)
 
     first.run(main())
