@@ -13,7 +13,7 @@ from covey.components.management.declared.node.execution.journal import decode_r
 from covey.components.management.declared.node.node_decisions.convergence import Convergence
 from covey.components.management.declared.node.state.declared_class import DeclaredClass
 from covey.components.management.declared.node.state.entries import Observation
-from covey.components.management.declared.rollouts.state import Node, Report
+from covey.components.management.declared.rollouts.state import Node
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
 from msgspec.structs import replace
 
@@ -137,8 +137,7 @@ class Host:
             step = self.convergence.step(self.world.now)
             self.jobs += step.jobs
             if step.report:
-                turn, outcome = step.report
-                self.report = Report(turn.id, outcome.failed, outcome.message, outcome.is_final, tuple(outcome.absent))
+                self.report = step.report
             if not (is_busy := is_busy or any(each.needs_plan for each in self.convergence.workload.classes.values())):
                 break
         self.wake_at = -math.inf if is_busy or self.jobs else min(self.wake_at, step.next_at)

@@ -1,4 +1,4 @@
-"""What a rollout asks of a node, and how the node responds."""
+"""What a rollout asks of a node."""
 
 from __future__ import annotations
 
@@ -55,17 +55,3 @@ class Assignment(NamedTuple):
     """The values of the references whose sources are on other nodes."""
     reported: frozenset[Reference] = frozenset()
     """The references for which other nodes need this node's readings."""
-
-
-class Outcome(NamedTuple):
-    """How a turn went on this node."""
-
-    failed: str = ""
-    """The name of the declaration at fault. It is empty after a success."""
-    message: str = ""
-    """The reason of a failure. After a success, it names the resources that are not quite as declared."""
-    is_final: bool = False
-    """Whether the node has returned to the values that it found. Otherwise it retries, and may report again."""
-    absent: frozenset[str] = frozenset()
-    """The declarations whose class the node lacks, or that it must leave alone, as a standby does. The turn proves
-    nothing about them, so another node must still go first."""

@@ -18,7 +18,7 @@ from .....bus.rpc.timing.wakeups import wait_for_event
 from .....controllers.api.base import Node
 from .....controllers.schema.classes import CLUSTER_SCOPE, ClassDescription
 from .....controllers.schema.queries import Row
-from .....errors import CoveyError, Timeout
+from .....errors import CoveyError
 from ....interfaces.catch_up import DECLARATIONS_GUARD_KEY, CaughtUp, Prerequisites
 from ....interfaces.registry import Comparison
 from ....interfaces.resources import (
@@ -172,18 +172,14 @@ class DeclaredResources:
             # On a virtual clock, a discovery that has already begun could otherwise have the time `asked_at`.
             await asyncio.sleep(CLOCK_TICK_SECONDS)
         asked_at = now()
-        try:
-            async with asyncio.timeout_at(asked_at + wait):
-                await self.mirror.catch_up()
-        except TimeoutError:
-            raise Timeout("this node has not received the current declarations yet") from None
+        await self.mirror.catch_up_within(wait, "the current declarations")
         # Declarations select nodes by name, so a renamed node may have another assignment. Without any, it cannot.
         if self.mirror.declarations and await self._refresh_node_name():
             self._distribute()
         items = await self._status.list_unenforced()
         status = await self._status.compare(asked_at if fresh else None, wait)
         items += status.items
-        items += self.rollouts.withheld(self._node_name)
+        items += self._status.describe_withheld(self._node_name)
         items += describe_references(self._convergence.sources, self.workload)
         if self.mirror.held:
             items = reports.with_hold_hint(items)
@@ -380,7 +376,7 @@ class DeclaredResources:
                 if is_due():
                     wake.set()
             if step.report:
-                self.mirror.report(*step.report)
+                self.mirror.report(step.report)
             for job in step.jobs:
                 task = self._tasks.create_task(self._run_job(job))
                 is_check = job.trigger is None

@@ -23,7 +23,7 @@ from .....bus.rpc.client import Client
 from .....bus.rpc.timing.retry_delay import RetryDelay
 from .....bus.rpc.timing.wakeups import wait_for_event
 from .....bus.wall_clock import current_timestamp
-from .....errors import Busy, CoveyError, Timeout
+from .....errors import Busy, CoveyError
 from ....client.registry.listing import read_prefix
 from ....client.registry.mirror import RegistryMirror
 from ....client.registry.watch import RegistryWatch
@@ -32,7 +32,6 @@ from ....interfaces.declarations import controller_of
 from ....interfaces.health import Finding
 from ....interfaces.hold import HELD
 from ....interfaces.registry import Comparison, Operation, call_registry
-from ....interfaces.resources import DeclaredDifference
 from ....interfaces.rollouts import FAILED_STATES, RolloutStatus
 from ....resources.actors.directory import ActorDirectory
 from ....resources.messages import SERVICE
@@ -180,16 +179,6 @@ class RolloutDriver:
         cluster.nodes.sort(key=lambda node: node.name not in nodes)  # This moves `nodes` to the front.
         return encode_rollout(next_rollout(Rollout(settled, {}, Progress()), present.wanted, cluster))
 
-    def withheld(self, node_name: str) -> list[DeclaredDifference]:
-        """Return the declarations of which this node does not enforce the newest version yet."""
-        message = "has a change that is not rolled out to this node yet"
-        hint = "see `covey cluster rollout status`"
-        classes = {name: self._mirror.declarations[name].cls for name in self._mirror.withheld(node_name)}
-        return [
-            DeclaredDifference(name, cls, "", "pending", [], f"the declared {cls} {message}", hint)
-            for name, cls in classes.items()
-        ]
-
     async def findings(self) -> list[Finding]:
         """Report a rollout that cannot continue, and the nodes that keep failing."""
         nodes = (await self._fetch_cluster()).nodes
@@ -249,17 +238,10 @@ class RolloutDriver:
 
         `actors` are to replace the stored ones.
         """
-        entries, _ = await asyncio.gather(read_prefix(self._bus, CLUSTER_PREFIXES), self._catch_up())
+        catching_up = self._mirror.catch_up_within(CATCH_UP_SECONDS, "the current state of the rollout")
+        entries, _ = await asyncio.gather(read_prefix(self._bus, CLUSTER_PREFIXES), catching_up)
         values = {entry.key: entry.value for entry in entries} if actors is None else with_actors(entries, actors)
         return read_cluster(values, self._table, self._mirror.rollout)
-
-    async def _catch_up(self) -> None:
-        """Wait until this node's copy of the rollout is current. Raises CoveyError, such as Timeout."""
-        try:
-            async with asyncio.timeout(CATCH_UP_SECONDS):
-                await self._mirror.catch_up()
-        except TimeoutError:
-            raise Timeout("this node has not received the current state of the rollout yet") from None
 
     async def _follow_entries(self) -> None:
         """Keep `_entries` current, until cancelled.

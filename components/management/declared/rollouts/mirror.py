@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from .....bus.rpc.client import Client
-from .....errors import ChangedMeanwhile
+from .....errors import ChangedMeanwhile, Timeout
 from ....client.registry.listing import read_prefix
 from ....client.registry.mirror import RegistryMirror
 from ....client.registry.watch import RegistryBatch, RegistryWatch
@@ -27,7 +27,7 @@ from ....resources.messages import APPLIED_PREFIX
 from ....sections.owners import OWNERS_KEY, entry_path
 from ....sections.versions import HEAD_KEY, Head
 from ..model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
-from ..model.assignment import Assignment, Outcome, Turn
+from ..model.assignment import Assignment
 from ..model.declaration import GUARD_KEY, PREFIX, Declaration
 from ..model.halts import read_verdicts
 from ..model.linked_secrets import with_shared_rollouts
@@ -224,14 +224,12 @@ class DeclarationMirror:
         """Return the revision of a key in `FENCING_PREFIXES`, or 0."""
         return self._fencing.revisions.get(key, 0)
 
-    def report(self, turn: Turn, outcome: Outcome) -> None:
+    def report(self, report: Report) -> None:
         """Note how this node's turn went, unless that turn is over. The `RolloutDriver` then stores the report."""
-        progress = self.rollout.progress
-        if turn.id == progress.active_turn(self._definition_id):
+        if report.turn == self.rollout.progress.active_turn(self._definition_id):
             # `absent` names what the turn could not try here. That matters only for changes that still need proof.
-            absent = tuple(sorted(outcome.absent.intersection(progress.unproved)))
-            message = outcome.message[:MAX_MESSAGE_LENGTH]
-            self._report = Report(turn.id, outcome.failed, message, outcome.is_final, absent)
+            absent = tuple(sorted(self.rollout.unproved.intersection(report.absent)))
+            self._report = replace(report, message=report.message[:MAX_MESSAGE_LENGTH], absent=absent)
             self.rollout_changed.set()
 
     async def follow(self, on_change: Callable[[bool], Awaitable[None]]) -> None:
@@ -272,6 +270,14 @@ class DeclarationMirror:
             if self.settled and current == self._fencing.revisions:
                 return
             await updated.wait()
+
+    async def catch_up_within(self, seconds: float, subject: str) -> None:
+        """Like `catch_up`, but raise Timeout after some seconds. Its message names the `subject` that is needed."""
+        try:
+            async with asyncio.timeout(seconds):
+                await self.catch_up()
+        except TimeoutError:
+            raise Timeout(f"this node has not received {subject} yet") from None
 
     async def save_applied(self, current: Callable[[], Applied]) -> None:
         """Store what this node has applied, if that has changed. Raises CoveyError.

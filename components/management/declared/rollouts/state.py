@@ -165,13 +165,18 @@ NO_TURN = TurnRecord(id="", state="offline")
 
 
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The `Outcome` of a turn, as it is stored. `failed` names the declaration at fault, and is "" after a success."""
+    """The outcome of the turn with the id `turn`, as its node finds and stores it."""
 
     turn: str
     failed: str = ""
+    """The name of the declaration at fault. It is empty after a success."""
     message: str = ""
+    """The reason of a failure. After a success, it names the resources that are not quite as declared."""
     is_final: bool = False
+    """Whether the node has returned to the values that it found. Otherwise it retries, and may report again."""
     absent: tuple[str, ...] = ()
+    """The declarations whose class the node lacks, or that it must leave alone, as a standby does. The turn proves
+    nothing about them, so another node must still go first."""
 
 
 class Progress(msgspec.Struct, frozen=True, omit_defaults=True):

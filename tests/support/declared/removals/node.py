@@ -13,7 +13,7 @@ from covey.components.management.declared.node.node_decisions.convergence import
 from covey.components.management.declared.node.reporting import previews, status
 from covey.components.management.declared.node.reporting.labels import list_selected
 from covey.components.management.declared.node.state.declared_class import DeclaredClass
-from covey.components.management.declared.rollouts.state import Node, Report
+from covey.components.management.declared.rollouts.state import Node
 from covey.errors import CoveyError
 
 from support.declared.removals.fates import PlannedFates
@@ -306,8 +306,7 @@ class ModelledNode:
         step = self.convergence.step(self._clock())
         await self.journal.save()
         if step.report:
-            turn, outcome = step.report
-            self.report = Report(turn.id, outcome.failed, outcome.message, outcome.is_final, tuple(outcome.absent))
+            self.report = step.report
         for job in step.jobs:
             self.convergence.jobs.finish(self._clock(), job, self.perform(job))
         workload = self.convergence.workload

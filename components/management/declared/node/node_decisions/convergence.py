@@ -16,8 +16,9 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from ...model.assignment import Assignment, Outcome, Turn
+from ...model.assignment import Assignment
 from ...model.declaration import source_name
+from ...rollouts.state import Report
 from ..class_decisions import due_changes
 from ..class_decisions.reports import KEEPS_CHANGING
 from ..state.declared_class import DeclaredClass
@@ -36,7 +37,7 @@ class Step:
     """The jobs to start, a new outcome to report, and when to step again."""
 
     jobs: list[Job] = field(default_factory=list)
-    report: tuple[Turn, Outcome] | None = None
+    report: Report | None = None
     next_at: float = math.inf
 
 
@@ -254,8 +255,7 @@ class Convergence:
         """Add the turn's outcome to a step if there is a new one, and make sure that another step follows."""
         # A turn has *passed* once its changes have succeeded, and only the removals that cannot be undone are left.
         had_passed = turn.has_passed
-        if outcome := turn.conclude(now):
-            step.report = (turn.turn, outcome)
+        step.report = turn.conclude(now)
         if turn.has_passed and not had_passed:
             step.next_at = now  # The postponed removals can begin.
         step.next_at = min(step.next_at, now + CHECK_INTERVAL_SECONDS)  # A class can vanish without an event.

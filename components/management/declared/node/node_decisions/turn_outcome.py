@@ -21,8 +21,9 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from ......config.utilities.suggestions import format_some
-from ...model.assignment import Outcome, Turn
+from ...model.assignment import Turn
 from ...model.declaration import Declaration, RolloutPolicy
+from ...rollouts.state import Report
 from ..class_decisions.reports import turn_warnings
 from ..state.record import Record
 from ..state.states import Applying, Changing, Failed, Failure, GivenUp, Passed, Undoing
@@ -72,7 +73,7 @@ class LocalTurn:
         """Until then a problem is put down to a backend's rate limit, and is not reported."""
         self._scheduled: set[str] = set()
         """The declarations that `_schedule_actions_and_checks` has dealt with, which it does once per turn."""
-        self._reported: Outcome | None = None
+        self._reported: Report | None = None
 
     @property
     def is_guarded(self) -> bool:
@@ -246,7 +247,7 @@ class LocalTurn:
                 return Problem(record.name, f"the check {late}")
         return None
 
-    def conclude(self, now: float) -> Outcome | None:
+    def conclude(self, now: float) -> Report | None:
         """Return the outcome of the turn, or None if there is none yet or the same one was returned before.
 
         A success or a final failure ends the turn. After any other failure, the node retries and may report again.
@@ -262,7 +263,7 @@ class LocalTurn:
         self._reported = outcome
         return outcome
 
-    def _find_outcome(self, now: float) -> Outcome | None:
+    def _find_outcome(self, now: float) -> Report | None:
         """Return how the turn stands, or None if it is too early to say."""
         if self.failure:
             return self._failure_outcome(self.failure)
@@ -273,10 +274,10 @@ class LocalTurn:
                 return None
             if now < self._quiet_until:
                 return None
-            return Outcome(*problem)
+            return Report(self.turn.id, *problem)
         if unfinished := self._find_unfinished_step():
             # The timeout of a guarded turn is a failure, which `advance` finds.
-            return Outcome(*unfinished) if not self.is_guarded and self._has_stalled(now) else None
+            return Report(self.turn.id, *unfinished) if not self.is_guarded and self._has_stalled(now) else None
         if any(self._workload.record_of(name).is_unverified for name in self._assigned_names()):
             return None  # A discovery has yet to confirm some change.
         return self._success_outcome(now)
@@ -286,7 +287,7 @@ class LocalTurn:
         changed_at = (self._workload.entries[name].changed_at for name in self._assigned_names())
         return now >= max([self._started_at, *changed_at]) + self._timeout + self._waited
 
-    def _failure_outcome(self, failure: Problem) -> Outcome | None:
+    def _failure_outcome(self, failure: Problem) -> Report | None:
         """Describe a failed turn, or return None until each undo and its actions have finished or failed themselves.
 
         The message begins with the culprit. It adds the other resources that are not as they were: a new one that
@@ -304,9 +305,9 @@ class LocalTurn:
         others = [record for record in records if record.name != failure.name]
         not_undone = [record for record in others if record.is_new or record.error or record.unknown_attributes]
         parts += [f"{record.name}: {record.describe_failure()}" for record in not_undone[:MAX_FURTHER_FAILURES]]
-        return Outcome(failure.name, "; ".join(parts), is_final=True)
+        return Report(self.turn.id, failure.name, "; ".join(parts), is_final=True)
 
-    def _success_outcome(self, now: float) -> Outcome | None:
+    def _success_outcome(self, now: float) -> Report | None:
         """Describe a turn whose due steps have all passed, or return None and go on to its postponed removals.
 
         The removals cannot be undone, so they begin only if this node has really tested all other declarations of the
@@ -324,16 +325,17 @@ class LocalTurn:
         warnings = []
         for name in self._assigned_names():
             warnings += turn_warnings(name, workload.entries[name], workload.record_of(name))
-        return Outcome(message=format_some(warnings, MAX_WARNINGS), absent=unchecked | postponed)
+        absent = tuple(sorted(unchecked | postponed))
+        return Report(self.turn.id, message=format_some(warnings, MAX_WARNINGS), absent=absent)
 
-    def _mark_passed(self, outcome: Outcome) -> None:
+    def _mark_passed(self, outcome: Report) -> None:
         """Note which changes need no undo once the rollout has stored the outcome of this successful turn.
 
         A change that no node has checked may still be taken back, so it keeps its undo. The rollout lists such changes
         as `reserved`. This turn adds those that it could not test (`absent`) and no other node has proved.
         """
         assignment = self._workload.assignment
-        still_unproved = outcome.absent & assignment.unproved
+        still_unproved = assignment.unproved.intersection(outcome.absent)
         passed = self.names - assignment.reserved - still_unproved
         for record in self._workload.active_records(passed):
             if isinstance(record.state, Passed):

@@ -102,6 +102,13 @@ class NodeStatus:
             items.append(DeclaredDifference(name, "", "", "invalid", [], problem, "upgrade this node"))
         return items
 
+    def describe_withheld(self, node_name: str) -> Iterator[DeclaredDifference]:
+        """Yield the declarations of which this node does not enforce the newest version yet."""
+        message = "has a change that is not rolled out to this node yet"
+        for name in self._mirror.withheld(node_name):
+            entry = Entry(self._mirror.declarations[name], declared_at=0.0)
+            yield reports.status_item(name, entry, "pending", message, "see `covey cluster rollout status`")
+
     async def _list_orphans(self) -> list[DeclaredDifference]:
         """Return what no online node would report: the removals of offline nodes, and declarations without a class.
 
