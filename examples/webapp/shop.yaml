@@ -5,4 +5,4 @@ applications:
     services: [shop, warehouse]
     topics: [order.placed]
     queues: [mail, packing]
-    keys: [/app/warehouse/]
+    keys: [/app/shop/prices/, /app/warehouse/]

@@ -66,7 +66,7 @@ def test_fencing_a_node_does_not_end_the_lease_of_an_earlier_node_of_its_name(st
     run_on_second(flags)
     flags.power_off(second)
     first.wait("n2 to be removed", lambda status: status["view"]["members"] == [1])
-    removed = first.covey("node", "undefine", "n2", "--yes")
+    removed = first.covey("node", "undefine", "n2", "--yes", "--allow-outage")
     assert removed.code == 0, removed.err
     remove_cgroups(second.state)
     shutil.rmtree(second.state)

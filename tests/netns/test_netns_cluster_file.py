@@ -119,7 +119,8 @@ def test_one_file_configures_the_hosts_through_absence_drift_and_rollback(hosts:
     assert away.stop(TIMEOUT_SECONDS) == 0
     wait_for_address(hosts, remaining)
     file.write_text(SECOND_FILE)
-    run(remaining[0], "cluster", "apply", str(file))
+    # The absent host cannot tell whether the new note would pass over a saved copy.
+    run(remaining[0], "cluster", "apply", str(file), "--allow-irreversible")
     wait_for_note(remaining, "bread")
     assert note(away).read_text() == "milk" and remaining[0].covey("cluster", "drift").code == 3
     away.start()

@@ -137,7 +137,7 @@ class Instance:
                 await self._detach()  # An old primary must not add writes after the comparison.
             info = await self._client.info()
             source = await self._inspect(primary)
-            user = (await self._client.config_get("masteruser"))["masteruser"]
+            user = (await self._client.config_get("masteruser"))["masteruser"] or ""
             was_compared = info.get("master_port") != 0 and user.endswith(f":{source.info['run_id']}")
             if not was_compared and not source.contains(info):
                 raise covey.Diverged(f"the history of {self._server.name} is not part of that on {primary.node}")
@@ -186,7 +186,7 @@ class Instance:
     async def _admit_replicas(self, info: dict[str, Any], term: int) -> None:
         record = await self._adopt(info)
         self._data.store(replace(record, term=term, saved=""))
-        for user in await self._client.acl_users():
+        for user in map(str, await self._client.acl_users()):
             if user.startswith("covey:") and not user.endswith(info["run_id"]):
                 await self._client.acl_deluser(user)  # An ACL file has preserved the user of an earlier run.
         await self._client.acl_setuser(
@@ -199,7 +199,7 @@ class Instance:
     async def _inspect(self, primary: covey.Primary) -> Source:
         async with self._server.connect(host=primary.address, port=self._server.options.port) as client:
             info, users = await client.info(), await client.acl_users()
-        for user in users:
+        for user in map(str, users):
             if info["role"] == "master" and user.startswith(f"covey:{primary.term}:") and user.endswith(info["run_id"]):
                 return Source(user, user.split(":")[2], info)
         raise covey.Failed(f"the server on {primary.node} is not the primary of term {primary.term}")
