@@ -4,7 +4,6 @@ from covey.components.client.operations.rollouts import explain_failure
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.rollouts.state import Change, Failure, Node, Progress, Rollout
 from covey.components.management.declared.rollouts.status import describe_rollout
-from covey.components.management.declared.rollouts.stored import Member
 
 
 def test_each_owner_is_told_its_own_failure_or_that_it_is_unfinished():
@@ -12,7 +11,7 @@ def test_each_owner_is_told_its_own_failure_or_that_it_is_unfinished():
     changes["mail"] = Change(owner="mail")
     wanted = dict.fromkeys(changes, Declaration(cls="Note", values={}))
     rollout = Rollout(wanted, changes, Progress(state="waiting", unproved=tuple(changes)))
-    status = describe_rollout(rollout, [Member(1, Node("id1", "n1", is_online=False), False)], revision=0)
+    status = describe_rollout(rollout, [Node("id1", "n1", is_online=False)], revision=0)
     for owner in ("web", "db"):
         message, hint = explain_failure(status, {owner}, owner)
         assert message == f"the rollout has failed on n1: resources/{owner}: it is bad"
