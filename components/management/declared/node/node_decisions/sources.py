@@ -39,6 +39,8 @@ class Sources:
         """Those of each declaration that has some."""
         self._values: dict[str, dict[Reference, Any]] = {}
         """The last known values of each of those declarations."""
+        self._changed: set[str] = set()
+        """Those for which this run has seen a value change."""
         self._acted_at: dict[str, float] = {}
         """When the last action or undo of each source has ended. It is infinite until then."""
 
@@ -52,6 +54,7 @@ class Sources:
             name: {each: value for each, value in self._values.get(name, {}).items() if each in references}
             for name, references in self._references.items()
         }
+        self._changed &= self._references.keys()
         self._acted_at = {name: at for name, at in self._acted_at.items() if name in self.names}
         if (turn := assignment.turn) and used:
             local = {
@@ -84,10 +87,16 @@ class Sources:
         return newest is not None and newest != self._values[name].get(reference, newest)
 
     def list_failing(self) -> set[str]:
-        """Return the declarations that keep failing with their values outside a turn. Only a turn can report that."""
-        entries = {name: self._workload.entries[name] for name in self._references.keys() - self._names_in_turn}
-        failed = {name for name, entry in entries.items() if entry.standing == "failed" and not entry.applied}
-        return {name for name in failed if not self._workload.record_of(name).has_failed}  # The others are given up.
+        """Return the declarations that cannot get their values outside a turn. Only a turn can report that."""
+        return set(filter(self._is_failing, self._references.keys() - self._names_in_turn))
+
+    def _is_failing(self, name: str) -> bool:
+        entry = self._workload.entries[name]
+        if entry.applied or self._workload.record_of(name).has_failed:  # The latter is given up.
+            return False
+        if entry.standing == "unknown":  # After a mere restart, the resource may well have its values.
+            return name in self._changed and not entry.awaited
+        return entry.standing == "failed"
 
     def update_values(self, now: float) -> bool:
         """Read all values again, and return whether one has changed."""
@@ -102,6 +111,8 @@ class Sources:
             self._retry_after_undo(name)
             for reference in references:
                 if (reading := self._look_up(name, reference)) and reading.value is not None:
+                    if reading.value != self._values[name].get(reference, reading.value):
+                        self._changed.add(name)
                     self._values[name][reference] = reading.value
         return self._values != before
 

@@ -29,7 +29,7 @@ import itertools
 import covey
 
 resources, calls, silent, rejected = {}, [], set(), set()
-refused, had_bad_value = set(), set()
+refused, had_bad_value, broken = set(), set(), set()
 ports = itertools.count(7001)
 
 
@@ -40,6 +40,8 @@ class Ports(covey.Controller):
         return "cluster" if cls in ("Address", "Balancer") else self.node.name
 
     async def discover(self):
+        if self.node.name in broken:
+            raise covey.Failed("the backend is down")
         for (place, cls, name), values in list(resources.items()):
             if place == self._place(cls):
                 hidden = {"Port": None} if cls == "Server" and place in silent else {}
@@ -608,6 +610,21 @@ def test_a_dependant_that_keeps_failing_makes_the_version_of_its_source_stuck(wo
     world.refused.clear()
     node.clock.advance("30s")
     assert (endings(node)[3:], drift(node)) == (["complete"], [])
+
+
+def test_a_new_value_that_a_dependant_cannot_get_makes_the_version_of_its_source_stuck(world, start):
+    first, second = start(2)
+    apply(first, web("a", nodes=["n1"]) | probe(Ports=PORTS, entry={"nodes": ["n2"]}), 8)
+    world.broken.add("n2")
+    second.call("dcm", "node_offline")
+    second.call("dcm", "node_online")
+    first.clock.advance("30s")
+    assert (endings(first), rollout(first)["state"]) == (["complete"], "complete")  # The value is still the same.
+    apply(first, web("b", nodes=["n1"]), 30)
+    assert endings(first) == ["complete", "stuck"] and "the backend is down" in rollout(first)["message"]
+    world.broken.clear()
+    first.clock.advance("60s")
+    assert (endings(first), world.calls[-1]) == (["complete", "complete"], ("n2", "Probe", {"n1": 7002}))
 
 
 def test_a_dependant_gets_the_value_that_the_undo_of_its_source_has_left(world, start):
