@@ -217,7 +217,10 @@ class Sources:
         attribute = description.attribute(description.current_name(reference.attribute))
         if attribute is None or attribute.kind != "persistent" or attribute.has_secrets:
             return Reading()
-        return Reading((observation.attributes(entry.id) or {}).get(attribute.name))
+        attributes = observation.attributes(entry.id)
+        if attributes is None or entry.target is None:
+            return Reading()
+        return Reading({**attributes, **entry.target.key}.get(attribute.name))  # A listing has the key separately.
 
     def _read_passed(self, reference: Reference, on_trial: Collection[str]) -> Reading | None:
         """Like `read`, but without the value of a change that may yet be undone, or of a creation that has failed."""

@@ -224,6 +224,9 @@ class NodePreview:
         declared = _as_items(each for each in new.entries.values() if _may_be_previewed(each, new.description))
         previews = await _ask(self._surroundings.bus, new.description, items, declared, is_removal=is_removal)
         by_name = dict(zip(names, previews, strict=True))
+        for name in names:
+            if source.entries[name].declaration.sources:  # The change may need the values that are not known yet.
+                by_name[name] = replace(by_name[name], failure="")
         return [_with_preview(row, by_name.get(row.name, ReportedPreview())) for row in rows]
 
     async def _with_copies(self, rows: list[DeclaredChange], declared: DeclaredClass) -> list[DeclaredChange]:

@@ -326,6 +326,20 @@ def test_a_dependant_with_a_pace_takes_turns_for_a_value_from_elsewhere(world, s
     assert (ports_of(world, "Probe"), rollout(first)["state"]) == ({"n1": 7002, "n2": 7002}, "complete")
 
 
+def test_a_key_is_a_value_once_its_resource_exists(world, start, tmp_path):
+    first, _ = start(2, file={})
+    target = {"class": "File", "nodes": ["n1"], "values": {"Path": f"{tmp_path}/target", "Content": "text"}}
+    values = {"Path": f"{tmp_path}/link", "Type": "link", "Target": {"resource": "target", "attribute": "Path"}}
+    files = {"target": target, "link": {"class": "File", "nodes": ["n1"], "values": values}}
+    entries = files | web() | probe(Extra=PORTS | {"attribute": "Name"})
+    assert not apply(first, entries, 12)["warnings"]
+    assert (rollout(first)["state"], (tmp_path / "link").read_text()) == ("complete", "text")
+    assert world.resources["n2", "Probe", "probe"]["Extra"] == {"n1": "web", "n2": "web"}
+    assert plan(first, entries | probe(Extra=PORT | {"attribute": "Name"})) == [
+        ("set", ["n1", "n2"], {"web.Name": '"web"'})
+    ]
+
+
 def test_a_template_gets_a_value_but_a_source_cannot_make_it_read_a_secret_file(world, start, tmp_path):
     (node,) = start(file={})
     (tmp_path / "secret").touch(0o600)
