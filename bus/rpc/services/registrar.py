@@ -148,6 +148,8 @@ class Registrar:
                 service.error = await self._offer(service)
                 if service.error is None:
                     self._send_hello(None)  # A hello that was sent in the meantime did not have it.
+                elif service.error.details.get("grants_unknown"):
+                    log.debug("'%s' waits for its node to join", service.name)
                 elif service.name not in reported:
                     reported.add(service.name)
                     log.error("cannot serve '%s' after reconnecting, retrying: %s", service.name, service.error)

@@ -10,6 +10,7 @@ from typing import Any
 import covey
 import pytest
 from covey.bus.messages import GRANTS_TOPIC, Role
+from covey.bus.rpc.services import registrar
 from covey.bus.server.grants import OPEN_TOPICS, Grant
 from covey.components.interfaces.liveness import CLOCK_TOPIC
 from support.bus.brokers import Brokers
@@ -17,7 +18,7 @@ from support.bus.local_broker import LocalBroker, break_connection, local  # noq
 from support.bus.other_users import AS_USER, UID, other_users
 from support.waiting import wait_until
 
-SHOP = {UID: Grant(("shop",), topics=("shop.*", "news"), calls=("till",))}
+SHOP = {UID: Grant(("shop",), services=("shop",), topics=("shop.*", "news"), calls=("till",))}
 
 
 class Pair:
@@ -157,6 +158,20 @@ async def test_a_rejoining_node_forgets_a_closed_subscription(pair: Pair) -> Non
     await pair.app.call("bus", "ping")
     pair.broker.local.set_grants(SHOP)
     assert not any(client.subscriptions for client in pair.broker.router.clients.values())
+
+
+async def test_a_service_waits_for_its_rejoining_node_without_an_error(
+    pair: Pair, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(registrar, "RESTORE_RETRY_SECONDS", 0.01)
+    caplog.set_level("DEBUG", registrar.log.name)
+    async with pair.app.serve("shop", {}):
+        pair.broker.local.set_grants(None)
+        break_connection(pair.app)
+        await wait_until(lambda: "'shop' waits for its node to join" in caplog.text)
+        pair.broker.local.set_grants(SHOP)
+        await pair.admins[1].wait_for_service("shop")
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
 async def test_the_tap_and_the_names_of_topics_need_an_operator(pair: Pair) -> None:
