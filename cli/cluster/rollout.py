@@ -49,12 +49,12 @@ def retry(wait: bool) -> int:
 
     All nodes also retry the declarations that failed outside a rollout.
     """
-    from ...components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, begin_wait, wait_for_rollout
+    from ...components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, begin_wait, wait_after_retry
 
     async def request(session: Session) -> RolloutStatus:
         result = await session.resources().rollout_retry()
         if wait and await begin_wait(session):
-            return await wait_for_rollout(session)
+            return await wait_after_retry(session)
         return result
 
     return run_query(request, render_rollout, timeout=WAIT_TIMEOUT_SECONDS if wait else 30.0)

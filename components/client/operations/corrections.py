@@ -1,7 +1,8 @@
-"""Waits for the corrections that the plan of an apply lists.
+"""Waits for the changes that nodes make outside a rollout.
 
 A *correction* is a change of a resource whose declaration stays the same: the resource has drifted, a secret file has
-changed, or its controller has other settings. The apply starts no rollout for it, so the nodes are asked directly.
+changed, a value that it refers to has changed, or its controller has other settings. It has no rollout, so the nodes
+are asked directly.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ from typing import NamedTuple
 
 from ....config.utilities.control_characters import one_line
 from ....errors import CoveyError, Failed, NoQuorum
-from ...interfaces.cluster_file import Applied, NodeChange
-from ...interfaces.declarations import controller_of
+from ...interfaces.cluster_file import NodeChange
+from ...interfaces.declarations import DECLARATIONS_PREFIX, RESOURCES_SECTION, controller_of
 from ...interfaces.health import NodeStatus
 from ...interfaces.resources import DeclaredDifference
+from ..registry.listing import read_prefix
 from .operation import Operation
 from .waiting import poll_until, with_transient_timeout
 
@@ -49,9 +51,23 @@ class _Pending(NamedTuple):
     message: str
 
 
-async def wait_for_corrections(operation: Operation, applied: Applied, context: str) -> None:
-    """Wait until the online nodes have made the planned corrections. Raises Failed, starting with `context`."""
-    rows = [row for row in applied.node_changes or () if row.is_correction]
+async def wait_for_dependants(operation: Operation, context: str = "") -> None:
+    """Wait until all declarations with references have followed their sources, where no plan says which must."""
+
+    async def fetch() -> list[NodeChange]:
+        entries = await with_transient_timeout(read_prefix(operation.bus, DECLARATIONS_PREFIX))
+        names = [entry.key.removeprefix(DECLARATIONS_PREFIX) for entry in entries if "sources" in entry.value]
+        return [NodeChange(RESOURCES_SECTION, name, [], "", "", "set", "") for name in names]
+
+    rows = await poll_until(operation, fetch, lambda _: "", lambda _: True, "the declarations")
+    await wait_for_corrections(operation, rows, context)
+
+
+async def wait_for_corrections(operation: Operation, rows: Sequence[NodeChange], context: str) -> None:
+    """Wait until the online nodes have made some corrections. Raises Failed, starting with `context`.
+
+    A row without nodes is for all.
+    """
     if not rows:
         return
     clock = asyncio.get_running_loop().time
@@ -107,7 +123,7 @@ class _Nodes:
 
     async def _ask(self, node: NodeStatus) -> list[_Pending]:
         """Return one node's unfinished corrections. Any node may be the one that acts for a cluster-scoped class."""
-        names = {row.name for row in self._rows if node.name in row.nodes or any(map(controller_of, row.nodes))}
+        names = {row.name for row in self._rows if _may_concern(row, node.name)}
         if not names:
             return []
         fresh = self._needs_discovery and node.number not in self._discovered
@@ -123,6 +139,10 @@ class _Nodes:
         return [
             _Pending(_state_of(each), one_line(f"{node.name}: resources/{each.name}: {each.message}")) for each in items
         ]
+
+
+def _may_concern(row: NodeChange, node: str) -> bool:
+    return not row.nodes or node in row.nodes or any(map(controller_of, row.nodes))
 
 
 def _state_of(item: DeclaredDifference) -> _State:

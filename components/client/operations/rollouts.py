@@ -17,7 +17,7 @@ from ...interfaces.cluster_file import Applied, RolledBack
 from ...interfaces.health import ClusterStatus, NodeStatus
 from ...interfaces.hold import HELD, HOLD_KEY, Resumed
 from ...interfaces.rollouts import RolloutNode, RolloutStatus
-from .corrections import wait_for_corrections
+from .corrections import wait_for_corrections, wait_for_dependants
 from .operation import TIMEOUT_HINT, Operation
 from .outcome import list_changed_since, list_removed, require_carried_out
 from .overview import fetch_hold, has_halted_steps
@@ -54,7 +54,7 @@ async def follow_rollout(
         return await _with_open_rollout(operation, applied)
     context = "the settings were applied, but " if applied.changed else ""
     applied = await _wait_for_declarations(operation, applied, context)
-    await wait_for_corrections(operation, applied, context)
+    await wait_for_corrections(operation, [row for row in applied.node_changes or () if row.is_correction], context)
     await wait_for_stops(operation, applied, context)
     # Another change may be the cure for a failed service, whose next start is still to come.
     repeated = () if applied.changed else applied.services or ()
@@ -70,7 +70,15 @@ async def wait_after_hold(operation: Operation, resumed: Resumed) -> None:
     operation.timeout_hint = GOES_ON_HINT
     if names := {row.name for row in resumed.node_changes if row.action in ("define", "set", "undefine")}:
         await wait_for_rollout(operation, context, names)
+        await wait_for_dependants(operation, context)
     await wait_for_starts(operation, {step.name for step in resumed.services if step.action == "start"}, context)
+
+
+async def wait_after_retry(operation: Operation) -> RolloutStatus:
+    """Wait for a retried rollout, and for the declarations that follow its changes. Raises Failed."""
+    rollout = await wait_for_rollout(operation)
+    await wait_for_dependants(operation)
+    return rollout
 
 
 async def begin_wait(operation: Operation) -> bool:

@@ -59,6 +59,8 @@ def with_near_misses(
 def _find_near_misses(place: Place, names: Collection[str], contents: Mapping[str, bytes]) -> Iterator[tuple[str, str]]:
     """Yield the message and the hint for each."""
     for path, mapping in find_mappings({place.attribute: place.value}):
+        if path == (VARIABLES,):
+            continue  # A variable may have any name.
         keys = {str(key).lower().removesuffix("s"): str(value) for key, value in mapping.items()}
         candidates = keys.values() if "attribute" in keys else [keys.get("resource", "")]
         if not parse_reference(mapping) and any(each in names for each in candidates):

@@ -79,9 +79,9 @@ def list_candidates(description: ClassDescription, declarations: Mapping[str, De
 
 
 def _with_stand_ins(declaration: Declaration) -> Declaration:
-    """Give a template a stand-in for each reference, so that its validator can check all else."""
+    """Give a template a stand-in for each reference within its variables, so that its validator can check all else."""
     variables = find_references({VARIABLES: declaration.values.get(VARIABLES)})
-    return declaration.resolve({reference: UNKNOWN_VALUE for _, reference in variables})
+    return declaration.resolve({reference: UNKNOWN_VALUE for path, reference in variables if len(path) > 1})
 
 
 def as_problems(

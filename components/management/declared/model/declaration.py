@@ -20,7 +20,7 @@ from .....errors import BadAttribute, CoveyError
 from ....interfaces.declarations import ACTOR_NAME_PREFIX, DECLARATIONS_PREFIX, RESOURCES_SECTION
 from ....resources.change_roles import requires_admin
 from ....sections.plan import GUARDS
-from .references import VARIABLES, Path, Reference, find_references, parse_reference, put_at, walk
+from .references import Path, Reference, find_references, parse_reference, put_at, walk
 from .units import parse_quantities
 
 SECTION = RESOURCES_SECTION
@@ -219,7 +219,7 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         values = dict(self.values)
         for name, value in self.per_node.get(node_name, {}).items():
             both = (value, values.get(name))
-            is_reference = bool(self.sources) and name != VARIABLES and any(map(parse_reference, both))
+            is_reference = bool(self.sources) and any(map(parse_reference, both))
             if all(isinstance(each, dict) for each in both) and not is_reference:
                 values[name] = values[name] | value
             else:

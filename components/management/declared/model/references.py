@@ -18,7 +18,7 @@ import msgspec
 ALL_NODES = "all"
 
 VARIABLES = "Variables"
-"""The keys of this attribute are the names of variables, so it is never a reference itself."""
+"""The attribute that has a template's variables."""
 
 Path = tuple[str | int, ...]
 """An attribute's name, and then the keys and indexes that lead to a part of its value."""
@@ -43,6 +43,8 @@ class Reading(msgspec.Struct, frozen=True, omit_defaults=True):
     value: Any = None
     is_exempt: bool = False
     """Whether the node lacks the source's class, and so is not expected to have a value."""
+    is_null: bool = False
+    """Whether the resource is known to have no value, so that an earlier one must not stay."""
     cls: str = ""
     key: dict[str, Any] = {}
     """A stored reading has the class and the declared key of its resource, by which it outlasts a rename."""
@@ -71,7 +73,7 @@ def find_references(values: Mapping[str, Any]) -> Iterator[tuple[Path, Reference
 
 def find_mappings(values: Mapping[str, Any]) -> Iterator[tuple[Path, Mapping[str, Any]]]:
     """Yield the mappings among a declaration's values that are where a reference can be."""
-    return ((path, part) for path, part in walk(values) if isinstance(part, Mapping) and path not in ((), (VARIABLES,)))
+    return ((path, part) for path, part in walk(values) if isinstance(part, Mapping) and path)
 
 
 def walk(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:

@@ -48,12 +48,10 @@ def collect(
         }
         values = {name: each.value for name, each in sorted(readings.items()) if each.value is not None}
         left_out = tuple(name for name, each in readings.items() if name not in values and not each.is_exempt)
-        if not reference.nodes:
-            collected[reference] = Collected(next(iter(values.values()), None))
-        elif values or not left_out:
-            collected[reference] = Collected(values, left_out)
+        if reference.nodes:
+            collected[reference] = Collected(values or None, left_out)
         else:
-            collected[reference] = Collected(None, left_out)
+            collected[reference] = Collected(next(iter(values.values()), None))
     return collected
 
 

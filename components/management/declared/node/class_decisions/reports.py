@@ -41,7 +41,7 @@ from .comparison import AWAITS_TURN, KEY_CHANGES, assess
 from .facts import collect_change_facts, collect_release_facts
 
 HINTS = {
-    "invalid": "change the declaration, or install the same plugin version on all nodes",
+    "invalid": "change the declaration or the value that it refers to, or install the same plugin version on all nodes",
     "unknown": "see `covey plugin ls` on that node",
 }
 """The hints for the states in which a resource cannot be compared, and so is not corrected."""

@@ -187,10 +187,10 @@ class Sources:
         own = self.read(reference)
         if own is None:
             return None
-        if own.value is None:
+        if own.value is None and not own.is_null:
             return Reading(collected.value)
         values = {**(collected.value or {}), self._workload.node_name: own.value}
-        return Reading(dict(sorted(values.items())))
+        return Reading({node: value for node, value in sorted(values.items()) if value is not None} or None)
 
     def read(self, reference: Reference) -> Reading | None:
         """Return what this node's own resource has, or None if a change or a discovery is about to tell."""
@@ -220,7 +220,10 @@ class Sources:
         attributes = observation.attributes(entry.id)
         if attributes is None or entry.target is None:
             return Reading()
-        return Reading({**attributes, **entry.target.key}.get(attribute.name))  # A listing has the key separately.
+        values = {**attributes, **entry.target.key}  # A listing has the key separately.
+        if attribute.name not in values:
+            return Reading()  # The reported value does not match the class.
+        return Reading(values[attribute.name], is_null=values[attribute.name] is None)
 
     def _read_passed(self, reference: Reference, on_trial: Collection[str]) -> Reading | None:
         """Like `read`, but without the value of a change that may yet be undone, or of a creation that has failed."""

@@ -10,7 +10,9 @@ import covey
 import msgspec
 import pytest
 import yaml
+from covey.components.client.operations.logged import LoggedOperation
 from covey.components.client.operations.removals import require_known_resources, resources_to_undefine
+from covey.components.client.operations.rollouts import wait_after_retry
 from covey.components.interfaces.cluster_file import Applied
 from covey.components.management.declared.apply import review, section
 from covey.errors import Denied, Failed, InvalidFile
@@ -674,7 +676,48 @@ def test_a_node_that_is_down_keeps_its_entry_when_the_source_is_renamed(world, s
     dependant = probe(Ports=PORTS | {"resource": "renamed"}, entry={"nodes": ["n1"]})
     apply(first, {"renamed": web()["web"]} | dependant, 8, prune=True)
     assert (world.calls, drift(first), rollout(first)["state"]) == ([], [], "complete")
-    world.silent.add("n3")
+    world.broken.add("n3")
     third.call("dcm", "node_online")
     first.clock.advance("8s")
     assert (world.calls, drift(first)) == ([], [])
+
+
+def test_a_value_that_has_become_null_is_left_out_and_an_empty_mapping_is_awaited(world, start):
+    first, _ = start(2)
+    dependant = probe(Ports=PORTS, entry={"nodes": ["n1"]})
+    apply(first, web() | dependant, 8)
+    world.silent.add("n2")
+    first.clock.advance("15s")
+    assert world.calls[3:] == [("n1", "Probe", {"n1": 7001})]
+    assert drift(first) == ["Probe 'probe' lacks web.Port of n2, which has not been reported"]
+    apply(first, web(nodes={"role": "none"}) | dependant, 15)
+    assert not world.calls[4:] and "waits for the value of web.Port" in drift(first)[0]
+
+
+def test_all_variables_of_a_template_can_be_one_reference(world, start, tmp_path):
+    (node,) = start(file={})
+    values = {"Path": f"{tmp_path}/conf", "Template": "{{ n1 }}", "Variables": PORTS}
+    apply(node, web() | {"conf": {"class": "File", "values": values}}, 8)
+    assert (tmp_path / "conf").read_text() == "7001"
+    with pytest.raises(InvalidFile, match="Port is uint32, but Variables takes"):
+        apply(node, web() | {"conf": {"class": "File", "values": values | {"Variables": PORT}}})
+
+
+def test_a_retry_of_a_source_fails_with_its_dependant_on_another_node(world, start, tmp_path):
+    first, _ = start(2)
+    allowed = tmp_path / "allowed"
+    source = {"nodes": ["n1"], "rollout": {"check": ["test", "-e", str(allowed)], "timeout": "2s"}}
+    dependant = probe(Extra=PORTS | {"attribute": "Text"}, entry={"nodes": ["n2"], "on_change": RELOAD})
+    allowed.touch()
+    apply_and_wait(first, tmp_path, web("good", **source) | dependant)
+    allowed.unlink()
+    with pytest.raises(Failed, match="resources/web"):
+        apply_and_wait(first, tmp_path, web("bad", **source))
+    allowed.touch()
+
+    async def retry():
+        await first.bus.call("resources", "rollout_retry")
+        await wait_after_retry(LoggedOperation(first.bus, 120, 120))
+
+    with pytest.raises(Failed, match="n2: resources/probe"):
+        first.run(retry())
