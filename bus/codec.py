@@ -41,7 +41,7 @@ MAX_COUNTER = 1 << 53
 DECODE_ERRORS = (msgspec.MsgspecError, ValueError, TypeError, RecursionError)
 """What msgspec's decoders raise for invalid input.
 
-Invalid UTF-8 is a ValueError. In msgspec 0.19, so is a timestamp out of range, and a map as a key is a TypeError.
+Invalid UTF-8 is a ValueError, and a map as a key has been a TypeError in some versions.
 """
 
 _EVENT, _CONTROL = Kind.EVENT, Kind.CONTROL  # Looking up an enum member costs as much as a function call.

@@ -72,7 +72,7 @@ def read_name_and_version(distribution: Distribution | None) -> tuple[str, str]:
         if distribution is None:
             return "", ""
         metadata = distribution.metadata
-        return str(metadata["Name"] or ""), str(metadata["Version"] or "")
+        return metadata.get("Name", ""), metadata.get("Version", "")
     except Exception:  # Unreadable metadata of one package must not break discovery.
         return "", ""
 

@@ -16,7 +16,6 @@ LEDGER = '''\
 import uuid
 from collections import defaultdict
 from dataclasses import dataclass, field
-from os.path import commonprefix
 
 import covey
 from pydantic import BaseModel
@@ -117,7 +116,8 @@ class Ledger(covey.Controller, covey.Replicable):
     async def follow(self, resource, primary):
         rows = self.source(primary).rows
         if rows[: len(self.copy.rows)] != self.copy.rows:
-            raise covey.Diverged("it has other rows", fork=len(commonprefix([rows, self.copy.rows])))
+            fork = next(index for index, row in enumerate(self.copy.rows) if rows[index : index + 1] != [row])
+            raise covey.Diverged("it has other rows", fork=fork)
         self.copy.term, self.copy.upstream = primary.term, primary.node
 
     async def rejoin(self, resource, primary):
