@@ -126,6 +126,9 @@ async def test_a_rejoin_pauses_a_subscription_and_counts_its_losses(
         if reconnects:
             break_connection(pair.app)
             await pair.app.welcomed.wait()
+        # Events that are sent before the pause has reached their node could still arrive after its end.
+        fanout = pair.brokers.running[publisher][0].router.fanout
+        await wait_until(lambda: not fanout.subscribers(0, "shop.sold"))
         await pair.publish(publisher, 2, 3, 4)
         await pair.app.call("bus", "ping")
         assert events.backlog == 0
