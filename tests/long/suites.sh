@@ -71,7 +71,7 @@ suite_libraries() {
 }
 
 # Celery's tests mostly sleep, so several shards run at once. A few of them allow 50 tasks only two seconds.
-## Celery's own integration tests on covey and on Redis, and 10,000 tasks through seeded faults (redis-server, user namespaces, an idle host; SEED=, WORKERS=; 20 minutes)
+## Celery's own integration tests on covey and on Redis, and 10,000 tasks through seeded faults (redis-server, user namespaces, an idle host; SEED=, WORKERS=; an hour)
 suite_celery() {
     python -m pip install --quiet --disable-pip-version-check pytest-timeout
     pytest -v --tb=short -n "${WORKERS:-4}" tests/cluster/test_celery_integration.py
@@ -92,7 +92,7 @@ suite_upgrade() {
     pytest -v -n "${WORKERS:-2}" --suite=long tests/upgrade "${options[@]}"
 }
 
-## The Debian package on three containers, after `nginx` (root, debootstrap, systemd-container, openssh-client; minutes)
+## The Debian package on three containers, after `nginx` (root, debootstrap, systemd-container, openssh-client; half an hour)
 suite_deb() {
     suite_nginx
     COVEY_DEB_REVISION=$REVISION pytest -vx --tb=short tests/netns/test_debian_package.py
