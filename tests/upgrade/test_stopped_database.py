@@ -11,7 +11,7 @@ from upgrade.databases import SERVICE, Databases
 from upgrade.mixed_cluster import CURRENT, form_with_three_servers, nodes_of
 from upgrade.releases import PREVIOUS
 
-pytestmark = [pytest.mark.extended, needs_postgresql]
+pytestmark = [pytest.mark.long, needs_postgresql]
 
 
 def test_a_stop_and_a_start_keep_unlogged_tables() -> None:
