@@ -11,7 +11,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, get_type_hints
 
-from ..errors import UsageError
+from covey.errors import UsageError
 
 # Reading one annotation evaluates all of its owner's, and by default an undefined name raises.
 _read_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)

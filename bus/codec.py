@@ -13,10 +13,10 @@ from typing import Any
 
 import lz4.block
 import msgspec
+from covey.config.utilities.known_secrets import scrub, scrub_data
+from covey.config.utilities.routine import BUILT_IN
+from covey.errors import CoveyError, Malformed, TooLarge, UsageError, custom_attributes, from_wire
 
-from ..config.utilities.known_secrets import scrub, scrub_data
-from ..config.utilities.routine import BUILT_IN
-from ..errors import CoveyError, Malformed, TooLarge, UsageError, custom_attributes, from_wire
 from . import models, nesting
 from .messages import MAX_NAME_LENGTH, PROTOCOL, RESPONSE_KINDS, Envelope, ErrorBody, ItemVariant, Kind
 

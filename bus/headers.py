@@ -8,8 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import msgspec
-
-from ..errors import TooLarge, UsageError
+from covey.errors import TooLarge, UsageError
 
 MAX_HEADERS = 32
 """Maximum number of headers of one request or event."""

@@ -11,8 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Annotated, Any
 
 import msgspec
-
-from ..errors import ConnectionLost, CoveyError, WrongCluster
+from covey.errors import ConnectionLost, CoveyError, WrongCluster
 
 PROTOCOL = 2
 """First byte of every envelope. Messages of other versions are counted and dropped."""

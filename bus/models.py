@@ -17,8 +17,8 @@ from pathlib import PurePath
 from typing import Any, NamedTuple, TypeVar, get_origin
 
 import msgspec
+from covey.errors import Malformed, TooLarge, UsageError
 
-from ..errors import Malformed, TooLarge, UsageError
 from . import pydantic_types, secret_values, unset_fields
 from .annotations import unresolved_error
 from .pydantic_aliases import refusing_lost_fields

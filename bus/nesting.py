@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ..errors import Malformed
+from covey.errors import Malformed
 
 PORTABLE_DEPTH = 500
 """Levels of arrays and maps that every Python decodes, with a margin for the call stack and an enclosing message."""

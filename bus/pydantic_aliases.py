@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ..errors import BadArguments
+from covey.errors import BadArguments
 
 
 def refusing_lost_fields(schema: Mapping[str, Any], validate: Callable[..., Any]) -> Callable[..., Any]:

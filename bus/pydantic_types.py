@@ -30,8 +30,8 @@ from typing import (
 )
 
 import msgspec
+from covey.errors import CoveyError, InternalError, UsageError
 
-from ..errors import CoveyError, InternalError, UsageError
 from .annotations import read_parameters
 from .pydantic_aliases import refusing_lost_fields
 

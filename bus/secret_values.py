@@ -11,8 +11,8 @@ import base64
 import re
 
 import msgspec
+from covey.config.utilities.known_secrets import REDACTED
 
-from ..config.utilities.known_secrets import REDACTED
 from . import nesting
 
 SECRET_HEADER = "covey-has-secrets"

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from datetime import UTC, datetime
 
-from ..config.utilities.timestamps import format_time
+from covey.config.utilities.timestamps import format_time
 
 _sources: list[Callable[[], float]] = [time.time]
 

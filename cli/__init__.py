@@ -10,7 +10,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..config.utilities.operating_system import unsupported_system
+from covey.config.utilities.operating_system import unsupported_system
+
 from .core.imports import permanent_imports
 
 

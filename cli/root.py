@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, TextIO
 
 import click
+from covey import __version__
+from covey.errors import CoveyError, InternalError, NotImplementedYet, NoVerb, Timeout, UsageError
+from covey.plugins.timed_import import TimeIsUp
 
-from .. import __version__
-from ..errors import CoveyError, InternalError, NotImplementedYet, NoVerb, Timeout, UsageError
-from ..plugins.timed_import import TimeIsUp
 from .core.command_types import fail_unknown_command
 from .core.options import global_options, wants_json
 from .core.output import print_warning
@@ -104,7 +104,7 @@ class Root(click.Group):
     def _plugin_commands(self) -> dict[str, click.Command]:
         """Return plugin commands by name, loading the plugins on first use."""
         if self._plugins is None:
-            from ..plugins.manager import PluginManager
+            from covey.plugins.manager import PluginManager
 
             manager = PluginManager()
             manager.load("covey")
@@ -249,7 +249,7 @@ def _to_covey_error(error: Exception) -> CoveyError:
     if isinstance(error, OSError):
         prefix = f"{error.filename}: " if error.filename else ""
         return CoveyError(f"{prefix}{error.strerror}" if error.strerror else str(error))
-    from ..bus.stacks import format_location, lines_of_error, package_of
+    from covey.bus.stacks import format_location, lines_of_error, package_of
 
     location = format_location(line for line in lines_of_error(error) if package_of(line[0]) != "click")
     return InternalError(
@@ -264,9 +264,9 @@ def _lacks_management(error: Exception) -> bool:
         return error.name == "covey.components.management"
     if type(error) is not NoVerb:
         return False
-    from ..components.interfaces.dcm import DcmMethods
-    from ..components.interfaces.resources import ResourcesMethods
-    from ..plugins import management
+    from covey.components.interfaces.dcm import DcmMethods
+    from covey.components.interfaces.resources import ResourcesMethods
+    from covey.plugins import management
 
     service, _, method = error.failed_call.partition(".")
     interface = {"dcm": DcmMethods, "resources": ResourcesMethods}.get(service)

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, Self
 
+from covey.errors import SecretFileError
 from pydantic import AfterValidator, Field, model_validator
 
-from ..errors import SecretFileError
 from .cluster_secret import read_secrets
 from .fields.field_types import Name, ResolvedPath, resolve_path
 from .fields.setting_marks import PUBLIC

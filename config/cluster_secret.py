@@ -9,7 +9,8 @@ import stat
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..errors import KeyExists, SecretFileError, WeakSecret
+from covey.errors import KeyExists, SecretFileError, WeakSecret
+
 from .utilities.atomic_files import write_atomic
 from .utilities.file_modes import is_exposed, read_obstacle, read_only_mount_hint
 from .utilities.known_secrets import remember_secret

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self, TypedDict, Unpack
 
+from covey.errors import CoveyError, KeyMissing, KeyMode
 from pydantic import (
     BaseModel,
     BeforeValidator,
@@ -24,7 +25,6 @@ from pydantic import (
     model_validator,
 )
 
-from ..errors import CoveyError, KeyMissing, KeyMode
 from .cluster import (
     DEFAULT_PORT,
     DEFAULT_STATE_DIR,

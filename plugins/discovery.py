@@ -18,12 +18,13 @@ from importlib import invalidate_caches
 from importlib.metadata import Distribution, EntryPoint, distributions
 from pathlib import Path
 
-from ..config.utilities.broken_packages import (
+from covey.config.utilities.broken_packages import (
     BrokenPackage,
     find_broken_packages,
     keep_pydantic_usable,
     read_name_and_version,
 )
+
 from . import management
 
 OWN_PACKAGE = "covey"

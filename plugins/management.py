@@ -12,8 +12,7 @@ from importlib import import_module
 from importlib.util import find_spec
 
 import pluggy
-
-from ..errors import CoveyError
+from covey.errors import CoveyError
 
 PACKAGE = "covey.components.management"
 

@@ -19,9 +19,9 @@ from types import ModuleType
 from typing import Any, Literal
 
 import pluggy
+from covey.config.utilities.suggestions import closest_match
+from covey.errors import NotFound
 
-from ..config.utilities.suggestions import closest_match
-from ..errors import NotFound
 from . import hookspecs
 from .discovery import GROUPS, Candidate, find_plugins
 from .imported_code import remember_sources

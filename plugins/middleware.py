@@ -11,10 +11,11 @@ from dataclasses import dataclass
 from pkgutil import resolve_name
 from typing import Any, TypeVar
 
-from ..config.utilities.broken_packages import explain_broken_plugins, find_broken_packages
-from ..config.utilities.install_hints import install_hint, requirements_of
-from ..config.utilities.suggestions import closest_match, format_some
-from ..errors import CoveyError, NotFound, PluginError, UsageError
+from covey.config.utilities.broken_packages import explain_broken_plugins, find_broken_packages
+from covey.config.utilities.install_hints import install_hint, requirements_of
+from covey.config.utilities.suggestions import closest_match, format_some
+from covey.errors import CoveyError, NotFound, PluginError, UsageError
+
 from .discovery import NAME_PATTERN, Candidate
 from .manager import PluginManager
 from .tracebacks import find_plugin_root, format_failure

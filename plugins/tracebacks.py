@@ -12,8 +12,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from types import FrameType, TracebackType
 
-from ..config.utilities.known_secrets import scrub
-from ..errors import CoveyError, InvalidFile
+from covey.config.utilities.known_secrets import scrub
+from covey.errors import CoveyError, InvalidFile
 
 _MAX_MESSAGE_LENGTH = 300
 _MAX_TRACEBACK_LINES = 40

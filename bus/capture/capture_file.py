@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Annotated, Any, BinaryIO, NamedTuple
 
 import msgspec
+from covey.bus import codec
+from covey.bus.messages import ROUTINE_MARK, Envelope, Kind, NodeInfo
+from covey.errors import InvalidFile, Malformed
 
-from ...errors import InvalidFile, Malformed
-from .. import codec
-from ..messages import ROUTINE_MARK, Envelope, Kind, NodeInfo
 from . import pcapng
 from .record import CapturedMessage, Record, TapCounters, TapState
 

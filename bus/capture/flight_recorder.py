@@ -22,10 +22,11 @@ from collections.abc import Container, Iterator
 from itertools import cycle
 from typing import Any
 
-from ...config.utilities.routine import is_routine_traffic, routine_causes
-from ..codec import MAX_BATCH_ITEMS, is_valid_envelope
-from ..messages import RESPONSE_KINDS, Envelope
-from ..transport.priorities import SMALL_BYTES, without_user_label
+from covey.bus.codec import MAX_BATCH_ITEMS, is_valid_envelope
+from covey.bus.messages import RESPONSE_KINDS, Envelope
+from covey.bus.transport.priorities import SMALL_BYTES, without_user_label
+from covey.config.utilities.routine import is_routine_traffic, routine_causes
+
 from .message_ring import BLOCK_BYTES, ENTRY_OVERHEAD_BYTES, Block, Entry, MessageRing
 from .record import CapturedMessage, Record, RecordedPeriods
 from .routine_faults import FAULT_BYTES, Call, RoutineFaults

@@ -8,8 +8,8 @@ from typing import Any
 
 import lz4.block
 import msgspec
+from covey.bus import codec
 
-from .. import codec
 from .record import CapturedMessage
 
 ENTRY_OVERHEAD_BYTES = 250

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Iterator
 from typing import BinaryIO, Literal, NamedTuple
 
-from ...errors import InvalidFile
+from covey.errors import InvalidFile
 
 Direction = Literal["in", "out", ""]
 

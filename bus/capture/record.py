@@ -9,14 +9,13 @@ from functools import cached_property
 from typing import Any
 
 import msgspec
-
-from ...config.utilities.routine import is_fault, is_routine_traffic
-from ...errors import Malformed, TooLarge
-from .. import codec
-from ..headers import check_received_headers, decoded_size
-from ..messages import Envelope, Kind, NodeInfo
-from ..streams import is_stream
-from ..transport.priorities import without_user_label
+from covey.bus import codec
+from covey.bus.headers import check_received_headers, decoded_size
+from covey.bus.messages import Envelope, Kind, NodeInfo
+from covey.bus.streams import is_stream
+from covey.bus.transport.priorities import without_user_label
+from covey.config.utilities.routine import is_fault, is_routine_traffic
+from covey.errors import Malformed, TooLarge
 
 Key = tuple[Kind, str, str, str, str]
 """What all items of a message have in common: kind, topic, source, destination, direction."""

@@ -16,12 +16,11 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import msgspec
-
-from ...config.utilities.known_secrets import REDACTED
-from ...config.utilities.secret_text import PRIVATE_KEY_START
-from ...errors import Malformed
-from .. import codec
-from ..secret_values import SECRET_HEADER, has_secret_header, hide_marked
+from covey.bus import codec
+from covey.bus.secret_values import SECRET_HEADER, has_secret_header, hide_marked
+from covey.config.utilities.known_secrets import REDACTED
+from covey.config.utilities.secret_text import PRIVATE_KEY_START
+from covey.errors import Malformed
 
 MAX_INSPECTED_BYTES = 1024 * 1024
 """Largest item that is inspected field by field. The broker is blocked meanwhile."""

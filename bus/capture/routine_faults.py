@@ -6,8 +6,8 @@ import math
 from collections import OrderedDict, deque
 
 import msgspec
+from covey.bus.messages import Envelope, Kind
 
-from ..messages import Envelope, Kind
 from .message_ring import Entry
 
 FAULT_BYTES = 512 * 1024

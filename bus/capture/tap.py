@@ -14,11 +14,11 @@ import zlib
 from collections import deque
 
 import msgspec
+from covey.bus import codec
+from covey.bus.messages import Kind
+from covey.config.expressions.predicate import FieldType, compile_predicate
+from covey.errors import NotFound, Overloaded, UsageError
 
-from ...config.expressions.predicate import FieldType, compile_predicate
-from ...errors import NotFound, Overloaded, UsageError
-from .. import codec
-from ..messages import Kind
 from .fetch_size import MAX_FETCH_BYTES, FetchSize
 from .flight_recorder import Replay
 from .record import CapturedMessage, Key, Record, TapCounters

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 
-from ..messages import FIRST_RECEIPT_ID
+from covey.bus.messages import FIRST_RECEIPT_ID
+
 from .record import CapturedMessage, Record
 
 MAX_REMEMBERED_CALLS = 10_000

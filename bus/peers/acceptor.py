@@ -12,9 +12,10 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from ...errors import Malformed, Unreachable
-from ..counters import Counters
-from ..messages import Kind
+from covey.bus.counters import Counters
+from covey.bus.messages import Kind
+from covey.errors import Malformed, Unreachable
+
 from .endpoints import count_malformed
 from .session import (
     ACCEPT,

@@ -11,9 +11,10 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
-from ..messages import NodeInfo, Peer
-from ..transport.keys import Keys
-from ..transport.trust import Refusal, Refusals, Trust
+from covey.bus.messages import NodeInfo, Peer
+from covey.bus.transport.keys import Keys
+from covey.bus.transport.trust import Refusal, Refusals, Trust
+
 from .inbound import AccessPolicy
 from .join_filter import JoinFilter
 

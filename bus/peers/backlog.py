@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator
 
-from ..transport.priorities import SMALL_BYTES, Priority
+from covey.bus.transport.priorities import SMALL_BYTES, Priority
+
 from .event_order import EventOrder
 from .flows import Flow
 from .waiting import Waiting

@@ -20,10 +20,10 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 import msgspec
+from covey.bus.backoff import backoff
+from covey.bus.counters import Counters
+from covey.bus.messages import Kind
 
-from ..backoff import backoff
-from ..counters import Counters
-from ..messages import Kind
 from .endpoints import LinkKey
 from .session import (
     ACCEPT,

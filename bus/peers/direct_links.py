@@ -17,17 +17,17 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
+from covey.bus import codec
+from covey.bus.counters import LinkLoad
+from covey.bus.messages import HELLO, Envelope, Hello, Kind, NodeInfo, Peer, SubnetRoute
+from covey.bus.timers import call_aligned
+from covey.bus.transport.keys import Keys
+from covey.bus.transport.listener import Incoming
+from covey.bus.transport.traffic import Traffic
+from covey.bus.transport.trust import Refusal
+from covey.config.utilities.host_port import endpoint, host_of
+from covey.errors import CoveyError, Malformed, UsageError
 
-from ...config.utilities.host_port import endpoint, host_of
-from ...errors import CoveyError, Malformed, UsageError
-from .. import codec
-from ..counters import LinkLoad
-from ..messages import HELLO, Envelope, Hello, Kind, NodeInfo, Peer, SubnetRoute
-from ..timers import call_aligned
-from ..transport.keys import Keys
-from ..transport.listener import Incoming
-from ..transport.traffic import Traffic
-from ..transport.trust import Refusal
 from .authorization import Authorizer
 from .endpoints import LinkKey, count_malformed
 from .inbound import InboundLinks

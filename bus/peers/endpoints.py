@@ -8,11 +8,10 @@ from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
 import msgspec
-
-from ...errors import Malformed
-from .. import codec
-from ..messages import Envelope, Kind, NodeInfo, Role, Subscribe
-from ..transport.flow_control import WINDOW_BYTES, WINDOW_MESSAGES, Window
+from covey.bus import codec
+from covey.bus.messages import Envelope, Kind, NodeInfo, Role, Subscribe
+from covey.bus.transport.flow_control import WINDOW_BYTES, WINDOW_MESSAGES, Window
+from covey.errors import Malformed
 
 
 class Lane(NamedTuple):

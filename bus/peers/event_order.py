@@ -14,9 +14,9 @@ from collections.abc import Container
 from typing import NamedTuple
 
 import msgspec
+from covey.bus import codec
+from covey.bus.messages import TALLY, Kind, Subscribe, Tally, matching_patterns
 
-from .. import codec
-from ..messages import TALLY, Kind, Subscribe, Tally, matching_patterns
 from .waiting import Waiting
 
 

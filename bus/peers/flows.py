@@ -8,11 +8,11 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import NamedTuple
 
-from ..codec import MAX_BATCH_BYTES
-from ..messages import HELLO, SUBSCRIBE, SUBSCRIBED, TALLY, Envelope, Kind, Role
-from ..streams import PROVIDER_PREFIX
-from ..transport.priorities import SMALL_BYTES, Priority, is_for_user, is_urgent
-from ..transport.traffic import BULK_TOPIC_SUFFIXES
+from covey.bus.codec import MAX_BATCH_BYTES
+from covey.bus.messages import HELLO, SUBSCRIBE, SUBSCRIBED, TALLY, Envelope, Kind, Role
+from covey.bus.streams import PROVIDER_PREFIX
+from covey.bus.transport.priorities import SMALL_BYTES, Priority, is_for_user, is_urgent
+from covey.bus.transport.traffic import BULK_TOPIC_SUFFIXES
 
 _SIZE_CLASSES = (SMALL_BYTES, 2 * MAX_BATCH_BYTES)
 """The upper bounds of small and of medium messages. A small item that was batched with others is at most medium."""

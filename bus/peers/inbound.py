@@ -12,16 +12,16 @@ from typing import Any, NamedTuple
 
 import msgspec
 import zmq
+from covey.bus import codec
+from covey.bus.counters import SessionStatus
+from covey.bus.messages import Envelope, Kind
+from covey.bus.transport import loopback, zap
+from covey.bus.transport.keys import Keys
+from covey.bus.transport.listener import MAX_QUEUED_BYTES, Incoming, Listener
+from covey.bus.transport.sockets import TCP_OPTIONS, new_context
+from covey.bus.transport.traffic import Traffic
+from covey.bus.transport.trust import RateLimit
 
-from .. import codec
-from ..counters import SessionStatus
-from ..messages import Envelope, Kind
-from ..transport import loopback, zap
-from ..transport.keys import Keys
-from ..transport.listener import MAX_QUEUED_BYTES, Incoming, Listener
-from ..transport.sockets import TCP_OPTIONS, new_context
-from ..transport.traffic import Traffic
-from ..transport.trust import RateLimit
 from . import framing
 from .acceptor import Acceptor
 from .endpoints import count_malformed

@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Hashable
 
 import msgspec
-
-from ..messages import Envelope, Kind, Role, split_address
-from ..transport.trust import RateLimit, rate_limit_key
+from covey.bus.messages import Envelope, Kind, Role, split_address
+from covey.bus.transport.trust import RateLimit, rate_limit_key
 
 MAX_CALLERS = 500
 """Callers that are remembered. The least recently active is evicted first."""

@@ -7,10 +7,11 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ...errors import CoveyError, Malformed
-from .. import codec
-from ..messages import HELLO, Envelope, Kind
-from ..transport.listener import Incoming
+from covey.bus import codec
+from covey.bus.messages import HELLO, Envelope, Kind
+from covey.bus.transport.listener import Incoming
+from covey.errors import CoveyError, Malformed
+
 from .authorization import Authorizer
 from .endpoints import count_malformed
 from .inbound import InboundLinks, PortLimits

@@ -11,10 +11,11 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import NamedTuple
 
-from ..counters import LinkLoad, TopicShare
-from ..messages import Kind
-from ..transport.descriptor import Descriptor, TcpStatistics
-from ..transport.traffic import is_loopback
+from covey.bus.counters import LinkLoad, TopicShare
+from covey.bus.messages import Kind
+from covey.bus.transport.descriptor import Descriptor, TcpStatistics
+from covey.bus.transport.traffic import is_loopback
+
 from .session import Session
 
 SAMPLE_SECONDS = 5.0

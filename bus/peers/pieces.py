@@ -10,9 +10,9 @@ import struct
 from dataclasses import dataclass, field
 from typing import Any
 
-from ...errors import Malformed
-from ..codec import MAX_BODY_BYTES
-from ..transport.flow_control import WINDOW_BYTES
+from covey.bus.codec import MAX_BODY_BYTES
+from covey.bus.transport.flow_control import WINDOW_BYTES
+from covey.errors import Malformed
 
 MAX_INCOMPLETE_BYTES = 2 * WINDOW_BYTES
 """Bytes of incomplete messages per session. A sender that observes flow control stays below this."""

@@ -25,12 +25,12 @@ from itertools import islice
 from typing import Any
 
 import msgspec
+from covey.bus.counters import Counters
+from covey.bus.messages import Envelope, Kind
+from covey.bus.transport.flow_control import ACK_AFTER_BYTES, WINDOW_MESSAGES, Window
+from covey.bus.transport.priorities import SMALL_BYTES, Priority
+from covey.errors import Malformed, Overloaded
 
-from ...errors import Malformed, Overloaded
-from ..counters import Counters
-from ..messages import Envelope, Kind
-from ..transport.flow_control import ACK_AFTER_BYTES, WINDOW_MESSAGES, Window
-from ..transport.priorities import SMALL_BYTES, Priority
 from .backlog import Backlog
 from .endpoints import LinkKey
 from .pacing import Pacer

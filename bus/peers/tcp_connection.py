@@ -11,13 +11,13 @@ from functools import partial
 from typing import Any
 
 import zmq
+from covey.bus.codec import MAX_BODY_BYTES
+from covey.bus.transport.dealer import Dealer, Failure
+from covey.bus.transport.descriptor import Descriptor
+from covey.bus.transport.sockets import TCP_OPTIONS, Context
+from covey.config.utilities.host_port import host_of, split_host_port
+from covey.errors import CoveyError
 
-from ...config.utilities.host_port import host_of, split_host_port
-from ...errors import CoveyError
-from ..codec import MAX_BODY_BYTES
-from ..transport.dealer import Dealer, Failure
-from ..transport.descriptor import Descriptor
-from ..transport.sockets import TCP_OPTIONS, Context
 from . import framing
 from .pacing import TcpPath
 

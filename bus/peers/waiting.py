@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
+from covey.bus import codec
+from covey.bus.messages import FIRST_RECEIPT_ID, Envelope, Kind
+from covey.bus.transport.priorities import SMALL_BYTES, Priority
+from covey.errors import Malformed
 
-from ...errors import Malformed
-from .. import codec
-from ..messages import FIRST_RECEIPT_ID, Envelope, Kind
-from ..transport.priorities import SMALL_BYTES, Priority
 from .flows import Flow, flow_of
 
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import logging
 
-from ...errors import CoveyError, WrongCluster
-from ..messages import NodeInfo, suspension_error
+from covey.bus.messages import NodeInfo, suspension_error
+from covey.errors import CoveyError, WrongCluster
 
 log = logging.getLogger(__name__)
 

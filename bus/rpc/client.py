@@ -22,24 +22,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
-
-from ...config.fields.quantity_text import DurationLike, to_seconds
-from ...config.utilities.routine import POLL_PREFIX
-from ...errors import (
-    ConnectionLost,
-    CoveyError,
-    Denied,
-    Malformed,
-    NameTaken,
-    NoDaemon,
-    Overloaded,
-    Timeout,
-    UsageError,
-    not_run,
-)
-from .. import codec
-from ..codec import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
-from ..messages import (
+from covey.bus import codec
+from covey.bus.codec import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
+from covey.bus.messages import (
     ANY_NODE,
     BACKLOG,
     CANCEL,
@@ -62,13 +47,28 @@ from ..messages import (
     Welcome,
     WorkerOptions,
 )
-from ..pydantic_types import is_model
-from ..streams import START_SUFFIX
-from ..transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES
-from ..transport.inproc import Pipe, listener_at
-from ..transport.ipc import IpcConnection
-from ..transport.priorities import USER_LABEL, is_for_user, without_user_label
-from ..transport.trust import RateLimit
+from covey.bus.pydantic_types import is_model
+from covey.bus.streams import START_SUFFIX
+from covey.bus.transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES
+from covey.bus.transport.inproc import Pipe, listener_at
+from covey.bus.transport.ipc import IpcConnection
+from covey.bus.transport.priorities import USER_LABEL, is_for_user, without_user_label
+from covey.bus.transport.trust import RateLimit
+from covey.config.fields.quantity_text import DurationLike, to_seconds
+from covey.config.utilities.routine import POLL_PREFIX
+from covey.errors import (
+    ConnectionLost,
+    CoveyError,
+    Denied,
+    Malformed,
+    NameTaken,
+    NoDaemon,
+    Overloaded,
+    Timeout,
+    UsageError,
+    not_run,
+)
+
 from .binding import ClusterBinding
 from .calls.batching import Outbox
 from .calls.kept_replies import convert_result

@@ -8,9 +8,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import msgspec
+from covey.bus.messages import SubnetRoute
 from msgspec import UNSET
 
-from ..messages import SubnetRoute
 from .header_context import housekeeping
 from .timing.retry_delay import RetryDelay
 from .typed.interface import Interface, OneWay

@@ -15,10 +15,10 @@ from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
+from covey.bus.codec import DECODE_ERRORS
+from covey.bus.machine import Abandoned, Asked, Message, Publish, Reply, Send
+from covey.errors import CoveyError
 
-from ...errors import CoveyError
-from ..codec import DECODE_ERRORS
-from ..machine import Abandoned, Asked, Message, Publish, Reply, Send
 from .client import Client
 
 log = logging.getLogger(__name__)

@@ -13,8 +13,8 @@ from contextlib import AbstractContextManager
 from contextvars import Context, ContextVar, Token, copy_context
 from typing import Any, NoReturn
 
-from ...errors import UsageError
-from ..headers import check_headers
+from covey.bus.headers import check_headers
+from covey.errors import UsageError
 
 
 class FrozenHeaders(dict[str, str]):

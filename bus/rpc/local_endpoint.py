@@ -6,7 +6,7 @@ import os
 import socket as sockets
 from pathlib import Path
 
-from ...errors import NoDaemon, not_run
+from covey.errors import NoDaemon, not_run
 
 DEFAULT_STATE = "/var/lib/covey"
 

@@ -16,10 +16,10 @@ from types import TracebackType
 from typing import Any, Literal
 
 import msgspec
+from covey.bus.headers import check_headers
+from covey.bus.messages import Role
+from covey.errors import CoveyError, InternalError, UsageError
 
-from ...errors import CoveyError, InternalError, UsageError
-from ..headers import check_headers
-from ..messages import Role
 from .contexts import run_in_context
 from .header_context import current_headers, explicit_headers, skips_middleware
 

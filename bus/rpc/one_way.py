@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from ...config.fields.quantity_text import DurationLike
-from ...errors import CoveyError
-from ..transport.ipc import IpcConnection
+from covey.bus.transport.ipc import IpcConnection
+from covey.config.fields.quantity_text import DurationLike
+from covey.errors import CoveyError
+
 from . import client
 from .calls.batching import OneWay
 from .client import EVENT, REQUEST, Client, _mark_unsent, _merge_arguments, encode_body

@@ -9,7 +9,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from ...errors import CoveyError, Timeout
+from covey.errors import CoveyError, Timeout
+
 from .services.execution import remaining_seconds
 from .timing.retry_delay import RetryDelay
 

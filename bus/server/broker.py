@@ -16,20 +16,20 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-
-from ..capture.record import CapturedMessage, Record
-from ..capture.redaction import Redaction
-from ..messages import (
+from covey.bus.capture.record import CapturedMessage, Record
+from covey.bus.capture.redaction import Redaction
+from covey.bus.messages import (
     TAP_TOPIC,
     NodeInfo,
     Peer,
     Role,
     SubnetRoute,
 )
-from ..rpc.calls.lost_sends import LostSends
-from ..timers import call_aligned
-from ..transport.inproc import listeners
-from ..transport.keys import Keys
+from covey.bus.rpc.calls.lost_sends import LostSends
+from covey.bus.timers import call_aligned
+from covey.bus.transport.inproc import listeners
+from covey.bus.transport.keys import Keys
+
 from .capture import Capture
 from .events.retained_files import RetainedFiles
 from .grants import Grant

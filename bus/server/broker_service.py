@@ -9,20 +9,20 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Literal
 
 import msgspec
+from covey.bus import codec, wall_clock
+from covey.bus.capture.fetch_size import MAX_FETCH_BYTES
+from covey.bus.capture.record import TapState
+from covey.bus.capture.tap import Tap, TapOptions
+from covey.bus.counters import LinkLoad, SessionStatus, TrafficCounters
+from covey.bus.headers import check_headers
+from covey.bus.messages import CUT_TOPIC, MAX_NAME_LENGTH, TAPPED_TOPIC, NodeInfo, Peer, Role, SubnetRoute, Subscribe
+from covey.bus.peers.endpoints import add_to_counter
+from covey.bus.rpc.client import Client, connect
+from covey.bus.rpc.services.service import Request, Seconds, verb
+from covey.bus.rpc.timing.deadlines import clamp_wait
+from covey.config.expressions.expression import quote
+from covey.errors import Denied, Malformed, Refused
 
-from ...config.expressions.expression import quote
-from ...errors import Denied, Malformed, Refused
-from .. import codec, wall_clock
-from ..capture.fetch_size import MAX_FETCH_BYTES
-from ..capture.record import TapState
-from ..capture.tap import Tap, TapOptions
-from ..counters import LinkLoad, SessionStatus, TrafficCounters
-from ..headers import check_headers
-from ..messages import CUT_TOPIC, MAX_NAME_LENGTH, TAPPED_TOPIC, NodeInfo, Peer, Role, SubnetRoute, Subscribe
-from ..peers.endpoints import add_to_counter
-from ..rpc.client import Client, connect
-from ..rpc.services.service import Request, Seconds, verb
-from ..rpc.timing.deadlines import clamp_wait
 from .broker import Broker, BrokerSettings
 from .events.fanout import check_topic
 from .grant_lookup import fetch_grant

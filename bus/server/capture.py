@@ -6,16 +6,17 @@ import time
 from collections.abc import Container
 from typing import Any
 
-from .. import codec
-from ..capture.flight_recorder import TAP_TOPIC_PREFIX, Recorder
-from ..capture.record import CapturedMessage
-from ..capture.redaction import Redaction
-from ..capture.tap import Taps
-from ..messages import (
+from covey.bus import codec
+from covey.bus.capture.flight_recorder import TAP_TOPIC_PREFIX, Recorder
+from covey.bus.capture.record import CapturedMessage
+from covey.bus.capture.redaction import Redaction
+from covey.bus.capture.tap import Taps
+from covey.bus.messages import (
     Envelope,
     Kind,
 )
-from ..streams import PROVIDER_PREFIX
+from covey.bus.streams import PROVIDER_PREFIX
+
 from .routing.directory import Directory
 
 CONTROL = Kind.CONTROL  # Looking up an enum member costs as much as a function call.

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from ...errors import NoService
-from ..rpc.client import Client
-from ..rpc.services.service import Request
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.services.service import Request
+from covey.errors import NoService
+
 from .grants import NO_GRANT, UNKNOWN_GRANTS_HINT, Grant
 from .interface import call_broker
 

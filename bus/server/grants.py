@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Literal
 
 import msgspec
+from covey.bus.messages import Role, topic_matches
+from covey.bus.peers.endpoints import Endpoint, LocalClient
+from covey.errors import Denied, NoService
 
-from ...errors import Denied, NoService
-from ..messages import Role, topic_matches
-from ..peers.endpoints import Endpoint, LocalClient
 from .read_methods import changes_nothing
 
 PatternField = Literal["locks", "services", "topics", "queues"]

@@ -2,13 +2,13 @@
 
 from typing import Annotated, Any, Literal, Protocol
 
+from covey.bus.capture.record import Record, RecordedPeriods, TapCounters, TapState
+from covey.bus.counters import LinkLoad, LinkStatus, SessionStatus, TrafficCounters
+from covey.bus.messages import NodeInfo, Peer, Role, SubnetRoute
+from covey.bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.results import Maybe, Result, one_of
 from msgspec import UNSET
 
-from ..capture.record import Record, RecordedPeriods, TapCounters, TapState
-from ..counters import LinkLoad, LinkStatus, SessionStatus, TrafficCounters
-from ..messages import NodeInfo, Peer, Role, SubnetRoute
-from ..rpc.typed.interface import Interface
-from ..rpc.typed.results import Maybe, Result, one_of
 from .grants import Grant
 
 Side = Literal["both", "caller", "provider"]

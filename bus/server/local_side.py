@@ -7,9 +7,8 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
-from ...errors import Malformed, Overloaded
-from .. import codec
-from ..messages import (
+from covey.bus import codec
+from covey.bus.messages import (
     BACKLOG,
     CANCEL,
     GOODBYE,
@@ -20,14 +19,16 @@ from ..messages import (
     Kind,
     Role,
 )
-from ..peers.endpoints import (
+from covey.bus.peers.endpoints import (
     LocalClient,
     broker_message,
     count_malformed,
 )
-from ..peers.outbound import Links
-from ..rpc.calls.lost_sends import log_crashed_provider
-from ..streams import START_SUFFIX
+from covey.bus.peers.outbound import Links
+from covey.bus.rpc.calls.lost_sends import log_crashed_provider
+from covey.bus.streams import START_SUFFIX
+from covey.errors import Malformed, Overloaded
+
 from .capture import Capture
 from .grants import Grant
 from .local.local_sockets import LocalSockets

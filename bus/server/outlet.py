@@ -10,13 +10,14 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
-from ...errors import CoveyError
-from ..messages import (
+from covey.bus.messages import (
     Kind,
 )
-from ..peers.endpoints import (
+from covey.bus.peers.endpoints import (
     Output,
 )
+from covey.errors import CoveyError
+
 from .capture import Capture
 from .routing.router import Router
 

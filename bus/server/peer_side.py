@@ -8,11 +8,8 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
-
-from ...config.utilities.host_port import endpoint
-from ...errors import Malformed, UsageError
-from .. import codec
-from ..messages import (
+from covey.bus import codec
+from covey.bus.messages import (
     HELLO,
     HELLO_WANTED,
     INVITE,
@@ -28,24 +25,27 @@ from ..messages import (
     Role,
     count_one_way,
 )
-from ..peers.authorization import Authorizer
-from ..peers.endpoints import (
+from covey.bus.peers.authorization import Authorizer
+from covey.bus.peers.endpoints import (
     Lane,
     LinkKey,
     Output,
     count_malformed,
     split_link_address,
 )
-from ..peers.inbound import InboundLinks
-from ..peers.join_port import JoinPort
-from ..peers.link_meter import Connected, LinkMeter
-from ..peers.outbound import Links, parse_endpoint
-from ..peers.session import Down
-from ..rpc.calls.lost_sends import LostSends
-from ..transport.keys import Keys, is_key
-from ..transport.listener import Incoming
-from ..transport.traffic import BULK, Traffic, service_of
-from ..transport.trust import Refusal
+from covey.bus.peers.inbound import InboundLinks
+from covey.bus.peers.join_port import JoinPort
+from covey.bus.peers.link_meter import Connected, LinkMeter
+from covey.bus.peers.outbound import Links, parse_endpoint
+from covey.bus.peers.session import Down
+from covey.bus.rpc.calls.lost_sends import LostSends
+from covey.bus.transport.keys import Keys, is_key
+from covey.bus.transport.listener import Incoming
+from covey.bus.transport.traffic import BULK, Traffic, service_of
+from covey.bus.transport.trust import Refusal
+from covey.config.utilities.host_port import endpoint
+from covey.errors import Malformed, UsageError
+
 from .capture import Capture
 from .interface import Security
 from .outlet import Outlet

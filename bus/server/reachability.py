@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import logging
 
-from ..messages import (
+from covey.bus.messages import (
     PEER_TOPIC,
 )
-from ..peers.endpoints import (
+from covey.bus.peers.endpoints import (
     Lane,
     LinkKey,
     node_of,
 )
-from ..peers.outbound import Links
+from covey.bus.peers.outbound import Links
+
 from .outlet import Outlet
 from .routing.router import Router
 

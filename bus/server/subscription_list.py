@@ -6,8 +6,9 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterator
 
-from ..messages import BACKLOG, Kind, Role, matching_patterns, topic_matches
-from ..peers.endpoints import LocalClient
+from covey.bus.messages import BACKLOG, Kind, Role, matching_patterns, topic_matches
+from covey.bus.peers.endpoints import LocalClient
+
 from .broker import Broker
 from .interface import LinkBacklog, SubscriptionList, SubscriptionStatus
 from .routing.router import Router

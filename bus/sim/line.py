@@ -12,8 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import msgspec
-
-from ..machine import Message
+from covey.bus.machine import Message
 
 PIECE_BYTES = 16 * 1024
 """The most that is transmitted without interruption."""

@@ -21,9 +21,7 @@ from random import Random
 from typing import Any, Literal
 
 import msgspec
-
-from ...errors import CoveyError
-from ..machine import (
+from covey.bus.machine import (
     Address,
     Asked,
     Effect,
@@ -37,6 +35,8 @@ from ..machine import (
     Reply,
     Send,
 )
+from covey.errors import CoveyError
+
 from .line import Line
 
 LOCAL_DELAY_SECONDS = 0.00005

@@ -16,9 +16,9 @@ import struct
 from typing import Any
 
 import zmq
+from covey.bus import codec
+from covey.bus.messages import Envelope, Kind
 
-from .. import codec
-from ..messages import Envelope, Kind
 from .sockets import ZERO_COPY_SEND_BYTES
 
 MAX_SOCKETS = 4

@@ -11,8 +11,8 @@ import os
 from pathlib import Path
 
 import zmq
+from covey.errors import CoveyError
 
-from ...errors import CoveyError
 from .listener import parse_peer_address
 from .sockets import ipc_endpoint
 

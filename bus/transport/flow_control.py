@@ -5,7 +5,7 @@ Events are limited first, then requests, then replies, so a slow client loses ev
 
 from __future__ import annotations
 
-from ..messages import Kind
+from covey.bus.messages import Kind
 
 WINDOW_MESSAGES = 10_000
 """Unacknowledged messages allowed on one connection."""

@@ -9,7 +9,8 @@ import itertools
 from collections.abc import Callable
 from typing import Protocol
 
-from ...errors import NoDaemon
+from covey.errors import NoDaemon
+
 from .dispatcher import Channel, Dispatcher
 
 MAX_QUEUED_MESSAGES = 10_000

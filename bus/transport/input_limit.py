@@ -13,7 +13,8 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from ..timers import call_aligned
+from covey.bus.timers import call_aligned
+
 from .descriptor import Descriptor
 from .sockets import LoopSocket
 

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any
 
 import zmq
+from covey.bus import codec
+from covey.bus.messages import SYNC, Envelope, Kind
+from covey.bus.threads import thread_policy
 
-from .. import codec
-from ..messages import SYNC, Envelope, Kind
-from ..threads import thread_policy
 from .dealer import NEVER_RECONNECT_MS, Dealer, Failure
 from .sockets import Context, LoopSocket, ipc_endpoint, new_context
 

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 import zmq
+from covey.errors import CoveyError
 
-from ...errors import CoveyError
 from .descriptor import Descriptor
 from .flow_control import WINDOW_BYTES
 from .inproc import connection_numbers

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-from ..messages import Envelope, Role
+from covey.bus.messages import Envelope, Role
 
 SMALL_BYTES = 4096
 """A message of at most this size is small: it takes a few packets, and delays no other noticeably."""

@@ -10,9 +10,10 @@ import ipaddress
 from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache
 
-from ..counters import FORGOTTEN_SERVICES, TrafficCounters
-from ..messages import SubnetRoute
-from ..streams import PROVIDER_PREFIX
+from covey.bus.counters import FORGOTTEN_SERVICES, TrafficCounters
+from covey.bus.messages import SubnetRoute
+from covey.bus.streams import PROVIDER_PREFIX
+
 from .counted_names import CountedNames
 from .prefix_table import Prefixes
 

@@ -6,22 +6,22 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import click
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.node_names import NODE
+from covey.cli.core.options import DURATION
+from covey.cli.core.output import Block, Fields, Table, to_plain
+from covey.cli.core.session import Session, run_query
+from covey.cli.tap.sources.brokers import fetch_names
+from covey.components.client.operations.node_numbers import node_number
+from covey.config.utilities.node_names import NodeFormatter
 
-from ...components.client.operations.node_numbers import node_number
-from ...config.utilities.node_names import NodeFormatter
-from ..core.command_types import CommandGroup
-from ..core.node_names import NODE
-from ..core.options import DURATION
-from ..core.output import Block, Fields, Table, to_plain
-from ..core.session import Session, run_query
-from ..tap.sources.brokers import fetch_names
 from .links import fetch_named_loads, load_table
 from .services import list_services, render_services
 from .subscriptions import list_subscriptions, render_subscriptions
 
 if TYPE_CHECKING:
-    from ...bus.counters import LinkStatus, SessionStatus
-    from ...bus.server.interface import BrokerStatus
+    from covey.bus.counters import LinkStatus, SessionStatus
+    from covey.bus.server.interface import BrokerStatus
 
 command = CommandGroup(
     "bus",

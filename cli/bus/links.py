@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from ...config.utilities.control_characters import one_line
-from ...config.utilities.node_names import NodeFormatter
-from ..core.output import Table
-from ..core.session import Session
+from covey.cli.core.output import Table
+from covey.cli.core.session import Session
+from covey.config.utilities.control_characters import one_line
+from covey.config.utilities.node_names import NodeFormatter
 
 if TYPE_CHECKING:
-    from ...bus.counters import LinkLoad
+    from covey.bus.counters import LinkLoad
 
 LOAD_COLUMNS = ("link", "state", "rtt ms", "loss", "throughput", "queue ms", "filled by")
 
 
 async def fetch_named_loads(session: Session, node: int | None, names: Mapping[int, str]) -> list[LinkLoad] | None:
     """Return the load of a node's links with the names of their ends, or None if it is unknown."""
-    from ...components.client.link_loads import fetch_loads
+    from covey.components.client.link_loads import fetch_loads
 
     node_names = NodeFormatter(names)
     loads = await fetch_loads(session, node)
@@ -36,7 +36,7 @@ def load_table(loads: Sequence[LinkLoad] | None) -> Table:
 
 def load_rows(loads: Sequence[LinkLoad]) -> list[tuple[str, ...]]:
     """Return the rows of the table `LOAD_COLUMNS`."""
-    from ...components.client.link_loads import format_rate, format_topics
+    from covey.components.client.link_loads import format_rate, format_topics
 
     return [
         (

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...components.client.many_nodes import call_all
-from ...config.labels import explain_no_match
-from ...errors import Ambiguous, CoveyError, NotFound
-from ..core.output import Block, Table, describe_error, to_json, to_plain
-from ..core.session import Session, run_query
+from covey.cli.core.output import Block, Table, describe_error, to_json, to_plain
+from covey.cli.core.session import Session, run_query
+from covey.components.client.many_nodes import call_all
+from covey.config.labels import explain_no_match
+from covey.errors import Ambiguous, CoveyError, NotFound
 
 Outcomes = dict[str, dict[str, Any]]
 """By the name of each node, either its `result` or its `error`."""

@@ -6,21 +6,20 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import click
-
-from ...config.utilities.node_names import NodeFormatter
-from ...config.utilities.timestamps import format_time
-from ...errors import CoveyError, NoService, NoVerb, Timeout, UsageError
-from ..core.body_arguments import parse_json, read_body
-from ..core.command_types import Command, standalone_command
-from ..core.header_option import header_option, parse_pairs
-from ..core.node_names import NODE
-from ..core.options import settings
-from ..core.output import Block, Stream, binary_field, print_note, print_warning, to_json, to_plain
-from ..core.session import Session, run_in_session, run_query
-from ..tap.sources.brokers import fetch_names
+from covey.cli.core.body_arguments import parse_json, read_body
+from covey.cli.core.command_types import Command, standalone_command
+from covey.cli.core.header_option import header_option, parse_pairs
+from covey.cli.core.node_names import NODE
+from covey.cli.core.options import settings
+from covey.cli.core.output import Block, Stream, binary_field, print_note, print_warning, to_json, to_plain
+from covey.cli.core.session import Session, run_in_session, run_query
+from covey.cli.tap.sources.brokers import fetch_names
+from covey.config.utilities.node_names import NodeFormatter
+from covey.config.utilities.timestamps import format_time
+from covey.errors import CoveyError, NoService, NoVerb, Timeout, UsageError
 
 if TYPE_CHECKING:
-    from ...bus.rpc.events.subscription import Event, Subscription
+    from covey.bus.rpc.events.subscription import Event, Subscription
 
 LOSS_POLL_SECONDS = 0.5
 """How often `covey subscribe` looks for losses that no event follows."""
@@ -87,7 +86,8 @@ def call(service: str, verb: str, pairs: tuple[str, ...], node: str | None, labe
         except UsageError:
             arguments[name] = text
     if labels or node == "all":
-        from ..core.label_arguments import parse_labels
+        from covey.cli.core.label_arguments import parse_labels
+
         from .many_nodes import call_nodes
 
         return call_nodes(service, verb, arguments, parse_labels(labels))
@@ -166,8 +166,8 @@ def publish(topic: str, value: str | None, as_json: bool, durable: bool, event_i
     body = read_body(value, as_json)
 
     async def send(session: Session) -> Any:
-        from ...bus.rpc.typed.interface import ping
-        from ...components.client.operations.waiting import polling
+        from covey.bus.rpc.typed.interface import ping
+        from covey.components.client.operations.waiting import polling
 
         if not as_json and _looks_like_json(body):
             session.warnings.append(
@@ -176,7 +176,7 @@ def publish(topic: str, value: str | None, as_json: bool, durable: bool, event_i
         rejections: list[CoveyError] = []
         session.bus.on_rejected = rejections.append
         if durable:
-            from ..queue.calls import publish_durably
+            from covey.cli.queue.calls import publish_durably
 
             await publish_durably(session, topic, body, event_id)
         else:
@@ -220,7 +220,7 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
         import re
         import warnings
 
-        from ...bus.rpc.events.subscription import wildcard_hint
+        from covey.bus.rpc.events.subscription import wildcard_hint
 
         if hint := wildcard_hint(pattern):
             print_note(hint)
@@ -245,9 +245,8 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
 
 
 def _print_event(stream: Stream, event: Event, node_names: NodeFormatter) -> None:
+    from covey.cli.tap.views.view import format_headers
     from msgspec.structs import asdict
-
-    from ..tap.views.view import format_headers
 
     remark = f"  ({event.missed} missed)" if event.missed else "  (retained)" if event.welcome else ""
     text = f"{event.topic}  {node_names.address(event.source)}  {to_json(to_plain(event.body))}{remark}"

@@ -6,14 +6,13 @@ from contextlib import suppress
 from typing import Any
 
 import click
-
-from ...components.client.operations.node_numbers import node_number
-from ...config.utilities.node_names import NodeFormatter
-from ...errors import CoveyError, NoService, UsageError
-from ..core.command_types import standalone_command
-from ..core.output import Block
-from ..core.session import Session, run_query
-from ..tap.sources.brokers import fetch_names
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.output import Block
+from covey.cli.core.session import Session, run_query
+from covey.cli.tap.sources.brokers import fetch_names
+from covey.components.client.operations.node_numbers import node_number
+from covey.config.utilities.node_names import NodeFormatter
+from covey.errors import CoveyError, NoService, UsageError
 
 STARTUP_LOSS_COUNTERS = ("no_target", "notes_dropped")
 """Counters of messages sent to a service before it started. These are normal during startup."""
@@ -39,7 +38,8 @@ def command(target: str, count: int) -> int:
     async def request(session: Session) -> Any:
         import asyncio
 
-        from ...bus.rpc.typed.interface import ping
+        from covey.bus.rpc.typed.interface import ping
+
         from .service_hints import improve_hint
 
         number = await node_number(session, node_argument) if node_argument else None

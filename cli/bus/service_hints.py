@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from ...components.client.providers import find_providers
-from ...config.utilities.suggestions import closest_match, format_some
-from ...errors import NoService
-from ..core.session import Session
+from covey.cli.core.session import Session
+from covey.components.client.providers import find_providers
+from covey.config.utilities.suggestions import closest_match, format_some
+from covey.errors import NoService
 
 SEARCH_TIMEOUT_SECONDS = 2.0
 """How long the error may be delayed for the sake of its hint."""

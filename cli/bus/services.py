@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ...config.utilities.control_characters import one_line
-from ...config.utilities.routine import is_long_poll
-from ..core.output import Block, Table
-from ..core.session import Session
-from ..tap.latency import latency_rows
-from ..tap.model.processes import is_built_in
-from ..tap.sources.brokers import Brokers, Histograms, Measurement
+from covey.cli.core.output import Block, Table
+from covey.cli.core.session import Session
+from covey.cli.tap.latency import latency_rows
+from covey.cli.tap.model.processes import is_built_in
+from covey.cli.tap.sources.brokers import Brokers, Histograms, Measurement
+from covey.config.utilities.control_characters import one_line
+from covey.config.utilities.routine import is_long_poll
 
 if TYPE_CHECKING:
-    from ...bus.messages import NodeInfo
-    from ...bus.server.interface import ClientStatus, LatencyHistogram, PoolStatus
+    from covey.bus.messages import NodeInfo
+    from covey.bus.server.interface import ClientStatus, LatencyHistogram, PoolStatus
 
 MAX_NAMED_NODES = 4
 """Nodes that the table names for one service."""

@@ -6,10 +6,10 @@ import asyncio
 import sys
 from typing import Any
 
-from ...bus.rpc.streams.reader import wait_for_items
-from ..core.options import settings
-from ..core.output import Stream, binary_field, to_json, to_plain, write, write_bytes
-from ..core.session import Session, run_in_session
+from covey.bus.rpc.streams.reader import wait_for_items
+from covey.cli.core.options import settings
+from covey.cli.core.output import Stream, binary_field, to_json, to_plain, write, write_bytes
+from covey.cli.core.session import Session, run_in_session
 
 
 def print_stream(service: str, verb: str, arguments: dict[str, Any], node: str | None) -> int:

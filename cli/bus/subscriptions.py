@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
-from ...config.utilities.control_characters import one_line
-from ...config.utilities.node_names import NodeFormatter
-from ...config.utilities.suggestions import closest_match
-from ..core.output import Block, Table, fields_of
-from ..core.session import Session
-from ..tap.model.processes import is_built_in
-from ..tap.sources.brokers import TIMEOUT_SHARE, Brokers, fetch_names
+from covey.cli.core.output import Block, Table, fields_of
+from covey.cli.core.session import Session
+from covey.cli.tap.model.processes import is_built_in
+from covey.cli.tap.sources.brokers import TIMEOUT_SHARE, Brokers, fetch_names
+from covey.config.utilities.control_characters import one_line
+from covey.config.utilities.node_names import NodeFormatter
+from covey.config.utilities.suggestions import closest_match
 
 if TYPE_CHECKING:
-    from ...bus.server.interface import LinkBacklog, SubscriptionStatus
+    from covey.bus.server.interface import LinkBacklog, SubscriptionStatus
 
 
 async def list_subscriptions(session: Session, node: str, topic: str, built_in: bool) -> list[dict[str, Any]]:
@@ -61,7 +61,7 @@ async def list_subscriptions(session: Session, node: str, topic: str, built_in: 
 
 async def _add_link_backlogs(session: Session, rows: list[dict[str, Any]]) -> None:
     """Add the events that still wait on the publishers' nodes."""
-    from ...bus.rpc.calls.fan_out import call_each, without_errors
+    from covey.bus.rpc.calls.fan_out import call_each, without_errors
 
     publishers = {number for row in rows for number in _remote_publishers(row)}
     timeout = session.remaining_seconds * TIMEOUT_SHARE

@@ -6,18 +6,17 @@ import datetime
 from typing import TYPE_CHECKING, TypedDict
 
 import click
-
-from ...components.client.operations.hazards import UNSAFE_HINT, IfSafe, guarding
-from ...components.client.operations.node_numbers import number_by_name
-from ...components.client.operations.waiting import poll_until
-from ...errors import BadArguments, CoveyError, InvalidFile, MoveFailed, Refused
-from ..core.output import Block, Table, print_note
-from ..core.session import Session, run_query
+from covey.cli.core.output import Block, Table, print_note
+from covey.cli.core.session import Session, run_query
+from covey.components.client.operations.hazards import UNSAFE_HINT, IfSafe, guarding
+from covey.components.client.operations.node_numbers import number_by_name
+from covey.components.client.operations.waiting import poll_until
+from covey.errors import BadArguments, CoveyError, InvalidFile, MoveFailed, Refused
 
 if TYPE_CHECKING:
-    from ...components.dcm.move.balance_file import BalanceFile
-    from ...components.dcm.move.balance_planner import MoveOutcome
-    from ...components.interfaces.nodes import ErrorSummary, NodePlacement
+    from covey.components.dcm.move.balance_file import BalanceFile
+    from covey.components.dcm.move.balance_planner import MoveOutcome
+    from covey.components.interfaces.nodes import ErrorSummary, NodePlacement
 
 
 class Report(TypedDict):
@@ -28,7 +27,7 @@ class Report(TypedDict):
 
 def run_balance(file: str, apply: bool, at: datetime.datetime | None, if_safe: IfSafe) -> int:
     """Print the planned moves, and run them if `apply` is set."""
-    from ...components.dcm.move.balance_file import load_balance
+    from covey.components.dcm.move.balance_file import load_balance
 
     balance_file = load_balance(file)
 
@@ -45,10 +44,9 @@ def run_balance(file: str, apply: bool, at: datetime.datetime | None, if_safe: I
 
 
 async def _plan_moves(session: Session, balance_file: BalanceFile, now: datetime.datetime) -> list[MoveOutcome]:
+    from covey.components.dcm.move.balance_file import minimums_at
+    from covey.components.dcm.move.balance_planner import MoveOutcome, Pool, plan_moves
     from msgspec.structs import asdict
-
-    from ...components.dcm.move.balance_file import minimums_at
-    from ...components.dcm.move.balance_planner import MoveOutcome, Pool, plan_moves
 
     nodes = await session.dcm().node_ls()
     pools: list[Pool] = []
@@ -73,9 +71,8 @@ async def _run_moves(session: Session, moves: list[MoveOutcome], if_safe: IfSafe
     """Run the moves in order, stopping at the first failure, and return their outcomes."""
     import asyncio
 
+    from covey.components.interfaces.nodes import ErrorSummary
     from msgspec.structs import replace
-
-    from ...components.interfaces.nodes import ErrorSummary
 
     now = asyncio.get_running_loop().time
     here = session.bus.node.cluster_name
@@ -110,7 +107,7 @@ async def _start_move(session: Session, move: MoveOutcome, *, checks_services: b
 
 
 async def _wait_for_move(session: Session, move: MoveOutcome) -> None:
-    from ...components.interfaces.nodes import NodePlacement
+    from covey.components.interfaces.nodes import NodePlacement
 
     is_local = move.number == session.bus.node.number
 

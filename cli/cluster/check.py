@@ -7,12 +7,11 @@ from collections.abc import Iterator
 from contextlib import redirect_stdout
 
 import click
-
-from ...errors import InvalidFile
-from ..core.command_types import standalone_command
-from ..core.file_arguments import input_name, read_text
-from ..core.output import Block
-from ..core.session import print_local_result
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.file_arguments import input_name, read_text
+from covey.cli.core.output import Block
+from covey.cli.core.session import print_local_result
+from covey.errors import InvalidFile
 
 
 @standalone_command("check", examples=["covey cluster check cluster.yaml", "covey cluster check cluster.yaml --strict"])
@@ -25,9 +24,9 @@ def check(file: str, strict: bool) -> int:
     response or other name that only the cluster can have is a warning. Exits with code 10 on errors. Use - to read
     standard input.
     """
-    from ...components.client.operations.sources import Sources
-    from ...components.management.cluster_file.offline_check import OfflineCheck
-    from ...config.loading.findings import render_findings
+    from covey.components.client.operations.sources import Sources
+    from covey.components.management.cluster_file.offline_check import OfflineCheck
+    from covey.config.loading.findings import render_findings
 
     text, name = read_text(file), input_name(file)
     sources = Sources(text, file)

@@ -7,20 +7,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.file_arguments import input_name, read_text
+from covey.cli.core.hazards import if_safe_option
+from covey.cli.core.imports import permanent_imports
+from covey.cli.core.options import Converter
+from covey.cli.core.output import Block, Fields, Table
+from covey.cli.core.session import Session, run_query
+from covey.cli.core.waiting import confirm_subject, ignored_wait_option, should_wait, wait_option, yes_option
+from covey.cli.registry.commands import render_registry_status
+from covey.components.client.operations.hazards import IfSafe, check_safety, guarding
+from covey.components.client.operations.operation import NOT_IN_CLUSTER_HINT
+from covey.components.client.operations.waiting import poll_until
+from covey.errors import CoveyError
 
-from ...components.client.operations.hazards import IfSafe, check_safety, guarding
-from ...components.client.operations.operation import NOT_IN_CLUSTER_HINT
-from ...components.client.operations.waiting import poll_until
-from ...errors import CoveyError
-from ..core.command_types import CommandGroup
-from ..core.file_arguments import input_name, read_text
-from ..core.hazards import if_safe_option
-from ..core.imports import permanent_imports
-from ..core.options import Converter
-from ..core.output import Block, Fields, Table
-from ..core.session import Session, run_query
-from ..core.waiting import confirm_subject, ignored_wait_option, should_wait, wait_option, yes_option
-from ..registry.commands import render_registry_status
 from . import check, drift, history, resume, rollout, secret
 from .balance import parse_local_time, run_balance
 from .confirmation import create_change, if_reversible_option, if_version_option
@@ -28,9 +28,9 @@ from .node_changes import undefine_option
 from .settings_file import dump_file, run_change
 
 if TYPE_CHECKING:
-    from ...components.interfaces.health import ClusterStatus, NodeStatus
-    from ...components.interfaces.liveness import PastView
-    from ...components.interfaces.nodes import (
+    from covey.components.interfaces.health import ClusterStatus, NodeStatus
+    from covey.components.interfaces.liveness import PastView
+    from covey.components.interfaces.nodes import (
         ClusterDefinition,
         DefinedCluster,
         ListedCluster,
@@ -61,7 +61,8 @@ def status() -> int:
     with the reason.
     """
     with permanent_imports():
-        from ...components.client.operations.overview import Overview, fetch_overview
+        from covey.components.client.operations.overview import Overview, fetch_overview
+
         from .overview import render_overview
 
     async def request(session: Session) -> Overview:
@@ -356,8 +357,8 @@ def apply(
     On a terminal, it asks before it interrupts a running service. In a script or with -o json, it warns and proceeds.
     """
     with permanent_imports():
-        from ...components.client.operations.questions import deletion_question
-        from ...components.client.operations.settings_change import prepare_apply
+        from covey.components.client.operations.questions import deletion_question
+        from covey.components.client.operations.settings_change import prepare_apply
 
     send = prepare_apply(read_text(file), file, input_name(file), prune=prune, take_over=take_over, undefine=undefine)
     change = create_change(
@@ -491,7 +492,7 @@ def wait_for(predicate: str) -> int:
     for the local daemon to start; it exits with code 9 if there still is none.
     """
     if predicate == "converged":
-        from ...components.client.operations.rollouts import wait_until_converged
+        from covey.components.client.operations.rollouts import wait_until_converged
 
         return run_query(wait_until_converged, render_status, timeout=60)
     if predicate == "ready":

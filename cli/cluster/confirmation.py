@@ -7,15 +7,14 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 import click
-
-from ...components.client.operations.hazards import IfSafe, describe_action
-from ..core.options import settings
-from ..core.output import Table, align_table, print_note, print_warning
-from ..core.waiting import confirm
+from covey.cli.core.options import settings
+from covey.cli.core.output import Table, align_table, print_note, print_warning
+from covey.cli.core.waiting import confirm
+from covey.components.client.operations.hazards import IfSafe, describe_action
 
 if TYPE_CHECKING:
-    from ...components.client.operations.settings_change import Send, SettingsChange
-    from ...components.interfaces.cluster_file import Applied, Effect, Question
+    from covey.components.client.operations.settings_change import Send, SettingsChange
+    from covey.components.interfaces.cluster_file import Applied, Effect, Question
 
 
 if_version_option = click.option(
@@ -53,7 +52,7 @@ def create_change(
 
     Unless `if_reversible` is given, an irreversible step is shown by a `plan`, or left to the user at a prompt.
     """
-    from ...components.client.operations.settings_change import SettingsChange
+    from covey.components.client.operations.settings_change import SettingsChange
 
     change = SettingsChange(send, kinds_to_confirm, format_question, yes, if_version, if_safe is not False)
     will_prompt = sys.stdin.isatty() and not yes
@@ -68,7 +67,7 @@ def run_confirmed(change: SettingsChange, command: Callable[[], int]) -> int:
 
     The question is asked between two sessions, so that no timeout runs while it waits.
     """
-    from ...components.client.operations.settings_change import Unconfirmed
+    from covey.components.client.operations.settings_change import Unconfirmed
 
     try:
         return command()

@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from ..core.command_types import standalone_command
-from ..core.output import Block
-from ..core.session import run_query
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.output import Block
+from covey.cli.core.session import run_query
 
 if TYPE_CHECKING:
-    from ...components.interfaces.cluster_file import Drift
+    from covey.components.interfaces.cluster_file import Drift
 
 DRIFT_EXIT_CODE = 3
 

@@ -5,19 +5,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import click
-
-from ...components.client.operations.node_numbers import node_number
-from ...errors import Refused
-from ..core.command_types import CommandGroup
-from ..core.node_names import lookup_node_names
-from ..core.options import DURATION, settings
-from ..core.output import Block, Fields, Stream, Table, format_cell
-from ..core.session import Session, run_in_session, run_query
-from ..core.waiting import confirm_subject, yes_option
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.node_names import lookup_node_names
+from covey.cli.core.options import DURATION, settings
+from covey.cli.core.output import Block, Fields, Stream, Table, format_cell
+from covey.cli.core.session import Session, run_in_session, run_query
+from covey.cli.core.waiting import confirm_subject, yes_option
+from covey.components.client.operations.node_numbers import node_number
+from covey.errors import Refused
 
 if TYPE_CHECKING:
-    from ...components.client.groups import GroupEvent, GroupEvents
-    from ...components.interfaces.groups import (
+    from covey.components.client.groups import GroupEvent, GroupEvents
+    from covey.components.interfaces.groups import (
         Default,
         GroupDetails,
         GroupMember,
@@ -47,9 +46,8 @@ def ls() -> int:
 
 
 def _with_name(member: GroupMember, names: dict[int, str]) -> NamedMember:
+    from covey.components.interfaces.groups import NamedMember
     from msgspec import UNSET
-
-    from ...components.interfaces.groups import NamedMember
 
     return NamedMember(member.node, member.boot_id, member.member, member.joined, names.get(member.node, UNSET))
 
@@ -92,7 +90,7 @@ def watch(name: str, count: int | None) -> int:
     """
 
     async def follow(session: Session) -> int:
-        from ...components.client.groups import GroupEvents
+        from covey.components.client.groups import GroupEvents
 
         stream = Stream(settings())
         stream.print_status(f"watching {name}; press Ctrl-C to stop")
@@ -127,7 +125,7 @@ def join(name: str, value: str | None, voted: tuple[str, ...], vote: str | None,
     """
 
     async def follow(session: Session) -> int:
-        from ...components.client.groups import Group
+        from covey.components.client.groups import Group
 
         stream = Stream(settings())
         async with Group(session.bus, name, value, voted) as group:

@@ -7,20 +7,20 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.hazards import if_safe_option
+from covey.cli.core.output import Block, Table
+from covey.cli.core.session import Session, run_query
+from covey.cli.core.waiting import yes_option
+from covey.components.client.operations.hazards import IfSafe
 
-from ...components.client.operations.hazards import IfSafe
-from ..core.command_types import standalone_command
-from ..core.hazards import if_safe_option
-from ..core.output import Block, Table
-from ..core.session import Session, run_query
-from ..core.waiting import yes_option
 from .confirmation import create_change, if_reversible_option, if_version_option
 from .node_changes import undefine_option
 from .rollout import rollout_wait_option
 from .settings_file import TIMEOUT_SECONDS, render_changes, run_change
 
 if TYPE_CHECKING:
-    from ...components.interfaces.cluster_file import (
+    from covey.components.interfaces.cluster_file import (
         VersionDiff,
         VersionSummary,
     )
@@ -51,7 +51,7 @@ def history(owner: str | None) -> int:
     Each change, by `covey cluster apply` or by a single command, makes a version. The last 100 are kept. ROLLOUT shows
     how a change of declared resources has ended.
     """
-    from ...components.client.operations.questions import name_changes
+    from covey.components.client.operations.questions import name_changes
 
     def render(data: list[VersionSummary]) -> list[Block]:
         columns = ["version", "at", "by", "command", "changes"]
@@ -81,7 +81,7 @@ def diff(old: int, new: int | None, owner: str | None) -> int:
 
     With one VERSION, show what has changed since then.
     """
-    from ...components.client.operations.settings_change import take_warnings
+    from covey.components.client.operations.settings_change import take_warnings
 
     async def request(session: Session) -> VersionDiff:
         return take_warnings(session, await session.dcm().cluster_diff(old=old, new=new, owner=owner))
@@ -129,8 +129,8 @@ def rollback(
 
     With --owner, only that owner's entries change. You can then leave out VERSION, to undo its last change.
     """
-    from ...components.client.operations.questions import rollback_question
-    from ...components.client.operations.settings_change import prepare_rollback
+    from covey.components.client.operations.questions import rollback_question
+    from covey.components.client.operations.settings_change import prepare_rollback
 
     if version is None and owner is None:
         raise click.UsageError("Missing argument 'VERSION'. Only --owner makes it optional.")

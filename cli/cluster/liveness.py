@@ -5,13 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import click
-
-from ..core.command_types import CommandGroup
-from ..core.output import Block, Fields, Table
-from ..core.session import Session, run_query
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.output import Block, Fields, Table
+from covey.cli.core.session import Session, run_query
 
 if TYPE_CHECKING:
-    from ...components.interfaces.liveness import LivenessStatus, PathStatus
+    from covey.components.interfaces.liveness import LivenessStatus, PathStatus
 
 command = CommandGroup(
     "liveness",

@@ -6,16 +6,16 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 import click
+from covey.cli.core.output import Block, Table
+from covey.cli.core.session import run_in_session, run_query
 
-from ..core.output import Block, Table
-from ..core.session import run_in_session, run_query
 from .confirmation import ask, run_confirmed
 from .rollout import run_with_rollout
 
 if TYPE_CHECKING:
-    from ...components.client.operations.settings_change import SettingsChange
-    from ...components.interfaces.cluster_file import Applied, NodeChange
-    from ...components.interfaces.hold import Resumed
+    from covey.components.client.operations.settings_change import SettingsChange
+    from covey.components.interfaces.cluster_file import Applied, NodeChange
+    from covey.components.interfaces.hold import Resumed
 
 
 undefine_option = click.option(
@@ -63,7 +63,7 @@ def apply_and_undefine(
     change: SettingsChange, render: Callable[[Applied], Iterator[Block]], plan: bool, wait: bool
 ) -> int:
     """Apply settings, then undefine the resources that they no longer declare."""
-    from ...components.client.operations.removals import TIMEOUT_SECONDS, RemovingChange, removal_question
+    from covey.components.client.operations.removals import TIMEOUT_SECONDS, RemovingChange, removal_question
 
     removing = RemovingChange(change)
     if plan:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ...bus.rpc.typed.results import Result
-from ...components.client.operations.overview import Overview
-from ...components.interfaces.hold import WAITING
-from ...config.utilities.control_characters import one_line
-from ..core.output import Block, Table, fields_of, format_cell
+from covey.bus.rpc.typed.results import Result
+from covey.cli.core.output import Block, Table, fields_of, format_cell
+from covey.components.client.operations.overview import Overview
+from covey.components.interfaces.hold import WAITING
+from covey.config.utilities.control_characters import one_line
 
 MAX_ROWS = 20
 """Alerts and plugins that the table format shows."""

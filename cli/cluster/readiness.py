@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from ...components.client.cluster_readiness import (
+from covey.cli.core.output import print_warning
+from covey.cli.core.session import Session
+from covey.components.client.cluster_readiness import (
     CALL_TIMEOUT_SECONDS,
     Obstacle,
     describe_obstacles,
     find_obstacles,
     only_failures,
 )
-from ...components.client.operations.operation import TIMEOUT_HINT
-from ...components.client.operations.waiting import poll_until
-from ...components.interfaces.health import ClusterStatus
-from ..core.output import print_warning
-from ..core.session import Session
+from covey.components.client.operations.operation import TIMEOUT_HINT
+from covey.components.client.operations.waiting import poll_until
+from covey.components.interfaces.health import ClusterStatus
 
 FAILED_PLUGIN_HINT = "a failed plugin may never become ready; see `covey plugin why NAME` on its node"
 

@@ -7,19 +7,19 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import click
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.options import settings
+from covey.cli.core.output import Block, Table
+from covey.cli.core.session import Session, run_query
+from covey.cli.core.waiting import confirm, yes_option
 
-from ..core.command_types import standalone_command
-from ..core.options import settings
-from ..core.output import Block, Table
-from ..core.session import Session, run_query
-from ..core.waiting import confirm, yes_option
 from .confirmation import effects_table, if_reversible_option
 from .node_changes import render_node_changes
 from .rollout import rollout_wait_option
 from .settings_file import TIMEOUT_SECONDS
 
 if TYPE_CHECKING:
-    from ...components.interfaces.hold import Resumed
+    from covey.components.interfaces.hold import Resumed
 
 
 @standalone_command("resume", examples=["covey cluster resume --plan", "covey cluster resume"])
@@ -36,7 +36,7 @@ def command(plan: bool, wait: bool, if_reversible: bool | None, yes: bool) -> in
     On a terminal, this shows the plan and asks. If the plan changes meanwhile, the cluster stays held. A script is not
     asked. Exits with code 1 if the rollout then fails, or a service starts on no node.
     """
-    from ...components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, wait_after_hold
+    from covey.components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, wait_after_hold
 
     will_prompt = sys.stdin.isatty() and not yes and settings().output in (None, "table")
     if if_reversible is None:  # A person sees the plan, and the commit takes no step that was not shown.
@@ -45,10 +45,9 @@ def command(plan: bool, wait: bool, if_reversible: bool | None, yes: bool) -> in
     shown: list[Resumed] = []
 
     async def request(session: Session, plan: bool = plan) -> Resumed:
+        from covey.cli.queue.calls import warn_of_restored_jobs
         from msgspec import UNSET
         from msgspec.structs import replace
-
-        from ..queue.calls import warn_of_restored_jobs
 
         confirmed = shown[0].digest if shown else None
         result = await session.dcm().cluster_resume(plan=plan, confirmed=confirmed, if_reversible=if_reversible)

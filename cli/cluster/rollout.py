@@ -6,18 +6,17 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING
 
 import click
-
-from ...config.utilities.control_characters import one_line
-from ...config.utilities.suggestions import format_some
-from ..core.command_types import CommandGroup
-from ..core.options import settings
-from ..core.output import Block, Table, print_blocks, print_note, print_warning
-from ..core.session import Session, run_query
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.options import settings
+from covey.cli.core.output import Block, Table, print_blocks, print_note, print_warning
+from covey.cli.core.session import Session, run_query
+from covey.config.utilities.control_characters import one_line
+from covey.config.utilities.suggestions import format_some
 
 if TYPE_CHECKING:
-    from ...components.client.operations.operation import Operation
-    from ...components.interfaces.cluster_file import Applied
-    from ...components.interfaces.rollouts import RolloutStatus
+    from covey.components.client.operations.operation import Operation
+    from covey.components.interfaces.cluster_file import Applied
+    from covey.components.interfaces.rollouts import RolloutStatus
 
 
 MAX_NAMED_DECLARATIONS = 10
@@ -49,7 +48,7 @@ def retry(wait: bool) -> int:
 
     All nodes also retry the declarations that failed outside a rollout.
     """
-    from ...components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, begin_wait, wait_after_retry
+    from covey.components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, begin_wait, wait_after_retry
 
     async def request(session: Session) -> RolloutStatus:
         result = await session.resources().rollout_retry()
@@ -62,7 +61,7 @@ def retry(wait: bool) -> int:
 
 def render_rollout(data: RolloutStatus) -> Iterator[Block]:
     """Render a rollout and its nodes."""
-    from ...components.client.operations.rollouts import describe_node
+    from covey.components.client.operations.rollouts import describe_node
 
     if data.declarations:
         yield f"rollout of {format_some(data.declarations, MAX_NAMED_DECLARATIONS)}, started at {data.started}"
@@ -75,7 +74,7 @@ def render_rollout(data: RolloutStatus) -> Iterator[Block]:
 
 def render_rollout_outcome(applied: Applied) -> Iterator[Block]:
     """Render what has become of the rollout that an apply has started."""
-    from ...components.client.operations.rollouts import list_own_declarations
+    from covey.components.client.operations.rollouts import list_own_declarations
 
     rollout = applied.rollout
     names = list_own_declarations(applied)
@@ -103,7 +102,7 @@ def run_with_rollout(
     wait_for_removals: Callable[[Operation], Awaitable[None]] | None = None,
 ) -> int:
     """Apply settings and print the result. As text, the changes come before the wait, which may be long or fail."""
-    from ...components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, follow_rollout
+    from covey.components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, follow_rollout
 
     prints_early = wait and settings().output not in ("json", "yaml")
 
@@ -132,8 +131,8 @@ def _render_leftovers(applied: Applied) -> Iterator[Block]:
 
     The user may have expected the rollback to remove these resources.
     """
-    from ...components.interfaces.cluster_file import RolledBack
-    from ...components.interfaces.fates import Cause
+    from covey.components.interfaces.cluster_file import RolledBack
+    from covey.components.interfaces.fates import Cause
 
     # The action "release" means that covey stops managing a resource, and leaves it in place.
     # A resource that its controller has never listed is not reported as left over.

@@ -5,11 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-
-from ..core.command_types import CommandGroup
-from ..core.file_arguments import NamedPath
-from ..core.output import Fields, print_note
-from ..core.session import print_local_result
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.file_arguments import NamedPath
+from covey.cli.core.output import Fields, print_note
+from covey.cli.core.session import print_local_result
 
 command = CommandGroup(
     "secret",
@@ -28,7 +27,7 @@ def new(file: Path) -> int:
 
     An existing file is never overwritten.
     """
-    from ...config import cluster_secret
+    from covey.config import cluster_secret
 
     cluster_secret.create(file)
     print_note("next: copy the file to every node, and name it in `cluster: {secret: {file: …}}`")
@@ -42,7 +41,7 @@ def rotate(file: Path) -> int:
 
     Nodes that have either version of the file can enrol with each other. Once all have the new one, run `retire`.
     """
-    from ...config import cluster_secret
+    from covey.config import cluster_secret
 
     count = cluster_secret.rotate(file)
     print_note("next: copy the file to every node, then run `covey cluster secret retire` and copy it again")
@@ -56,7 +55,7 @@ def retire(file: Path) -> int:
 
     The old secrets stop working when every node has the file. Nodes that have already enrolled are not affected.
     """
-    from ...config import cluster_secret
+    from covey.config import cluster_secret
 
     removed = cluster_secret.retire(file)
     print_note("next: copy the file to every node" if removed else f"{file} has only one secret; nothing was changed")

@@ -10,15 +10,16 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ..core.output import Block
-from ..core.session import Session, run_query
+from covey.cli.core.output import Block
+from covey.cli.core.session import Session, run_query
+
 from .confirmation import effects_table, run_confirmed
 from .node_changes import apply_and_undefine, render_node_changes
 from .rollout import render_rollout_outcome, run_with_rollout
 
 if TYPE_CHECKING:
-    from ...components.client.operations.settings_change import SettingsChange
-    from ...components.interfaces.cluster_file import Applied, Change
+    from covey.components.client.operations.settings_change import SettingsChange
+    from covey.components.interfaces.cluster_file import Applied, Change
 
 
 TIMEOUT_SECONDS = 60.0
@@ -37,7 +38,7 @@ def run_change(change: SettingsChange, plan: bool, undefine: bool, wait: bool) -
 
 def render_changes(changes: list[Change]) -> Iterator[Block]:
     """Render each change with the fields that differ."""
-    from ...components.client.operations.questions import ACTION_SIGNS
+    from covey.components.client.operations.questions import ACTION_SIGNS
 
     for change in changes:
         yield f"{ACTION_SIGNS[change.action]} {change.section}/{change.name}"
@@ -58,8 +59,8 @@ def _describe_owner(change: Change) -> Iterator[str]:
 
 
 def _render_result(data: Applied) -> Iterator[Block]:
-    from ...components.client.operations.outcome import list_removed
-    from ...components.client.operations.questions import ACTION_SIGNS, name_source
+    from covey.components.client.operations.outcome import list_removed
+    from covey.components.client.operations.questions import ACTION_SIGNS, name_source
 
     source = name_source(data)
     yield from render_changes(data.changes)
@@ -93,7 +94,7 @@ def _render_result(data: Applied) -> Iterator[Block]:
 
 
 def _changed_fields(before: Any, after: Any) -> Iterator[str]:
-    from ...config.utilities.text_diff import is_long_text, unified_diff
+    from covey.config.utilities.text_diff import is_long_text, unified_diff
 
     if not (isinstance(before, dict) and isinstance(after, dict)):
         before, after = {"value": before}, {"value": after}
@@ -140,8 +141,7 @@ def dump_file(version: int | None, owner: str | None, directory: Path | None) ->
 def as_yaml(data: Any) -> str:
     """Return YAML that reads back as `data` under both YAML 1.1 and 1.2, and is safe to show on a terminal."""
     import yaml
-
-    from ...config.loading.yaml_scalars import resolve
+    from covey.config.loading.yaml_scalars import resolve
 
     class Dumper(yaml.SafeDumper):
         def ignore_aliases(self, data: Any) -> bool:

@@ -8,20 +8,20 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ...components.client.operations.sources import fetch_classes, name_in_dump
-from ...components.interfaces.declarations import (
+from covey.cli.core.session import Session
+from covey.components.client.operations.sources import fetch_classes, name_in_dump
+from covey.components.interfaces.declarations import (
     RESOURCES_SECTION,
     attribute_type,
     list_places,
 )
-from ...config.utilities.atomic_files import write_atomic
-from ...config.utilities.file_modes import make_output_private
-from ...controllers.schema.content import (
+from covey.config.utilities.atomic_files import write_atomic
+from covey.config.utilities.file_modes import make_output_private
+from covey.controllers.schema.content import (
     as_text,
     is_content_reference,
 )
-from ...errors import Failed, KeyNotFound, Refused
-from ..core.session import Session
+from covey.errors import Failed, KeyNotFound, Refused
 
 MAX_DUMP_BYTES = 768 * 1024
 """A dump has text inline up to this size as JSON, which leaves room for its indentation in a cluster file."""

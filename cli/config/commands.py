@@ -9,15 +9,14 @@ from logging import WARNING
 from typing import TYPE_CHECKING, Any
 
 import click
-
-from ..core.command_types import CommandGroup
-from ..core.file_arguments import input_name
-from ..core.output import Block, Fields, Table, print_note, print_warning
-from ..core.session import print_local_result
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.file_arguments import input_name
+from covey.cli.core.output import Block, Fields, Table, print_note, print_warning
+from covey.cli.core.session import print_local_result
 
 if TYPE_CHECKING:
-    from ...config.loading.findings import Finding
-    from ...config.node import NodeConfig
+    from covey.config.loading.findings import Finding
+    from covey.config.node import NodeConfig
 
 command = CommandGroup(
     "config",
@@ -29,10 +28,10 @@ _file_argument = click.argument("file", type=click.Path(dir_okay=False, allow_da
 
 def installed_plugins() -> dict[str, Any]:
     """Return the installed plugins' inputs to configuration validation, and warn about broken packages and plugins."""
-    from ...components.dcm.node import config_file
-    from ...config.utilities.broken_packages import find_broken_packages
-    from ...plugins.manager import PluginManager
-    from ...plugins.middleware import InstalledMiddleware
+    from covey.components.dcm.node import config_file
+    from covey.config.utilities.broken_packages import find_broken_packages
+    from covey.plugins.manager import PluginManager
+    from covey.plugins.middleware import InstalledMiddleware
 
     for package in find_broken_packages():
         print_warning(f"skipping the package {package.name}: {package.problem}")
@@ -47,7 +46,7 @@ def installed_plugins() -> dict[str, Any]:
 
 def load_or_fail(file: str) -> Any:
     """Load a node configuration and print its warnings; raises InvalidFile with all findings."""
-    from ...config.loading.findings import render_findings
+    from covey.config.loading.findings import render_findings
 
     config, warnings = load_with_warnings(file)
     if warnings:
@@ -57,7 +56,7 @@ def load_or_fail(file: str) -> Any:
 
 def load_with_warnings(file: str) -> tuple[NodeConfig, list[Finding]]:
     """Return a node configuration as a node loads it, and its warnings; raises InvalidFile with all findings."""
-    from ...config.node import check_node, load_node
+    from covey.config.node import check_node, load_node
 
     installed = installed_plugins()
     installed["allows_missing_plugins"] = True
@@ -93,10 +92,11 @@ def check(file: str, deep: bool, fix: bool) -> int:
 
 
 def _check(file: str, deep: bool, fix: bool) -> int:
-    from ...config.loading.drop_ins import list_drop_ins
-    from ...config.loading.findings import render_findings
-    from ...config.loading.loader import apply_safe_fixes
-    from ...config.node import check_node
+    from covey.config.loading.drop_ins import list_drop_ins
+    from covey.config.loading.findings import render_findings
+    from covey.config.loading.loader import apply_safe_fixes
+    from covey.config.node import check_node
+
     from .host_checks import check_host, check_node_name
 
     if fix and file == "-":
@@ -107,8 +107,8 @@ def _check(file: str, deep: bool, fix: bool) -> int:
             print_note(f"{path}:{applied.line}:{applied.column}: {applied}")
     findings = check_node(file, **installed, host_check=check_host if deep else check_node_name)
     if not any(finding.severity == "error" for finding in findings):
-        from ...components.dcm.node.config_file import check_option_files
-        from ...config.node import load_node
+        from covey.components.dcm.node.config_file import check_option_files
+        from covey.config.node import load_node
 
         config = load_node(file, **installed)
         findings += check_option_files(config, installed["options_of"])
@@ -150,9 +150,9 @@ def show(file: str, origin: bool) -> int:
 
 
 def _show(file: str, origin: bool) -> int:
-    from ...components.dcm.node import cluster_controllers
-    from ...config.fields.quantities import AS_WRITTEN
-    from ...config.overrides import leaf_settings
+    from covey.components.dcm.node import cluster_controllers
+    from covey.config.fields.quantities import AS_WRITTEN
+    from covey.config.overrides import leaf_settings
 
     config = load_or_fail(file)
     shared = cluster_controllers.cached_controllers(config.node.state_dir)
@@ -161,7 +161,7 @@ def _show(file: str, origin: bool) -> int:
         return print_local_result(
             data, lambda values: [Fields([(".".join(keys), value) for keys, value in leaf_settings(values)])]
         )
-    from ...config.loading.origins import origin_of, origins
+    from covey.config.loading.origins import origin_of, origins
 
     from_cluster = [keys for keys, _ in leaf_settings(shared, ("controllers",)) if len(keys) > 2]
     origins_by_keys = dict.fromkeys(from_cluster, "cluster") | origins(file)
@@ -188,8 +188,8 @@ def schema() -> int:
 
     With -o json, the schema is wrapped in the standard output envelope.
     """
-    from ...config.json_schema import node_schema
-    from ..core.output import to_json
+    from covey.cli.core.output import to_json
+    from covey.config.json_schema import node_schema
 
     host_checks = ("check_key", "check_middleware", "cluster_controllers")
     installed = {name: value for name, value in installed_plugins().items() if name not in host_checks}

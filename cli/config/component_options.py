@@ -8,14 +8,14 @@ from contextlib import redirect_stdout
 from functools import partial
 from typing import Any
 
-from ...bus.threads import run_on_daemon_thread
-from ...components.dcm.plugins.loading import load_options_model, read_declaration
-from ...components.dcm.settings import INSPECT_TIMEOUT_SECONDS
-from ...config.loading.findings import Finding
-from ...config.node import check_node
-from ...errors import PluginError
-from ...plugins.tracebacks import format_error
-from ..core.output import print_note
+from covey.bus.threads import run_on_daemon_thread
+from covey.cli.core.output import print_note
+from covey.components.dcm.plugins.loading import load_options_model, read_declaration
+from covey.components.dcm.settings import INSPECT_TIMEOUT_SECONDS
+from covey.config.loading.findings import Finding
+from covey.config.node import check_node
+from covey.errors import PluginError
+from covey.plugins.tracebacks import format_error
 
 
 def findings_in_components(file: str, config: Any, installed: Mapping[str, Any]) -> list[Finding]:

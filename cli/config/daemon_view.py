@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ...config.node import load_node
-from ...config.utilities.file_modes import Credentials, DaemonUser, checking_for
-from ...errors import CoveyError
-from ..core.output import print_note
+from covey.cli.core.output import print_note
+from covey.config.node import load_node
+from covey.config.utilities.file_modes import Credentials, DaemonUser, checking_for
+from covey.errors import CoveyError
 
 UNIT_DIRECTORIES = tuple(Path(root, "systemd/system") for root in ("/etc", "/run", "/usr/lib", "/lib"))
 

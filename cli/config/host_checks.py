@@ -11,21 +11,21 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ...components.dcm.identity.sources import installed_sources, read_original_id
-from ...components.dcm.node.cluster_controllers import cached_controllers, with_cluster_controllers
-from ...components.dcm.node.defined_name import ignored_name_warning
-from ...components.dcm.storage.layout import Layout
-from ...components.dcm.storage.lock import lock_holder
-from ...components.dcm.storage.store import Store
-from ...config.host.adapter_selection import AUTO
-from ...config.host.host_addresses import non_loopback, scan_addresses
-from ...config.loading.findings import Problem
-from ...config.node import NodeConfig
-from ...config.utilities.file_modes import daemon_user
-from ...controllers.builtin.ocf import Ocf
-from ...controllers.runtime.options import create_controller
-from ...errors import CoveyError, IdentityUnreadable, PluginError
-from ...plugins.manager import PluginManager
+from covey.components.dcm.identity.sources import installed_sources, read_original_id
+from covey.components.dcm.node.cluster_controllers import cached_controllers, with_cluster_controllers
+from covey.components.dcm.node.defined_name import ignored_name_warning
+from covey.components.dcm.storage.layout import Layout
+from covey.components.dcm.storage.lock import lock_holder
+from covey.components.dcm.storage.store import Store
+from covey.config.host.adapter_selection import AUTO
+from covey.config.host.host_addresses import non_loopback, scan_addresses
+from covey.config.loading.findings import Problem
+from covey.config.node import NodeConfig
+from covey.config.utilities.file_modes import daemon_user
+from covey.controllers.builtin.ocf import Ocf
+from covey.controllers.runtime.options import create_controller
+from covey.errors import CoveyError, IdentityUnreadable, PluginError
+from covey.plugins.manager import PluginManager
 
 
 def check_host(values: Any, context: Mapping[str, Any]) -> Iterator[Problem]:

@@ -7,17 +7,16 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
 import click
-
-from ...components.client.operations.hazards import IDLE_STATES, IfSafe, predict_labels, relabelling
-from ...errors import CoveyError, Denied, InvalidFile, NotOnline, Refused
-from ..core.command_types import standalone_command
-from ..core.hazards import if_safe_option
-from ..core.output import Block, Table
-from ..core.session import Session, run_query
-from ..plugin.options import RESTART_TIMEOUT_SECONDS, force_option
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.hazards import if_safe_option
+from covey.cli.core.output import Block, Table
+from covey.cli.core.session import Session, run_query
+from covey.cli.plugin.options import RESTART_TIMEOUT_SECONDS, force_option
+from covey.components.client.operations.hazards import IDLE_STATES, IfSafe, predict_labels, relabelling
+from covey.errors import CoveyError, Denied, InvalidFile, NotOnline, Refused
 
 if TYPE_CHECKING:
-    from ...components.interfaces.plugins import PluginChange, Reload, SettingChange
+    from covey.components.interfaces.plugins import PluginChange, Reload, SettingChange
 
 CONTROLLERS = "covey.controllers"
 
@@ -102,10 +101,9 @@ async def _read_new_labels(session: Session) -> dict[str, str] | None:
 
 async def _mark_failover_services(session: Session, result: Reload) -> Reload:
     """Add `services` to each change that failover services follow only after a restart, and warn about them."""
+    from covey.components.client.dependents import find_dependents
     from msgspec import UNSET
     from msgspec.structs import replace
-
-    from ...components.client.dependents import find_dependents
 
     settings = [each.setting for each in result.changed if each.setting.startswith("controllers.")]
     controllers = [each.name for each in result.plugins or () if each.group == CONTROLLERS]

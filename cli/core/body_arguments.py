@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from ...errors import UsageError
+from covey.errors import UsageError
 
 
 def read_body(value: str | None, as_json: bool) -> Any:
@@ -24,7 +24,7 @@ def parse_json(text: str) -> Any:
 
 
 def _read_input() -> str:
-    from ...bus.codec import MAX_BODY_BYTES
+    from covey.bus.codec import MAX_BODY_BYTES
 
     data = sys.stdin.buffer.read(MAX_BODY_BYTES + 1)
     if len(data) > MAX_BODY_BYTES:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from ...config.utilities.suggestions import closest_match
+from covey.config.utilities.suggestions import closest_match
 
 _ADVICE = {
     ("controller", "controllers"): "Controllers are plugins: see `covey plugin ls` and `covey resource classes`.",

@@ -7,8 +7,7 @@ import sys
 from typing import Any
 
 import click
-
-from ...errors import InvalidFile
+from covey.errors import InvalidFile
 
 
 class NamedPath(click.Path):
@@ -57,6 +56,6 @@ def read_input(file: str, size: int = -1) -> bytes:
 
 def read_text(file: str) -> str:
     """Like `read_input`, for a text."""
-    from ...config.loading.yaml_text import MAX_TEXT_BYTES, decode_text
+    from covey.config.loading.yaml_text import MAX_TEXT_BYTES, decode_text
 
     return decode_text(read_input(file, MAX_TEXT_BYTES + 1), input_name(file))

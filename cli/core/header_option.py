@@ -7,8 +7,7 @@ from functools import wraps
 from typing import Any
 
 import click
-
-from ...errors import UsageError
+from covey.errors import UsageError
 
 
 def header_option(command: Callable[..., int]) -> Callable[..., int]:
@@ -19,7 +18,7 @@ def header_option(command: Callable[..., int]) -> Callable[..., int]:
     )
     @wraps(command)
     def run_with_headers(header_pairs: tuple[str, ...], **parameters: Any) -> int:
-        from ...bus.rpc.header_context import headers
+        from covey.bus.rpc.header_context import headers
 
         with headers(parse_pairs(header_pairs, "header")):
             return command(**parameters)

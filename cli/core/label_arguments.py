@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from ...config.labels import MAX_LABELS, key_problem, value_problem
-from ...errors import UsageError
+from covey.config.labels import MAX_LABELS, key_problem, value_problem
+from covey.errors import UsageError
 
 _SEPARATOR = re.compile(r", ?(?=[^,= ]+=)")
 """A comma before another key. Any other comma is part of a value."""

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ...config.utilities.control_characters import indented_lines, one_line
-from ...config.utilities.trace_ids import short_trace_id
+from covey.config.utilities.control_characters import indented_lines, one_line
+from covey.config.utilities.trace_ids import short_trace_id
+
 from .output import Block
 
 if TYPE_CHECKING:
-    from ...components.interfaces.plugins import LogLine
+    from covey.components.interfaces.plugins import LogLine
 
 
 def render_log(data: list[LogLine]) -> list[Block]:

@@ -6,16 +6,15 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
+from covey.components.client.operations.node_numbers import node_number
+from covey.errors import CoveyError, NotFound
 
-from ...components.client.operations.node_numbers import node_number
-from ...errors import CoveyError, NotFound
 from .options import Converter, Settings
 from .session import Session, connect_to_node
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
-
-    from ...components.interfaces.health import NodeStatus
+    from covey.components.interfaces.health import NodeStatus
 
 COMPLETION_TIMEOUT_SECONDS = 1.0
 """Timeout in seconds for shell completion of node names."""
@@ -32,8 +31,7 @@ class NodeName(Converter):
         import asyncio
 
         from click.shell_completion import CompletionItem
-
-        from ...components.interfaces.dcm import call_dcm
+        from covey.components.interfaces.dcm import call_dcm
 
         async def list_nodes() -> list[NodeStatus]:
             async with (

@@ -51,7 +51,7 @@ class Duration(Converter):
     name = "duration"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        from ...config.fields.quantity_text import MAX_QUANTITY_LENGTH, NUMBER, parse_seconds
+        from covey.config.fields.quantity_text import MAX_QUANTITY_LENGTH, NUMBER, parse_seconds
 
         if isinstance(value, float):
             return value

@@ -18,10 +18,11 @@ from functools import cache
 from logging import ERROR, INFO, WARNING
 from typing import TYPE_CHECKING, Any
 
-from ...config.utilities.control_characters import escape_controls, one_line
-from ...config.utilities.suggestions import format_some
-from ...errors import CoveyError
-from ...plugins import journal
+from covey.config.utilities.control_characters import escape_controls, one_line
+from covey.config.utilities.suggestions import format_some
+from covey.errors import CoveyError
+from covey.plugins import journal
+
 from .options import Settings
 
 if TYPE_CHECKING:
@@ -449,6 +450,6 @@ def _is_ascii_only() -> bool:
 
 def timestamp() -> str:
     """Return the current UTC time in RFC 3339 format, with milliseconds."""
-    from ...config.utilities.timestamps import format_time
+    from covey.config.utilities.timestamps import format_time
 
     return format_time(time.time())

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import click
+from covey.plugins.timed_import import TimeIsUp, time_limit
 
-from ...plugins.timed_import import TimeIsUp, time_limit
 from .command_types import command_summary
 from .options import GlobalOption, Settings, global_options
 from .repeats import options_by_level
@@ -35,7 +35,7 @@ def list_summaries() -> dict[str, str]:
     """Return the summary of each visible command. Without a third party's hook plugin, this imports nothing."""
     if not any(map(_has_hook_plugin, sys.path)):
         return {}
-    from ...plugins.manager import PluginManager
+    from covey.plugins.manager import PluginManager
 
     manager = PluginManager()
     with redirect_stdout(sys.stderr):  # A shell would take what a plugin prints for a completion.

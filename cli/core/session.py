@@ -11,9 +11,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
-
-from ...components.client.operations.operation import Operation
-from ...errors import (
+from covey.components.client.operations.operation import Operation
+from covey.errors import (
     ConnectionLost,
     NoDaemon,
     NoService,
@@ -23,12 +22,13 @@ from ...errors import (
     Unreachable,
     WrongCluster,
 )
+
 from .imports import permanent_imports
 from .options import Settings, settings
 from .output import Block, Envelope, print_note, print_result, print_warning
 
 if TYPE_CHECKING:
-    from ...bus.rpc.client import Client
+    from covey.bus.rpc.client import Client
 
 CONNECT_TIMEOUT_SECONDS = 10.0
 """Handshake timeout: a suspended or hung daemon never responds."""
@@ -128,7 +128,7 @@ async def connect_to_node(state_directory: Any, **options: Any) -> AsyncIterator
     """Connect to the node with this state directory; raises NoDaemon if it does not respond."""
     import asyncio
 
-    from ...bus.rpc.client import connect
+    from covey.bus.rpc.client import connect
 
     opening = connect(state=state_directory, **options)
     try:
@@ -161,7 +161,8 @@ def run_in_session(
     with permanent_imports():
         import asyncio
 
-        from ...bus.rpc import client  # noqa: F401 (`connect_to_node` needs it)
+        from covey.bus.rpc import client  # noqa: F401 (`connect_to_node` needs it)
+
         from .closed_pipe import until_stdout_closes
 
     global_settings = settings()

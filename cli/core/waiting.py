@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import click
-
-from ...errors import (
+from covey.errors import (
     ChangedMeanwhile,
 )
+
 from .session import Session, run_in_session
 
 T = TypeVar("T")

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ...errors import NoDaemon, Overloaded
-from ..core.command_types import standalone_command
-from ..core.options import settings
-from ..core.output import Block
-from ..core.session import Session, print_local_result, run_query
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.options import settings
+from covey.cli.core.output import Block
+from covey.cli.core.session import Session, print_local_result, run_query
+from covey.errors import NoDaemon, Overloaded
 
 if TYPE_CHECKING:
-    from ...components.interfaces.health import Finding
+    from covey.components.interfaces.health import Finding
 
 ERROR_EXIT_CODE = 3
 """Exit code when any finding is an error."""
@@ -32,13 +32,13 @@ def command() -> int:
     try:
         return run_query(_fetch_findings, _render, timeout=30, code=_exit_code)
     except NoDaemon:
-        from ...components.management.diagnostics.doctor.probes import check_stopped_node
+        from covey.components.management.diagnostics.doctor.probes import check_stopped_node
 
         findings = check_stopped_node(settings().state_directory)
     except Overloaded as error:
         if "open_files" not in error.details:
             raise
-        from ...components.interfaces.health import Finding
+        from covey.components.interfaces.health import Finding
 
         findings = [Finding("doctor.open_files", "error", None, error.message, error.hint)]
     return print_local_result(findings, _render, code=_exit_code(findings))

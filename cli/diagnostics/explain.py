@@ -7,13 +7,12 @@ from collections.abc import Mapping
 from typing import Any
 
 import click
-
-from ... import errors
-from ...config.loading.finding_codes import FINDINGS
-from ...config.utilities.suggestions import closest_match
-from ..core.command_types import standalone_command
-from ..core.output import Block, Table, to_json
-from ..core.session import print_local_result
+from covey import errors
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.output import Block, Table, to_json
+from covey.cli.core.session import print_local_result
+from covey.config.loading.finding_codes import FINDINGS
+from covey.config.utilities.suggestions import closest_match
 
 FINDINGS_EXIT_CODE = 3
 
@@ -41,7 +40,7 @@ def installed_findings() -> dict[str, str]:
     """Return the finding codes that the installed components declare, with their texts."""
     import asyncio
 
-    from ...components.dcm.plugins.inspector import inspect_installed
+    from covey.components.dcm.plugins.inspector import inspect_installed
 
     components = asyncio.run(inspect_installed())
     return {code: text for component in reversed(components) for code, text in component.findings.items()}
@@ -68,7 +67,7 @@ def command(code: str | None) -> int:
         return print_local_result(list(entries(installed_findings()).values()), _render_list)
     key = code.strip("[]")
     if key.startswith("covey/"):
-        from ..core.schemas import schemas
+        from covey.cli.core.schemas import schemas
 
         entry = _look_up(schemas(), key, "schema")
         return print_local_result(entry, lambda schema: [to_json(schema, indent=2)])

@@ -9,19 +9,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
-
-from ...components.client.operations.node_numbers import node_number
-from ...errors import NoDaemon
-from ..core.command_types import CommandGroup
-from ..core.log_lines import format_entry, render_log, traceback_lines
-from ..core.node_names import NODE
-from ..core.options import settings
-from ..core.output import Block, Stream, Table, fields_of, print_note
-from ..core.session import OUTAGES, Session, print_local_result, run_in_session, run_query
-from ..registry.commands import value_text
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.log_lines import format_entry, render_log, traceback_lines
+from covey.cli.core.node_names import NODE
+from covey.cli.core.options import settings
+from covey.cli.core.output import Block, Stream, Table, fields_of, print_note
+from covey.cli.core.session import OUTAGES, Session, print_local_result, run_in_session, run_query
+from covey.cli.registry.commands import value_text
+from covey.components.client.operations.node_numbers import node_number
+from covey.errors import NoDaemon
 
 if TYPE_CHECKING:
-    from ...components.interfaces.plugins import AuditEntry, LogEntry, LogLine
+    from covey.components.interfaces.plugins import AuditEntry, LogEntry, LogLine
 
 command = CommandGroup(
     "log",
@@ -192,8 +191,8 @@ def show(select: str, level: str, node: str | None, last: int, follow: bool) -> 
     try:
         return run_query(fetch_once, render_log)
     except NoDaemon:
-        from ...components.dcm.storage.layout import Layout
-        from ...components.management.diagnostics.support.handlers import read_log_lines
+        from covey.components.dcm.storage.layout import Layout
+        from covey.components.management.diagnostics.support.handlers import read_log_lines
 
         result = read_log_lines(Layout(settings().state_directory).node_log, select, level, last)
         if node is not None or not result.next:

@@ -9,26 +9,25 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import msgspec
-
-from ...bus.server.grants import Grant, Grants
-from ...components.client.registry.listing import read_prefix
-from ...components.interfaces import failover
-from ...components.interfaces.declarations import list_places
-from ...components.interfaces.health import Finding
-from ...components.interfaces.registry import call_registry
-from ...components.management.declared.apply.file_modes import find_private_keys
-from ...components.management.declared.model.references import find_references
-from ...components.management.declared.rollouts.services import values_under
-from ...components.management.failover.component.explanations.explain import UNFENCED
-from ...components.management.failover.component.sections.protection import fenceable_nodes
-from ...components.management.failover.model.resources import needs_fencing
-from ...config.host.local_users import uids_of
-from ...config.labels import matches
-from ...controllers.schema.content import is_content_reference
-from ...errors import CoveyError, Denied
-from ...plugins.discovery import RESERVED
-from ..core.session import Session
-from ..node.systemd_unit import UNITS
+from covey.bus.server.grants import Grant, Grants
+from covey.cli.core.session import Session
+from covey.cli.node.systemd_unit import UNITS
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces import failover
+from covey.components.interfaces.declarations import list_places
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.registry import call_registry
+from covey.components.management.declared.apply.file_modes import find_private_keys
+from covey.components.management.declared.model.references import find_references
+from covey.components.management.declared.rollouts.services import values_under
+from covey.components.management.failover.component.explanations.explain import UNFENCED
+from covey.components.management.failover.component.sections.protection import fenceable_nodes
+from covey.components.management.failover.model.resources import needs_fencing
+from covey.config.host.local_users import uids_of
+from covey.config.labels import matches
+from covey.controllers.schema.content import is_content_reference
+from covey.errors import CoveyError, Denied
+from covey.plugins.discovery import RESERVED
 
 TIMEOUT_SECONDS = 10.0
 NEW_CONDITIONS = {"cluster-held", "plugin-failed", "queues-full", "queues-nearly-full", "service-paused"}

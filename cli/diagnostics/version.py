@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from ... import __version__
-from ..core.command_types import standalone_command
-from ..core.output import Block, Fields
-from ..core.session import print_local_result
+from covey import __version__
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.output import Block, Fields
+from covey.cli.core.session import print_local_result
 
 _LIBRARIES = ("pyzmq", "msgspec", "pydantic", "PyYAML", "pluggy", "lz4", "click", "rich", "psutil")
 

@@ -8,24 +8,24 @@ from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, TypeVar
 
 import click
+from covey.cli.cluster.confirmation import create_change, run_confirmed
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.file_arguments import input_name, read_text
+from covey.cli.core.hazards import if_safe_option
+from covey.cli.core.node_names import identify_node
+from covey.cli.core.output import Block, Table
+from covey.cli.core.session import Session, run_query
+from covey.cli.core.waiting import confirm_subject, yes_option
+from covey.components.client.operations.hazards import IfSafe, guarding, warn_of_pending_fencings
+from covey.components.client.operations.operation import Operation
+from covey.errors import NoQuorum, NoService, NotOnline, Timeout
 
-from ...components.client.operations.hazards import IfSafe, guarding, warn_of_pending_fencings
-from ...components.client.operations.operation import Operation
-from ...errors import NoQuorum, NoService, NotOnline, Timeout
-from ..cluster.confirmation import create_change, run_confirmed
-from ..core.command_types import CommandGroup
-from ..core.file_arguments import input_name, read_text
-from ..core.hazards import if_safe_option
-from ..core.node_names import identify_node
-from ..core.output import Block, Table
-from ..core.session import Session, run_query
-from ..core.waiting import confirm_subject, yes_option
 from .reasons import describe_reason
 
 if TYPE_CHECKING:
-    from ...components.interfaces.cluster_file import Applied, Conditions
-    from ...components.interfaces.failover import Service, ServiceInstance
-    from ...components.management.failover.interface import (
+    from covey.components.interfaces.cluster_file import Applied, Conditions
+    from covey.components.interfaces.failover import Service, ServiceInstance
+    from covey.components.management.failover.interface import (
         DefinedService,
         ExplainedService,
         FailoverMethods,
@@ -48,7 +48,7 @@ command = CommandGroup(
 
 async def _call(session: Session, request: Callable[[FailoverMethods], Awaitable[T]]) -> T:
     """Call the component, which has no process until it is first needed."""
-    from ...components.management.failover.interface import call_failover
+    from covey.components.management.failover.interface import call_failover
 
     try:
         return await request(call_failover(session))
@@ -88,8 +88,8 @@ def _run_waiting(request: Callable[[FailoverMethods], Awaitable[Service]], goal:
 
 
 def _table(services: list[Service]) -> list[Block]:
-    from ...components.management.failover.interface import describe_loss
-    from ...config.labels import format_labels
+    from covey.components.management.failover.interface import describe_loss
+    from covey.config.labels import format_labels
 
     cells = [[each.name, each.state, each.node, each.failures, describe_reason(each)] for each in services]
     tables: list[Block] = [Table(("name", "state", "node", "failures", "reason"), cells, "no services are defined")]
@@ -141,10 +141,9 @@ def define(file: str, if_safe: IfSafe, yes: bool) -> int:
     definition = create_change(send, [], lambda _: "", yes, if_safe=if_safe)
 
     async def apply(session: Session) -> list[DefinedService]:
+        from covey.bus.rpc.typed.interface import ping
+        from covey.components.management.failover.interface import DefinedService
         from msgspec.structs import asdict
-
-        from ...bus.rpc.typed.interface import ping
-        from ...components.management.failover.interface import DefinedService
 
         await _call(session, lambda _: ping(session, "failover"))
         done = await definition.commit(session)
@@ -229,9 +228,8 @@ def why(name: str) -> int:
     """
 
     async def request(session: Session) -> ExplainedService:
+        from covey.components.management.failover.interface import ExplainedService
         from msgspec.structs import asdict
-
-        from ...components.management.failover.interface import ExplainedService
 
         try:
             return await _call(session, lambda failover: failover.why(name=name))
@@ -244,8 +242,8 @@ def why(name: str) -> int:
 
 async def _last_known(session: Session, error: NoQuorum, name: str | None = None) -> list[Service]:
     """Return what a node without quorum knows of a service or of all. Raise the error if that is nothing."""
-    from ...components.interfaces.failover import describe_way_out
-    from ...components.management.failover.interface import call_failover
+    from covey.components.interfaces.failover import describe_way_out
+    from covey.components.management.failover.interface import call_failover
 
     services = []
     with suppress(NoService):  # Failover is not running.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ...components.interfaces.failover import Service
+    from covey.components.interfaces.failover import Service
 
 
 def describe_reason(service: Service) -> str:

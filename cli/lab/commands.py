@@ -10,13 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import click
-
-from ...errors import Busy, Refused, Timeout, UsageError
-from ..core.command_types import CommandGroup
-from ..core.file_arguments import NamedPath
-from ..core.options import settings
-from ..core.output import Block, Fields, Stream, print_note
-from ..core.session import print_local_result
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.file_arguments import NamedPath
+from covey.cli.core.options import settings
+from covey.cli.core.output import Block, Fields, Stream, print_note
+from covey.cli.core.session import print_local_result
+from covey.errors import Busy, Refused, Timeout, UsageError
 
 command = CommandGroup(
     "lab",
@@ -119,7 +118,8 @@ def up(
 @contextmanager
 def _locked_lab_directory(directory: Path) -> Iterator[None]:
     """Create and lock the lab directory. A new directory is removed again if no lab was written to it."""
-    from ...components.dcm.storage.lock import StateLock
+    from covey.components.dcm.storage.lock import StateLock
+
     from .layout import exists, make_directory
 
     new = make_directory(directory)
@@ -138,7 +138,8 @@ def _locked_lab_directory(directory: Path) -> Iterator[None]:
 
 def _etcd_member_count(directory: Path, nodes: int | None, engine: str | None, members: int | None) -> int:
     """Return the number of etcd members, which is 0 for the embedded engine and fixed for an existing lab."""
-    from ...config.registry import etcd_install_hint, has_etcd_client
+    from covey.config.registry import etcd_install_hint, has_etcd_client
+
     from . import etcd, layout
 
     if layout.exists(directory):

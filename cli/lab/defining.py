@@ -10,9 +10,10 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from ...bus.rpc.timing.retry_delay import RetryDelay
-from ...config.utilities.polling import Poll
-from ...errors import (
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.cli.core.session import Session
+from covey.config.utilities.polling import Poll
+from covey.errors import (
     Busy,
     CompareFailed,
     NodeOnline,
@@ -24,7 +25,7 @@ from ...errors import (
     Timeout,
     Unreachable,
 )
-from ..core.session import Session
+
 from .layout import Lab, Node
 from .progress import Progress
 

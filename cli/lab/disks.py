@@ -13,11 +13,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ...components.dcm.storage.layout import Layout
-from ...config.utilities.polling import Poll
-from ...errors import CoveyError, Timeout
-from ..core.options import Settings
-from ..core.session import open_session
+from covey.cli.core.options import Settings
+from covey.cli.core.session import open_session
+from covey.components.dcm.storage.layout import Layout
+from covey.config.utilities.polling import Poll
+from covey.errors import CoveyError, Timeout
+
 from .layout import MAX_NODES, Lab, Node, write_node_file
 from .lifecycle import Report, stop_daemon, wait_until_responding
 from .processes import Daemon, find_daemon, start

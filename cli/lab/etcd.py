@@ -9,8 +9,9 @@ import shutil
 from collections.abc import Sequence
 from itertools import dropwhile
 
-from ...config.utilities.polling import Poll
-from ...errors import LabFailed, Refused
+from covey.config.utilities.polling import Poll
+from covey.errors import LabFailed, Refused
+
 from .layout import Member, dir_argument
 from .processes import Daemon, find_daemon, log_start, log_tail, write_pid_file
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from ...errors import NoLab, Refused, UsageError
-from ..core.label_arguments import parse_labels
+from covey.cli.core.label_arguments import parse_labels
+from covey.errors import NoLab, Refused, UsageError
+
 from .layout import Lab, Node
 
 
@@ -32,8 +33,8 @@ def labels_by_number(directory: Path, nodes: int, arguments: Iterable[str]) -> d
 
 def _require_labels(node: Node, labels: dict[str, str]) -> None:
     """A node's file is written only once, but the command that wrote it may be repeated."""
-    from ...config.labels import matches
-    from ...config.node import load_node
+    from covey.config.labels import matches
+    from covey.config.node import load_node
 
     if not matches(labels, load_node(node.file).node.labels):
         hint = f"edit `node.labels` in {node.file}, and run `covey --state {node.state} reload`"

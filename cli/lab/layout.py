@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ...config.fields.names import MAX_SOCKET_PATH_BYTES
-from ...config.utilities.atomic_files import write_atomic
-from ...errors import InvalidFile, NoLab, Refused, UsageError
+from covey.config.fields.names import MAX_SOCKET_PATH_BYTES
+from covey.config.utilities.atomic_files import write_atomic
+from covey.errors import InvalidFile, NoLab, Refused, UsageError
 
 DEFAULT_DIR = "covey-lab"
 CLUSTER_NAME = "lab"
@@ -280,7 +280,7 @@ def create(
         if node.file.exists():
             continue
         if mode == "curve" and not node.key.exists():
-            from ...bus.transport.keys import make_keys
+            from covey.bus.transport.keys import make_keys
 
             make_keys(node.key)
         extra = registry_section(lab.members) + slow_settings

@@ -7,16 +7,17 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from ...components.client.operations.waiting import poll_until
-from ...components.dcm.storage.layout import Layout
-from ...components.dcm.storage.lock import lock_holder
-from ...components.interfaces.health import ClusterStatus
-from ...components.interfaces.registry import RegistryStatus
-from ...config.utilities.polling import Poll
-from ...errors import LabFailed, NoDaemon, Refused, Timeout
-from ..cluster.readiness import poll_until_ready
-from ..core.options import Settings
-from ..core.session import Session, open_session
+from covey.cli.cluster.readiness import poll_until_ready
+from covey.cli.core.options import Settings
+from covey.cli.core.session import Session, open_session
+from covey.components.client.operations.waiting import poll_until
+from covey.components.dcm.storage.layout import Layout
+from covey.components.dcm.storage.lock import lock_holder
+from covey.components.interfaces.health import ClusterStatus
+from covey.components.interfaces.registry import RegistryStatus
+from covey.config.utilities.polling import Poll
+from covey.errors import LabFailed, NoDaemon, Refused, Timeout
+
 from . import etcd
 from .defining import define_nodes, for_each
 from .layout import NODES_PER_INTERVAL_SECOND, Lab, Node

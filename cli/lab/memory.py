@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import psutil
-
-from ...errors import Refused
+from covey.errors import Refused
 
 NODE_MEGABYTES = {"process": 171, "inline": 64}
 """Approximate memory per node with all built-in controllers, by isolation mode, from `bench/targets.py`."""

@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any
 
-from ...bus.server.interface import call_broker
-from ...components.interfaces.dcm import call_dcm
-from ...controllers.builtin.dcm_interface import AddressRow
-from ...errors import NotFound, UsageError
-from ..core.session import connect_to_node
+from covey.bus.server.interface import call_broker
+from covey.cli.core.session import connect_to_node
+from covey.components.interfaces.dcm import call_dcm
+from covey.controllers.builtin.dcm_interface import AddressRow
+from covey.errors import NotFound, UsageError
+
 from .layout import Node
 
 

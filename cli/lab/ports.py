@@ -10,7 +10,8 @@ import random
 import socket
 from collections.abc import Iterable
 
-from ...errors import LabFailed
+from covey.errors import LabFailed
+
 from .layout import ETCD_NETWORK, addresses
 
 _MIN_PORT, _MAX_PORT, _MAX_ATTEMPTS = 20000, 32000, 200

@@ -17,11 +17,11 @@ from subprocess import TimeoutExpired
 from typing import IO, NamedTuple
 
 import psutil
+from covey.components.daemon.process.fork_server import ForkedProcess, ForkServer
+from covey.config.utilities.polling import Poll
+from covey.config.utilities.procfs import read_host_boot_id
+from covey.errors import LabFailed, Refused
 
-from ...components.daemon.process.fork_server import ForkedProcess, ForkServer
-from ...config.utilities.polling import Poll
-from ...config.utilities.procfs import read_host_boot_id
-from ...errors import LabFailed, Refused
 from .layout import Node, dir_argument
 
 _START_MARKER = "--- lab: "

@@ -8,12 +8,13 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING
 
-from ..core.options import Settings
-from ..core.session import Session, connect_to_node
+from covey.cli.core.options import Settings
+from covey.cli.core.session import Session, connect_to_node
+
 from .layout import Node
 
 if TYPE_CHECKING:
-    from ...bus.rpc.client import Client
+    from covey.bus.rpc.client import Client
 
 STALL_SECONDS = 60.0
 """How long a lab may make no progress, unless --timeout limits the whole command."""

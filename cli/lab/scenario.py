@@ -11,14 +11,14 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
+from covey.config.fields.quantities import Duration
+from covey.config.fields.strict_model import StrictModel
+from covey.config.loading.findings import Problem
+from covey.config.loading.loader import load
+from covey.config.utilities.polling import Poll
+from covey.errors import LabFailed
 from pydantic import Field, model_validator
 
-from ...config.fields.quantities import Duration
-from ...config.fields.strict_model import StrictModel
-from ...config.loading.findings import Problem
-from ...config.loading.loader import load
-from ...config.utilities.polling import Poll
-from ...errors import LabFailed
 from .layout import MAX_NODES, Lab
 
 RETRY_INTERVAL_SECONDS = 0.2

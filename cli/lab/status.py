@@ -7,11 +7,12 @@ import sys
 import time
 from typing import Any
 
-from ...bus.rpc.timing.wakeups import wait_for_event
-from ...errors import CoveyError
-from ..core.options import Settings
-from ..core.output import Block, Fields, Stream, Table, to_rich_table
-from ..core.session import open_session
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.cli.core.options import Settings
+from covey.cli.core.output import Block, Fields, Stream, Table, to_rich_table
+from covey.cli.core.session import open_session
+from covey.errors import CoveyError
+
 from .layout import Lab, Member, Node
 from .processes import find_daemon
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import click
-
-from ..core.command_types import Command
+from covey.cli.core.command_types import Command
 
 
 class LockCommandLine(Command):

@@ -5,15 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import click
-
-from ...config.utilities.display_units import format_duration
-from ..core.command_types import CommandGroup
-from ..core.options import DURATION
-from ..core.output import Block, Fields, Table
-from ..core.session import run_query
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.options import DURATION
+from covey.cli.core.output import Block, Fields, Table
+from covey.cli.core.session import run_query
+from covey.config.utilities.display_units import format_duration
 
 if TYPE_CHECKING:
-    from ...components.interfaces.registry import LeaseDetails, LeaseResult, LeaseSummary, RevokeResult
+    from covey.components.interfaces.registry import LeaseDetails, LeaseResult, LeaseSummary, RevokeResult
 
 command = CommandGroup(
     "lease",

@@ -6,13 +6,13 @@ from dataclasses import asdict
 from typing import Any
 
 import click
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.imports import permanent_imports
+from covey.cli.core.options import DURATION, settings
+from covey.cli.core.output import Block, Table, print_error
+from covey.cli.core.session import Session, run_in_session, run_query
+from covey.errors import CoveyError, LockBusy, Timeout
 
-from ...errors import CoveyError, LockBusy, Timeout
-from ..core.command_types import standalone_command
-from ..core.imports import permanent_imports
-from ..core.options import DURATION, settings
-from ..core.output import Block, Table, print_error
-from ..core.session import Session, run_in_session, run_query
 from .command_line import LockCommandLine
 
 
@@ -64,7 +64,8 @@ def command(
     the exit code is 6. The group is also terminated if this process is killed or stopped.
     """
     with permanent_imports():
-        from ...components.client.connection import connect
+        from covey.components.client.connection import connect
+
         from .run_locked import LockedCommand
 
     timeout, as_json = settings().timeout, settings().output == "json"
@@ -100,9 +101,9 @@ def locks(prefix: str) -> int:
     """
 
     async def fetch(session: Session) -> Any:
-        from ...components.client.locks.queue import escape_name, holders
-        from ...components.client.registry.watch import read_listing
-        from ...components.interfaces.registry_keys import LOCKS_PREFIX
+        from covey.components.client.locks.queue import escape_name, holders
+        from covey.components.client.registry.watch import read_listing
+        from covey.components.interfaces.registry_keys import LOCKS_PREFIX
 
         items, _ = await read_listing(session.registry(), LOCKS_PREFIX + escape_name(prefix))
         return [asdict(holder) for holder in holders(items)]

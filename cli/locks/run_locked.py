@@ -11,12 +11,13 @@ import socket
 import sys
 from collections.abc import Sequence
 
-from ...bus.rpc.timing.wakeups import wait_for_event
-from ...components.client.connection import Connection
-from ...components.client.locks.client import Lock
-from ...components.client.locks.lease_machine import default_margin
-from ...errors import LockLost, UsageError
-from ..core.output import escape, print_note, print_warning
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.cli.core.output import escape, print_note, print_warning
+from covey.components.client.connection import Connection
+from covey.components.client.locks.client import Lock
+from covey.components.client.locks.lease_machine import default_margin
+from covey.errors import LockLost, UsageError
+
 from . import guard
 
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)

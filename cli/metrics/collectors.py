@@ -9,18 +9,19 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
-from ...bus.counters import FORGOTTEN_SERVICES, LinkLoad
-from ...components.client.link_loads import fetch_own_loads
-from ...components.client.queue_start import are_queues_unused
-from ...components.interfaces.failover import ROLES, SERVICE_STATES, SERVICES, query_failover
-from ...components.interfaces.health import ClusterStatus
-from ...components.interfaces.queue import call_queue
-from ...components.interfaces.registry import failures_tolerated_now
-from ...components.interfaces.rollouts import ROLLOUT_STATES
-from ...errors import CoveyError, NoService
-from ...plugins import management
-from ..core.options import Settings
-from ..core.session import Session, open_session
+from covey.bus.counters import FORGOTTEN_SERVICES, LinkLoad
+from covey.cli.core.options import Settings
+from covey.cli.core.session import Session, open_session
+from covey.components.client.link_loads import fetch_own_loads
+from covey.components.client.queue_start import are_queues_unused
+from covey.components.interfaces.failover import ROLES, SERVICE_STATES, SERVICES, query_failover
+from covey.components.interfaces.health import ClusterStatus
+from covey.components.interfaces.queue import call_queue
+from covey.components.interfaces.registry import failures_tolerated_now
+from covey.components.interfaces.rollouts import ROLLOUT_STATES
+from covey.errors import CoveyError, NoService
+from covey.plugins import management
+
 from .naming import derive_metrics
 from .queue_samples import add_queues
 from .request_samples import add_requests
@@ -238,8 +239,8 @@ class _Scrape:
             return []
 
     async def _collect_backups(self, samples: Samples) -> None:
-        from ...components.management.backups import SCHEDULES_PREFIX
-        from ...components.management.backups.interface import call_backups
+        from covey.components.management.backups import SCHEDULES_PREFIX
+        from covey.components.management.backups.interface import call_backups
 
         backups = call_backups(self._session, timeout=self._timeout)
         for schedule in await self._list_on_demand(backups.ls(), SCHEDULES_PREFIX):

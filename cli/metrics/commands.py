@@ -6,13 +6,12 @@ import sys
 from typing import Any
 
 import click
-
-from ...config.utilities.host_port import split_host_port
-from ...errors import CoveyError, UsageError
-from ..core.command_types import standalone_command
-from ..core.options import settings
-from ..core.output import print_note
-from ..core.session import print_local_result
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.options import settings
+from covey.cli.core.output import print_note
+from covey.cli.core.session import print_local_result
+from covey.config.utilities.host_port import split_host_port
+from covey.errors import CoveyError, UsageError
 
 DEFAULT_MAX_SERIES = 100_000
 """The default limit on the series of resources."""
@@ -54,7 +53,8 @@ def command(
     import asyncio
     import signal
 
-    from ...config.utilities.hangup import sighup_reloads
+    from covey.config.utilities.hangup import sighup_reloads
+
     from .collectors import Selection, scrape
     from .roles import read_role
     from .server import MetricsServer, Role

@@ -7,9 +7,10 @@ import re
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from ...config.fields.unit_conversion import conversion_factor
-from ...controllers.schema.classes import ClassDescription, Field
-from ...controllers.schema.metric_values import is_exported
+from covey.config.fields.unit_conversion import conversion_factor
+from covey.controllers.schema.classes import ClassDescription, Field
+from covey.controllers.schema.metric_values import is_exported
+
 from .series import Metric
 
 _UNITS = {

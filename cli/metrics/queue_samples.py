@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from ...components.interfaces.queue import STATES, Stats
+from covey.components.interfaces.queue import STATES, Stats
+
 from .series import Samples
 
 MAX_QUEUES = 500

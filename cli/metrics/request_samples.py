@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 
-from ...bus.server.routing.latencies import bucket_upper_bound, total_seconds
-from ..tap.latency import latency_rows
-from ..tap.sources.brokers import Histograms
+from covey.bus.server.routing.latencies import bucket_upper_bound, total_seconds
+from covey.cli.tap.latency import latency_rows
+from covey.cli.tap.sources.brokers import Histograms
+
 from .series import Samples
 
 BOUNDS_SECONDS = (0.001, 0.0025, 0.01, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, math.inf)

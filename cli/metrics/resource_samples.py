@@ -6,8 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
-from ...controllers.schema.key_notation import value_text
-from ...controllers.schema.queries import Row
+from covey.controllers.schema.key_notation import value_text
+from covey.controllers.schema.queries import Row
+
 from .naming import ClassMetrics, Exported
 from .series import Metric, Samples, format_label
 

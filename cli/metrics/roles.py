@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-from ...components.interfaces.failover import query_failover
-from ...errors import CoveyError
-from ..core.options import Settings
-from ..core.session import open_session
+from covey.cli.core.options import Settings
+from covey.cli.core.session import open_session
+from covey.components.interfaces.failover import query_failover
+from covey.errors import CoveyError
+
 from .server import UNKNOWN_ROLE, Role
 
 TIMEOUT_SECONDS = 2.0

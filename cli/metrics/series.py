@@ -6,9 +6,8 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
+from covey.bus.rpc.typed.results import Maybe
 from msgspec import UNSET
-
-from ...bus.rpc.typed.results import Maybe
 
 Kind = Literal["gauge", "counter", "summary", "histogram"]
 

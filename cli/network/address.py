@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import click
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.node_names import NODE
+from covey.cli.core.output import Block, Table
+from covey.cli.core.session import Session, run_query
+from covey.components.client.operations.node_numbers import node_number
 
-from ...components.client.operations.node_numbers import node_number
-from ..core.command_types import CommandGroup
-from ..core.node_names import NODE
-from ..core.output import Block, Table
-from ..core.session import Session, run_query
 from .changes import run_change
 
 if TYPE_CHECKING:
-    from ...components.interfaces.networks import ChangedAddress
-    from ...controllers.builtin.dcm_interface import AddressRow
+    from covey.components.interfaces.networks import ChangedAddress
+    from covey.controllers.builtin.dcm_interface import AddressRow
 
 command = CommandGroup(
     "address",

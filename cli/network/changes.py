@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, TypeVar
 
-from ..core.output import Block
-from ..core.session import Session, run_query
+from covey.cli.core.output import Block
+from covey.cli.core.session import Session, run_query
 
 if TYPE_CHECKING:
-    from ...components.interfaces.networks import (
+    from covey.components.interfaces.networks import (
         ChangedAddress,
         ChangedNetwork,
         ChangedSubnet,

@@ -5,19 +5,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.node_names import NODE
+from covey.cli.core.options import Converter, settings
+from covey.cli.core.output import Block, Fields, Stream, Table
+from covey.cli.core.session import Session, run_in_session, run_query
+from covey.components.client.operations.node_numbers import node_number
 
-from ...components.client.operations.node_numbers import node_number
-from ..core.command_types import CommandGroup
-from ..core.node_names import NODE
-from ..core.options import Converter, settings
-from ..core.output import Block, Fields, Stream, Table
-from ..core.session import Session, run_in_session, run_query
 from .changes import run_change
 
 if TYPE_CHECKING:
-    from ...bus.counters import TrafficCounters
-    from ...components.interfaces.networks import AddressOrder, ChangedNetwork, Distance
-    from ...controllers.builtin.dcm_interface import NetworkRow
+    from covey.bus.counters import TrafficCounters
+    from covey.components.interfaces.networks import AddressOrder, ChangedNetwork, Distance
+    from covey.controllers.builtin.dcm_interface import NetworkRow
 
 command = CommandGroup(
     "network",
@@ -208,7 +208,7 @@ def traffic(node: str | None, watch: bool, count: int | None) -> int:
     async def follow(session: Session) -> int:
         import asyncio
 
-        from ...bus.counters import FORGOTTEN_SERVICES
+        from covey.bus.counters import FORGOTTEN_SERVICES
 
         before = _by_network_and_service(await fetch_counters(session))
         stream.print_status("traffic per second; press Ctrl-C to stop")

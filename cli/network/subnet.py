@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.options import Converter
+from covey.cli.core.output import Block, Table, print_warning
+from covey.cli.core.session import run_query
 
-from ..core.command_types import CommandGroup
-from ..core.options import Converter
-from ..core.output import Block, Table, print_warning
-from ..core.session import run_query
 from .changes import run_change
 
 if TYPE_CHECKING:
-    from ...components.interfaces.networks import Subnet, SubnetRow
+    from covey.components.interfaces.networks import Subnet, SubnetRow
 
 _COLUMNS = ("subnet", "prefix", "network", "hops")
 

@@ -9,26 +9,26 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.file_arguments import NamedPath
+from covey.cli.core.hazards import if_safe_option
+from covey.cli.core.imports import permanent_imports
+from covey.cli.core.node_names import NODE
+from covey.cli.core.options import DURATION, settings
+from covey.cli.core.output import Block, Fields, Table, fields_of, format_cell, print_note
+from covey.cli.core.session import Session, print_local_result, run_query
+from covey.cli.core.waiting import confirm, confirm_subject, ignored_wait_option, should_wait, wait_option, yes_option
+from covey.components.client.operations.hazards import IfSafe, Loss, guarding, let_force_accept
+from covey.components.client.operations.node_numbers import node_number
+from covey.components.client.operations.waiting import poll_until
+from covey.config.utilities.display_units import format_duration
+from covey.errors import CoveyError, IdentityClone, from_wire
 
-from ...components.client.operations.hazards import IfSafe, Loss, guarding, let_force_accept
-from ...components.client.operations.node_numbers import node_number
-from ...components.client.operations.waiting import poll_until
-from ...config.utilities.display_units import format_duration
-from ...errors import CoveyError, IdentityClone, from_wire
-from ..core.command_types import CommandGroup
-from ..core.file_arguments import NamedPath
-from ..core.hazards import if_safe_option
-from ..core.imports import permanent_imports
-from ..core.node_names import NODE
-from ..core.options import DURATION, settings
-from ..core.output import Block, Fields, Table, fields_of, format_cell, print_note
-from ..core.session import Session, print_local_result, run_query
-from ..core.waiting import confirm, confirm_subject, ignored_wait_option, should_wait, wait_option, yes_option
 from . import removal
 
 if TYPE_CHECKING:
-    from ...bus.rpc.typed.results import Result
-    from ...components.interfaces.nodes import (
+    from covey.bus.rpc.typed.results import Result
+    from covey.components.interfaces.nodes import (
         BootStep,
         CancelledTokens,
         DefinedNode,
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
         PreparedNode,
         TokenList,
     )
+
     from .versions import ListedNode
 
 
@@ -137,11 +138,12 @@ def start(file: str) -> int:
     an operator took it offline. SIGTERM or Ctrl-C shuts it down gracefully. To run it as a service, see `covey node
     install`. As process 1 of a container, it needs no separate init.
     """
-    from ...components.daemon.process.init import fork_from_init
+    from covey.components.daemon.process.init import fork_from_init
 
     fork_from_init()
     with permanent_imports():
-        from ...components.daemon.process import supervisor
+        from covey.components.daemon.process import supervisor
+
         from .start import run_daemon
 
         supervisor.import_components()
@@ -164,8 +166,9 @@ def install(file: Path, unit: Path | None) -> int:
     Start the service with `systemctl enable --now`. The unit uses systemd's readiness notification and watchdog.
     Daemons that actions have started keep running when it stops.
     """
-    from ..config.commands import load_or_fail
-    from ..config.daemon_view import as_daemon
+    from covey.cli.config.commands import load_or_fail
+    from covey.cli.config.daemon_view import as_daemon
+
     from .systemd_unit import write
 
     with as_daemon(str(file), unit):
@@ -199,9 +202,10 @@ def restart(unit: str, force: bool, if_safe: IfSafe) -> int:
     import asyncio
     from contextlib import AsyncExitStack
 
-    from ...components.client.connection import connect
-    from ...components.client.operations.restart import RESTART_TIMEOUT_SECONDS, Restart, postpone
-    from ..core.session import CONNECT_TIMEOUT_SECONDS
+    from covey.cli.core.session import CONNECT_TIMEOUT_SECONDS
+    from covey.components.client.connection import connect
+    from covey.components.client.operations.restart import RESTART_TIMEOUT_SECONDS, Restart, postpone
+
     from .running_unit import check_unit, restart_unit
 
     timeout = settings().timeout_or(RESTART_TIMEOUT_SECONDS)
@@ -333,8 +337,7 @@ def define(
 
     async def request(session: Session, replace: bool = True) -> DefinedNode:
         import msgspec
-
-        from ...components.client.operations.node_states import wait_for_state
+        from covey.components.client.operations.node_states import wait_for_state
 
         dcm = session.dcm()
         node = await dcm.node_define(
@@ -450,7 +453,7 @@ def move(node: str | None, to: str, force: bool, wait: bool, if_safe: IfSafe) ->
 
 
 async def _wait_for_move(session: Session, started: MoveSummary) -> MoveSummary:
-    from ...components.interfaces.nodes import MoveSummary
+    from covey.components.interfaces.nodes import MoveSummary
 
     def describe(move: MoveProgress) -> str:
         last_step = move.steps[-1].description if move.steps else "requested"
@@ -503,7 +506,7 @@ def online(node: str | None, wait: bool | None) -> int:
 
     The node joins now and whenever its daemon starts. NODE defaults to the local node.
     """
-    from ...components.client.operations.node_states import TIMEOUT_SECONDS, bring_online
+    from covey.components.client.operations.node_states import TIMEOUT_SECONDS, bring_online
 
     request = partial(bring_online, node=node, wait=should_wait(wait))
     return run_query(request, _render_fields, timeout=TIMEOUT_SECONDS)
@@ -522,7 +525,7 @@ def offline(node: str | None, if_safe: IfSafe, wait: bool) -> int:
     It is refused if the quorum would be lost, a failover service could run nowhere, or commits would wait. If the
     quorum is lost already, only an explicit --if-safe refuses.
     """
-    from ...components.client.operations.node_states import TIMEOUT_SECONDS, take_offline
+    from covey.components.client.operations.node_states import TIMEOUT_SECONDS, take_offline
 
     request = partial(take_offline, node=node, if_safe=if_safe, wait=wait)
     return run_query(request, _render_fields, timeout=TIMEOUT_SECONDS)

@@ -13,13 +13,13 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ...config.fields.names import id_problem
-from ...config.host.host_addresses import own_addresses
-from ...errors import CoveyError, InvalidFile, KeyMissing, Refused, UsageError
-from ..core.output import print_note
+from covey.cli.core.output import print_note
+from covey.config.fields.names import id_problem
+from covey.config.host.host_addresses import own_addresses
+from covey.errors import CoveyError, InvalidFile, KeyMissing, Refused, UsageError
 
 if TYPE_CHECKING:
-    from ...config.node import NodeSection
+    from covey.config.node import NodeSection
 
 LOOPBACK_ADAPTER = "127.1.0.1/16"
 DEFAULT_PORT = 7400
@@ -71,8 +71,8 @@ def write(
     Repeating the call changes nothing, except to regenerate a missing key. Raises Refused if the existing configuration
     is invalid or differs from the arguments, or if only the key exists.
     """
-    from ...bus.transport.keys import make_keys
-    from ...config.cluster import default_node_name
+    from covey.bus.transport.keys import make_keys
+    from covey.config.cluster import default_node_name
 
     file, key = paths(target)
     if file.is_file():
@@ -114,8 +114,8 @@ def write(
 
 def _validate_generated(file: Path, text: str) -> None:
     """Raise UsageError if the generated configuration is invalid."""
-    from ...config.loading.loader import read_bytes
-    from ...config.node import NodeConfig, cross_field_problems
+    from covey.config.loading.loader import read_bytes
+    from covey.config.node import NodeConfig, cross_field_problems
 
     context = {"folder": file.absolute().parent}
     _, findings = read_bytes(text.encode(), NodeConfig, file=str(file), context=context, check=cross_field_problems)
@@ -127,8 +127,8 @@ def _check_existing(
     file: Path, name: str | None, adapters: Sequence[str], port: int, curve: bool, state: str | None
 ) -> dict[str, Any]:
     """Describe an existing configuration; raises Refused unless it matches the arguments."""
-    from ...bus.transport.keys import key_file_problem, load_keys
-    from ...config.node import load_node
+    from covey.bus.transport.keys import key_file_problem, load_keys
+    from covey.config.node import load_node
 
     def check_key(path: Path) -> CoveyError | None:
         problem = key_file_problem(path)
@@ -160,10 +160,10 @@ def _check_existing(
 
 def _regenerate_key(file: Path, key: Path, node: NodeSection) -> None:
     """Regenerate a missing key; raises KeyMissing if a cluster has recorded the old one."""
-    from ...bus.transport.keys import make_keys
-    from ...components.dcm.recovery.stopped_node import lock_stopped_node
-    from ...components.dcm.storage.layout import Layout
-    from ...components.dcm.storage.store import Store
+    from covey.bus.transport.keys import make_keys
+    from covey.components.dcm.recovery.stopped_node import lock_stopped_node
+    from covey.components.dcm.storage.layout import Layout
+    from covey.components.dcm.storage.store import Store
 
     layout = Layout(node.state_dir)
     stored = Store(layout).clusters()

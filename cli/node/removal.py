@@ -6,19 +6,18 @@ import sys
 from typing import TYPE_CHECKING
 
 import click
-
-from ...components.client.operations.hazards import IfSafe
-from ...components.client.operations.node_numbers import node_number
-from ...components.client.operations.waiting import poll_until
-from ..core.command_types import standalone_command
-from ..core.hazards import if_safe_option
-from ..core.node_names import NODE, identify_node
-from ..core.output import Block, Fields, fields_of
-from ..core.session import Session, run_query
-from ..core.waiting import confirm_subject, ignored_wait_option, should_wait, wait_option, yes_option
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.hazards import if_safe_option
+from covey.cli.core.node_names import NODE, identify_node
+from covey.cli.core.output import Block, Fields, fields_of
+from covey.cli.core.session import Session, run_query
+from covey.cli.core.waiting import confirm_subject, ignored_wait_option, should_wait, wait_option, yes_option
+from covey.components.client.operations.hazards import IfSafe
+from covey.components.client.operations.node_numbers import node_number
+from covey.components.client.operations.waiting import poll_until
 
 if TYPE_CHECKING:
-    from ...components.interfaces.nodes import ReplacedNode, UndefinedNode
+    from covey.components.interfaces.nodes import ReplacedNode, UndefinedNode
 
 REPLACE_TIMEOUT_SECONDS = 120.0
 
@@ -37,7 +36,7 @@ def undefine(node: str, if_safe: IfSafe, yes: bool) -> int:
     Settings that name the node stay valid, and a warning lists them. The command is refused if a service may stay
     active on the node, as a paused one does.
     """
-    from ...components.client.operations.node_states import TIMEOUT_SECONDS, undefine_node
+    from covey.components.client.operations.node_states import TIMEOUT_SECONDS, undefine_node
 
     prompt = f"Remove node {node} from the cluster and erase its local data?"
     confirm_subject(prompt, yes, lambda session: identify_node(session, node))

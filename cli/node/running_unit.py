@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ...bus.threads import run_detached
-from ...config.host.systemd import RESTART_PROPERTIES, check_restartable, show_unit, systemctl
-from ...errors import CoveyError, Failed, Refused
-from ..config.commands import load_or_fail
-from ..config.daemon_view import as_daemon, node_file_of
+from covey.bus.threads import run_detached
+from covey.cli.config.commands import load_or_fail
+from covey.cli.config.daemon_view import as_daemon, node_file_of
+from covey.config.host.systemd import RESTART_PROPERTIES, check_restartable, show_unit, systemctl
+from covey.errors import CoveyError, Failed, Refused
 
 
 def check_unit(unit: str) -> Path:

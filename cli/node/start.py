@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import logging
 
-from ...components.daemon.process import console, supervisor
-from ...config.loading.findings import render_findings
-from ...config.log import asks_for_json_log
-from ...errors import CoveyError, InternalError, KeyMode
-from ...plugins import log_handlers
-from ..config.commands import load_with_warnings
-from ..core.options import settings
-from ..core.output import print_note
+from covey.cli.config.commands import load_with_warnings
+from covey.cli.core.options import settings
+from covey.cli.core.output import print_note
+from covey.components.daemon.process import console, supervisor
+from covey.config.loading.findings import render_findings
+from covey.config.log import asks_for_json_log
+from covey.errors import CoveyError, InternalError, KeyMode
+from covey.plugins import log_handlers
 
 log = logging.getLogger(__name__)
 

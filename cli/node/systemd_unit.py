@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 from typing import Any
 
-from ...config.utilities.install_hints import PACKAGED_COMMAND, covey_command, is_packaged
-from ...errors import CoveyError, Refused, UsageError
+from covey.config.utilities.install_hints import PACKAGED_COMMAND, covey_command, is_packaged
+from covey.errors import CoveyError, Refused, UsageError
 
 UNITS = Path("/etc/systemd/system")
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+from covey.cli.core.session import Session
+from covey.components.interfaces.health import NodeStatus
+from covey.errors import CoveyError
 from msgspec.structs import asdict
-
-from ...components.interfaces.health import NodeStatus
-from ...errors import CoveyError
-from ..core.session import Session
 
 TIMEOUT_SECONDS = 1.0
 

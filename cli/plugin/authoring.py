@@ -10,14 +10,13 @@ from pathlib import Path
 from typing import Any, Literal
 
 import click
-
-from ...config.utilities.install_hints import install_hint
-from ...errors import CoveyError, InvalidFile, UsageError
-from ..core.command_types import standalone_command
-from ..core.file_arguments import NamedPath
-from ..core.options import settings
-from ..core.output import Block, to_json
-from ..core.session import print_local_result
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.file_arguments import NamedPath
+from covey.cli.core.options import settings
+from covey.cli.core.output import Block, to_json
+from covey.cli.core.session import print_local_result
+from covey.config.utilities.install_hints import install_hint
+from covey.errors import CoveyError, InvalidFile, UsageError
 
 _directory_argument = click.argument("directory", metavar="[DIR]", default=".", type=NamedPath(path_type=Path))
 
@@ -50,7 +49,7 @@ def new(kind: str, name: str, cls: str | None, scope: Literal["node", "cluster"]
     or adds a class if controller NAME exists. Existing content is never overwritten, except that --scope cluster
     raises the description's format to 5.
     """
-    from ...controllers.kit import component_scaffold, middleware_scaffold, scaffold
+    from covey.controllers.kit import component_scaffold, middleware_scaffold, scaffold
 
     if kind != "controller":
         if cls is not None:
@@ -89,8 +88,9 @@ def check(directory: Path) -> int:
 
     Only the plugins of the entry-point group `covey` are run: they are imported, and their hooks are called.
     """
-    from ...config.loading.findings import render_findings
-    from ...controllers.kit.check import check_package
+    from covey.config.loading.findings import render_findings
+    from covey.controllers.kit.check import check_package
+
     from .hook_trial import try_hooks
 
     findings = check_package(directory)
@@ -142,8 +142,8 @@ def docs(directory: Path) -> int:
 
     Lists attributes, actions and example commands from the description files. No package code is run.
     """
-    from ...controllers.kit.check import load_package_classes
-    from ...controllers.kit.reference import render_reference
+    from covey.controllers.kit.check import load_package_classes
+    from covey.controllers.kit.reference import render_reference
 
     pages = {description.name: render_reference(description) for description in load_package_classes(directory)}
     return print_local_result(pages, lambda _: ["\n".join(pages.values())])
@@ -157,8 +157,8 @@ def types(directory: Path) -> int:
     Writes NAME_types.py next to each NAME.yaml, with types for keys, attributes, readings, arguments and results.
     Repeat the command after changing a description; `covey plugin check` reports a stale file. No package code is run.
     """
-    from ...controllers.kit.check import load_package_descriptions
-    from ...controllers.kit.typed_files import write_types
+    from covey.controllers.kit.check import load_package_descriptions
+    from covey.controllers.kit.typed_files import write_types
 
     data = [
         {"file": str(path), "changed": changed}
@@ -172,7 +172,7 @@ def types(directory: Path) -> int:
 @standalone_command("schema", examples=["covey plugin schema > description.schema.json"])
 def schema() -> int:
     """Print the JSON Schema of description files, for completion and validation in an editor."""
-    from ...controllers.schema.description import json_schema
+    from covey.controllers.schema.description import json_schema
 
     return print_local_result(json_schema(), lambda data: [to_json(data, indent=2)])
 
@@ -181,8 +181,8 @@ COMMANDS = (new, check, test, docs, types, schema)
 
 
 def _require_package(directory: Path) -> None:
-    from ...config.loading.findings import render_findings
-    from ...controllers.kit.package import read_package
+    from covey.config.loading.findings import render_findings
+    from covey.controllers.kit.package import read_package
 
     package, findings = read_package(directory)
     if package is None:

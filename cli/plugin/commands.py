@@ -6,26 +6,26 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 import click
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.hazards import if_safe_option
+from covey.cli.core.log_lines import render_log
+from covey.cli.core.node_names import NODE
+from covey.cli.core.output import Block, Fields, Table, fields_of
+from covey.cli.core.session import Session, run_query
+from covey.components.client.operations.hazards import IfSafe, check_safety, guarding
+from covey.components.client.operations.node_numbers import node_number
+from covey.errors import CoveyError, NoService
 
-from ...components.client.operations.hazards import IfSafe, check_safety, guarding
-from ...components.client.operations.node_numbers import node_number
-from ...errors import CoveyError, NoService
-from ..core.command_types import CommandGroup
-from ..core.hazards import if_safe_option
-from ..core.log_lines import render_log
-from ..core.node_names import NODE
-from ..core.output import Block, Fields, Table, fields_of
-from ..core.session import Session, run_query
 from . import authoring
 from .dev import dev
 from .options import RESTART_TIMEOUT_SECONDS, force_option
 from .purge import purge
 
 if TYPE_CHECKING:
-    from ...bus.rpc.typed.results import Maybe
-    from ...components.interfaces.plugins import ExplainedPlugin, PluginRow, RestartedPlugin
-    from ...components.interfaces.resources import ActorStatus
-    from ...plugins.log_handlers import Level
+    from covey.bus.rpc.typed.results import Maybe
+    from covey.components.interfaces.plugins import ExplainedPlugin, PluginRow, RestartedPlugin
+    from covey.components.interfaces.resources import ActorStatus
+    from covey.plugins.log_handlers import Level
 
 MAX_RECENT_ERRORS = 5
 
@@ -77,8 +77,7 @@ def why(name: str, node: str | None) -> int:
 
     async def request(session: Session) -> ExplainedPlugin:
         import msgspec
-
-        from ...config.expressions.expression import quote
+        from covey.config.expressions.expression import quote
 
         target = await node_number(session, node) if node else None
         plugin = await session.dcm(node=target).plugin_why(name=name)
@@ -188,7 +187,7 @@ def _guarding(session: Session, name: str, if_safe: IfSafe) -> AbstractAsyncCont
 
 async def _find_services_that_need(session: Session, controller: str) -> list[str]:
     """Describe the failover services on this node that would fail without a controller."""
-    from ...components.client.dependents import find_dependents
+    from covey.components.client.dependents import find_dependents
 
     if not (await session.dcm().cluster_status()).quorate:  # No service is managed.
         return []

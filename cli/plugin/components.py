@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import click
-
-from ..core.command_types import standalone_command
-from ..core.session import run_query
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.session import run_query
 
 
 @standalone_command("components", examples=["covey components", "covey components --dot | dot -Tsvg > components.svg"])

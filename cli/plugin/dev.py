@@ -6,10 +6,9 @@ import sys
 from pathlib import Path
 
 import click
-
-from ...errors import UsageError
-from ..core.command_types import standalone_command
-from ..core.file_arguments import NamedPath
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.file_arguments import NamedPath
+from covey.errors import UsageError
 
 
 @standalone_command("dev", examples=["covey plugin dev", "covey plugin dev covey-gpu --config dev.yaml"])

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 import click
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.dcm import call_dcm
+from covey.errors import CoveyError, InvalidFile, Refused
 
-from ...bus.rpc.client import Client
-from ...components.interfaces.dcm import call_dcm
-from ...errors import CoveyError, InvalidFile, Refused
 from .dev_node import DevNode
 from .options import RESTART_TIMEOUT_SECONDS
 

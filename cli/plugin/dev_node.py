@@ -11,12 +11,12 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
-from ...bus.rpc.client import Client, connect
-from ...components.interfaces.dcm import call_dcm
-from ...config.utilities.polling import Poll
-from ...controllers.kit.temporary_install import install_for_test
-from ...errors import CoveyError, NoDaemon
-from ...plugins.debugger import BREAKPOINT_HOOK
+from covey.bus.rpc.client import Client, connect
+from covey.components.interfaces.dcm import call_dcm
+from covey.config.utilities.polling import Poll
+from covey.controllers.kit.temporary_install import install_for_test
+from covey.errors import CoveyError, NoDaemon
+from covey.plugins.debugger import BREAKPOINT_HOOK
 
 START_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 25.0

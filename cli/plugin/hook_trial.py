@@ -8,12 +8,11 @@ from importlib.metadata import EntryPoint
 from pathlib import Path
 
 import click
-
-from ...components.dcm.plugins.inspector import call_in_new_process
-from ...config.loading.findings import Finding
-from ...controllers.kit.package import read_package
-from ...errors import PluginError
-from ...plugins.manager import PluginManager
+from covey.components.dcm.plugins.inspector import call_in_new_process
+from covey.config.loading.findings import Finding
+from covey.controllers.kit.package import read_package
+from covey.errors import PluginError
+from covey.plugins.manager import PluginManager
 
 
 def try_hooks(directory: Path) -> list[Finding]:

@@ -5,14 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import click
-
-from ..core.command_types import standalone_command
-from ..core.output import Block
-from ..core.session import Session, run_query
-from ..core.waiting import confirm_subject, yes_option
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.output import Block
+from covey.cli.core.session import Session, run_query
+from covey.cli.core.waiting import confirm_subject, yes_option
 
 if TYPE_CHECKING:
-    from ...components.interfaces.resources import Purged
+    from covey.components.interfaces.resources import Purged
 
 TIMEOUT_SECONDS = 120.0
 """Default timeout in seconds, enough to delete the resources of large controllers."""

@@ -11,16 +11,18 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
-from msgspec.structs import asdict
-
-from ...bus.codec import encode_item
-from ...bus.messages import topic_matches
-from ...bus.rpc.header_context import explicit_headers
-from ...bus.rpc.timing.retry_delay import RetryDelay
-from ...components.client.queue_start import are_queues_unused, start_queues
-from ...components.client.queues.events import EventProducer
-from ...components.client.queues.producer import with_body
-from ...components.interfaces.queue import (
+from covey.bus.codec import encode_item
+from covey.bus.messages import topic_matches
+from covey.bus.rpc.header_context import explicit_headers
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.cli.core.node_names import COMPLETION_TIMEOUT_SECONDS
+from covey.cli.core.options import Settings
+from covey.cli.core.output import print_note
+from covey.cli.core.session import OUTAGES, Session, open_session
+from covey.components.client.queue_start import are_queues_unused, start_queues
+from covey.components.client.queues.events import EventProducer
+from covey.components.client.queues.producer import with_body
+from covey.components.interfaces.queue import (
     MAX_JOBS_PER_CALL,
     SERVICE,
     Added,
@@ -33,9 +35,9 @@ from ...components.interfaces.queue import (
     call_queue,
     job_trace_id,
 )
-from ...config.utilities.display_units import format_quantity
-from ...config.utilities.trace_ids import short_trace_id
-from ...errors import (
+from covey.config.utilities.display_units import format_quantity
+from covey.config.utilities.trace_ids import short_trace_id
+from covey.errors import (
     ChangedMeanwhile,
     ConnectionLost,
     CoveyError,
@@ -44,10 +46,8 @@ from ...errors import (
     NoService,
     QueuesDown,
 )
-from ..core.node_names import COMPLETION_TIMEOUT_SECONDS
-from ..core.options import Settings
-from ..core.output import print_note
-from ..core.session import OUTAGES, Session, open_session
+from msgspec.structs import asdict
+
 from .traced_job import TracedJob
 from .views import PauseChange, SubscriptionChange, format_job_count
 
@@ -236,7 +236,7 @@ async def set_paused(session: Session, queue: str, is_paused: bool) -> PauseChan
 
 async def add_subscription(session: Session, queue: str, topic: str) -> SubscriptionChange:
     """Subscribe a queue to a topic, retrying during an outage."""
-    from ...components.client.queues.api import Queue  # The other commands need none of the worker's modules.
+    from covey.components.client.queues.api import Queue  # The other commands need none of the worker's modules.
 
     await Queue(session.bus, queue).subscribe(topic)
     return SubscriptionChange(queue=queue, topics=[topic])

@@ -6,17 +6,17 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.cli.core.body_arguments import read_body
+from covey.cli.core.command_types import CommandGroup, Function
+from covey.cli.core.header_option import header_option
+from covey.cli.core.options import DURATION, Settings
+from covey.cli.core.session import run_in_session, run_query
+from covey.cli.core.waiting import confirm, yes_option
 
-from ..core.body_arguments import read_body
-from ..core.command_types import CommandGroup, Function
-from ..core.header_option import header_option
-from ..core.options import DURATION, Settings
-from ..core.session import run_in_session, run_query
-from ..core.waiting import confirm, yes_option
 from . import views
 
 if TYPE_CHECKING:
-    from ...components.interfaces.queue import State
+    from covey.components.interfaces.queue import State
 
 PUT_TIMEOUT_SECONDS = 30.0
 """The first job of a cluster has to wait for the component to start."""
@@ -58,8 +58,7 @@ def _chosen_state(flags: dict[str, bool]) -> State | None:
 
 def _check_name(_: click.Context, __: click.Parameter, name: str | None) -> str | None:
     import msgspec
-
-    from ...components.interfaces.queue import QueueName
+    from covey.components.interfaces.queue import QueueName
 
     try:
         msgspec.convert(name, QueueName | None)

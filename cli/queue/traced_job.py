@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...components.interfaces.queue import JobDetails
+from covey.components.interfaces.queue import JobDetails
 
 
 class TracedJob(JobDetails, frozen=True, kw_only=True):

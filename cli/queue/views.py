@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypedDict
 
-from ...config.utilities.control_characters import indented_lines, one_line
-from ...config.utilities.display_units import format_duration, format_quantity
-from ...config.utilities.timestamps import format_time
-from ..core.output import Block, Fields, Table, to_json, to_plain
+from covey.cli.core.output import Block, Fields, Table, to_json, to_plain
+from covey.config.utilities.control_characters import indented_lines, one_line
+from covey.config.utilities.display_units import format_duration, format_quantity
+from covey.config.utilities.timestamps import format_time
 
 if TYPE_CHECKING:
-    from ...components.interfaces.queue import JobList, JobSummary, QueueStats
+    from covey.components.interfaces.queue import JobList, JobSummary, QueueStats
+
     from .traced_job import TracedJob
 
 

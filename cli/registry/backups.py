@@ -7,15 +7,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-
-from ...config.utilities.display_units import format_duration, format_quantity
-from ...errors import Ambiguous, BackupDamaged, NoService, NotOnline, Refused
-from ..core.command_types import standalone_command
-from ..core.output import Block, Table, print_note, print_warning
-from ..core.session import Session, print_local_result, run_query
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.output import Block, Table, print_note, print_warning
+from covey.cli.core.session import Session, print_local_result, run_query
+from covey.config.utilities.display_units import format_duration, format_quantity
+from covey.errors import Ambiguous, BackupDamaged, NoService, NotOnline, Refused
 
 if TYPE_CHECKING:
-    from ...components.management.backups.interface import BackupDirectory, NodeReport, ScheduleReport
+    from covey.components.management.backups.interface import BackupDirectory, NodeReport, ScheduleReport
 
 
 @standalone_command("backups", examples=["covey registry backups", "covey registry backups /var/backups/covey"])
@@ -29,16 +28,16 @@ def backups(directory: Path | None) -> int:
     """
     if directory is None:
         return run_query(_list_schedules, _render_schedules)
-    from ...components.management.backups.files import list_directory
-    from ...components.management.backups.interface import BackupDirectory
+    from covey.components.management.backups.files import list_directory
+    from covey.components.management.backups.interface import BackupDirectory
 
     files, unreadable = list_directory(directory)
     return print_local_result(BackupDirectory(files, unreadable), _render_directory)
 
 
 async def _list_schedules(session: Session) -> list[ScheduleReport]:
-    from ...components.management.backups import SCHEDULES_PREFIX
-    from ...components.management.backups.interface import call_backups
+    from covey.components.management.backups import SCHEDULES_PREFIX
+    from covey.components.management.backups.interface import call_backups
 
     if not (await session.registry().ls(prefix=SCHEDULES_PREFIX, limit=1)).items:
         return []
@@ -80,8 +79,8 @@ def _render_directory(data: BackupDirectory) -> list[Block]:
 
 def read_newest(directory: Path) -> tuple[str, Any]:
     """Return the path and content of the newest intact backup. Raises Ambiguous, BackupDamaged or Refused."""
-    from ...components.management.backups.files import list_directory
-    from ...components.registry.administration import read
+    from covey.components.management.backups.files import list_directory
+    from covey.components.registry.administration import read
 
     files, unreadable = list_directory(directory)
     newest = {file.cluster_id: file for file in reversed(files)}

@@ -9,17 +9,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-
-from ...config.utilities.file_modes import make_output_private
-from ...errors import CoveyError, Denied, KeyNotFound, TooLarge
-from ..core.command_types import standalone_command
-from ..core.file_arguments import FileName
-from ..core.options import settings
-from ..core.output import Block, Table, print_note, print_warning, timestamp, write_exactly
-from ..core.session import Session, run_query
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.file_arguments import FileName
+from covey.cli.core.options import settings
+from covey.cli.core.output import Block, Table, print_note, print_warning, timestamp, write_exactly
+from covey.cli.core.session import Session, run_query
+from covey.config.utilities.file_modes import make_output_private
+from covey.errors import CoveyError, Denied, KeyNotFound, TooLarge
 
 if TYPE_CHECKING:
-    from ...components.interfaces.registry import WriteResult
+    from covey.components.interfaces.registry import WriteResult
 
 PAGE_KEYS = 500
 """Maximum keys per `ls` page; pages with large values hold fewer."""
@@ -139,13 +138,13 @@ async def read_all(session: Session, prefix: str) -> tuple[dict[str, Any], int]:
 
 
 def _check_absent(path: Path) -> None:
-    from ...components.registry.administration import check_absent
+    from covey.components.registry.administration import check_absent
 
     check_absent(path)
 
 
 def _write_new(path: Path, text: str) -> None:
-    from ...components.registry.administration import write_new
+    from covey.components.registry.administration import write_new
 
     write_new(path, text.encode())
 
@@ -228,8 +227,8 @@ def _equal_as_json(first: Any, second: Any) -> bool:
 
 
 async def _write_all(session: Session, changes: dict[str, Any], data: dict[str, Any]) -> None:
-    from ...components.interfaces.registry import Operation
-    from ...components.interfaces.registry_keys import pack_value
+    from covey.components.interfaces.registry import Operation
+    from covey.components.interfaces.registry_keys import pack_value
 
     items = [(key, value, len(key.encode()) + len(pack_value(key, value))) for key, value in changes.items()]
     max_keys, max_bytes = MAX_TRANSACTION_KEYS, MAX_TRANSACTION_BYTES

@@ -9,21 +9,21 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.options import DURATION, settings
+from covey.cli.core.output import Block, Fields, Stream, Table, format_cell, to_json, to_plain, truncate, write_exactly
+from covey.cli.core.session import Session, run_in_session, run_query
+from covey.cli.core.waiting import yes_option
+from covey.components.client.operations.waiting import TRANSIENT_ERRORS
+from covey.config.utilities.suggestions import closest_match
+from covey.errors import Compacted, CoveyError, KeyNotFound, UsageError
 
-from ...components.client.operations.waiting import TRANSIENT_ERRORS
-from ...config.utilities.suggestions import closest_match
-from ...errors import Compacted, CoveyError, KeyNotFound, UsageError
-from ..core.command_types import CommandGroup
-from ..core.options import DURATION, settings
-from ..core.output import Block, Fields, Stream, Table, format_cell, to_json, to_plain, truncate, write_exactly
-from ..core.session import Session, run_in_session, run_query
-from ..core.waiting import yes_option
 from . import servers
 from .quota import format_size, quota, usage_of
 from .servers import server_name, servers_table
 
 if TYPE_CHECKING:
-    from ...components.interfaces.registry import (
+    from covey.components.interfaces.registry import (
         Consistency,
         DirectLink,
         GetResult,
@@ -40,7 +40,8 @@ LONG_POLL_SECONDS = 20.0
 
 def _load_rare_commands() -> list[click.Command]:
     """Import them only when needed, so that `covey registry get` starts sooner."""
-    from ..locks.lock import locks
+    from covey.cli.locks.lock import locks
+
     from . import bulk, recovery
     from .backups import backups
 
@@ -91,7 +92,7 @@ def status() -> int:
 
 def render_registry_status(summary: RegistrySummary) -> list[Block]:
     """Render the registry status, or its part of the cluster status."""
-    from ...components.interfaces.registry import RegistryStatus, find_slow_disks
+    from covey.components.interfaces.registry import RegistryStatus, find_slow_disks
 
     full = summary if isinstance(summary, RegistryStatus) else None
     names = {server.number: server_name(server) for server in summary.servers}
@@ -141,7 +142,7 @@ def _format_direct_links(links: Sequence[DirectLink], names: Mapping[int, str]) 
 
 def _format_tolerance(summary: RegistrySummary) -> str | None:
     """Describe the remaining fault tolerance and the failures so far, or return None if it is unknown."""
-    from ...components.interfaces.registry import count_failed_voters, failures_tolerated_now
+    from covey.components.interfaces.registry import count_failed_voters, failures_tolerated_now
 
     spare = failures_tolerated_now(summary)
     if spare is None:
@@ -216,9 +217,8 @@ def ls(prefix: str, consistency: Consistency) -> int:
     entries: list[RegistryEntry] = []
 
     async def request(session: Session) -> object:
+        from covey.components.client.registry.watch import read_listing
         from msgspec import to_builtins
-
-        from ...components.client.registry.watch import read_listing
 
         entries[:], _ = await read_listing(session.registry(), prefix, consistency)
         if consistency == "stale":

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from ...components.client.registry.prefix_deletion import PrefixDeletion, check_deletable_prefix, delete_prefix
-from ...errors import CoveyError
-from ..core.output import Block, print_note
-from ..core.session import Session, run_in_session, run_query
-from ..core.waiting import confirm
+from covey.cli.core.output import Block, print_note
+from covey.cli.core.session import Session, run_in_session, run_query
+from covey.cli.core.waiting import confirm
+from covey.components.client.registry.prefix_deletion import PrefixDeletion, check_deletable_prefix, delete_prefix
+from covey.errors import CoveyError
 
 BATCH_TIMEOUT_SECONDS = 30.0
 """Default timeout in seconds for one batch. An explicit `--timeout` limits all of them together."""

@@ -14,18 +14,17 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Literal, TypedDict, TypeVar
 
+from covey.cli.core.file_arguments import input_name, read_input
+from covey.cli.core.output import print_warning
+from covey.cli.core.yaml_output import dump_yaml
+from covey.components.interfaces import registry
+from covey.components.interfaces.registry_keys import USER_PREFIX, check_key, pack_value
+from covey.config.fields.strict_model import StrictModel
+from covey.config.loading.findings import printable, render_findings
+from covey.config.loading.loader import Check, Problem, read_bytes
+from covey.config.loading.yaml_tree import Limits
+from covey.errors import CoveyError, InvalidFile
 from pydantic import BaseModel, Field
-
-from ...components.interfaces import registry
-from ...components.interfaces.registry_keys import USER_PREFIX, check_key, pack_value
-from ...config.fields.strict_model import StrictModel
-from ...config.loading.findings import printable, render_findings
-from ...config.loading.loader import Check, Problem, read_bytes
-from ...config.loading.yaml_tree import Limits
-from ...errors import CoveyError, InvalidFile
-from ..core.file_arguments import input_name, read_input
-from ..core.output import print_warning
-from ..core.yaml_output import dump_yaml
 
 LIMITS = Limits(bytes=64 * 1024 * 1024, depth=80, nodes=4_000_000)
 """Higher than for configuration files: values nest up to 64 levels, and exports can have many keys."""

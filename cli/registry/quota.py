@@ -5,15 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, TypedDict
 
 import click
-
-from ...config.utilities.display_units import format_quantity
-from ...errors import UsageError
-from ..core.command_types import standalone_command
-from ..core.output import Block
-from ..core.session import Session, run_query
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.output import Block
+from covey.cli.core.session import Session, run_query
+from covey.config.utilities.display_units import format_quantity
+from covey.errors import UsageError
 
 if TYPE_CHECKING:
-    from ...components.interfaces.registry import RegistrySummary
+    from covey.components.interfaces.registry import RegistrySummary
 
 
 class Usage(TypedDict):
@@ -49,7 +48,7 @@ def quota(size: str | None) -> int:
 
 
 def _parse_size(text: str) -> int:
-    from ...config.fields.quantity_text import parse_bytes
+    from covey.config.fields.quantity_text import parse_bytes
 
     size = parse_bytes(text)
     if size is None or size >= 2**63:

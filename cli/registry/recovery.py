@@ -14,14 +14,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-
-from ...components.client.operations.waiting import TRANSIENT_ERRORS
-from ...config.utilities.file_modes import make_output_private
-from ...errors import Busy, CoveyError, InvalidFile, NoQuorum, Refused, UsageError
-from ..core.command_types import standalone_command
-from ..core.file_arguments import FileName, read_input
-from ..core.options import Settings, settings
-from ..core.output import (
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.file_arguments import FileName, read_input
+from covey.cli.core.options import Settings, settings
+from covey.cli.core.output import (
     Block,
     Envelope,
     Fields,
@@ -32,15 +28,19 @@ from ..core.output import (
     timestamp,
     write_bytes,
 )
-from ..core.session import Session, command_schema, print_local_result, run_in_session, run_query
-from ..core.waiting import confirm, yes_option
+from covey.cli.core.session import Session, command_schema, print_local_result, run_in_session, run_query
+from covey.cli.core.waiting import confirm, yes_option
+from covey.components.client.operations.waiting import TRANSIENT_ERRORS
+from covey.config.utilities.file_modes import make_output_private
+from covey.errors import Busy, CoveyError, InvalidFile, NoQuorum, Refused, UsageError
+
 from .backups import read_newest
 from .bulk import TRANSFER_TIMEOUT_SECONDS
 
 if TYPE_CHECKING:
-    from ...components.dcm.recovery.old_servers import OldServer
-    from ...components.interfaces.hold import Hold
-    from ...components.interfaces.registry import BackupTransfer, Consistency, Operation, RollbackResult
+    from covey.components.dcm.recovery.old_servers import OldServer
+    from covey.components.interfaces.hold import Hold
+    from covey.components.interfaces.registry import BackupTransfer, Consistency, Operation, RollbackResult
 
 ELECTION_WAIT_SECONDS = 5.0
 """Seconds to wait for a primary: an election takes two."""
@@ -109,7 +109,7 @@ def backup(file: str, check: bool, consistency: Consistency) -> int:
 
     Use - as FILE to write to standard output, or with --check to read standard input.
     """
-    from ...components.registry import administration as files
+    from covey.components.registry import administration as files
 
     if check:
         loaded, size = _read_backup(file)
@@ -128,7 +128,7 @@ def backup(file: str, check: bool, consistency: Consistency) -> int:
 
 
 def _backup_to_standard_output(consistency: Consistency) -> int:
-    from ...components.registry import administration as files
+    from covey.components.registry import administration as files
 
     if sys.__stdout__ is None:
         raise UsageError("standard output is closed", "redirect it, or pass a file name")
@@ -149,7 +149,7 @@ def _backup_to_standard_output(consistency: Consistency) -> int:
 
 def _read_backup(file: str) -> tuple[Any, int]:
     """Return a verified backup from a file or standard input, and its size."""
-    from ...components.registry import administration as files
+    from covey.components.registry import administration as files
 
     if file != "-":
         return files.read(Path(file)), Path(file).stat().st_size
@@ -158,7 +158,7 @@ def _read_backup(file: str) -> tuple[Any, int]:
 
 
 async def _download_snapshot(session: Session, consistency: Consistency) -> bytes:
-    from ...components.registry.administration import download_backup
+    from covey.components.registry.administration import download_backup
 
     transfer = await _begin_backup(session, consistency)
 
@@ -252,9 +252,9 @@ def restore(file: str, node_file: str, number: int | None, check: bool, force: b
 
     If FILE is a directory, its newest intact backup is used, scheduled or not. Use - to read standard input.
     """
-    from ...components.dcm.recovery import restore_backup
-    from ...components.registry.administration import check_install, safeguard_store
-    from ...components.sections.versions import Restore
+    from covey.components.dcm.recovery import restore_backup
+    from covey.components.registry.administration import check_install, safeguard_store
+    from covey.components.sections.versions import Restore
 
     if file != "-" and Path(file).is_dir():
         file, loaded = read_newest(Path(file))
@@ -283,13 +283,13 @@ def restore(file: str, node_file: str, number: int | None, check: bool, force: b
 
 def _new_hold(hold: bool) -> Hold | None:
     """Return what to store for --hold, or None for --no-hold."""
-    from ...components.interfaces.hold import Hold
+    from covey.components.interfaces.hold import Hold
 
     return Hold(timestamp()) if hold else None
 
 
 def _print_hold(hold: bool) -> None:
-    from ...components.interfaces.hold import WAITING
+    from covey.components.interfaces.hold import WAITING
 
     if hold:
         print_note(f"the cluster is held: {WAITING}")
@@ -325,9 +325,9 @@ def adopt(which: str | None, node_file: str, number: int | None, check: bool, ho
     Requires a stopped daemon whose state directory has no cluster. This node replaces the node with the same number;
     other nodes remain defined. Afterwards, run `covey node start`.
     """
-    from ...components.dcm.membership.stored_clusters import choose_cluster
-    from ...components.dcm.recovery import restore_backup
-    from ...components.registry.administration import read_stored, safeguard_store, stored_clusters
+    from covey.components.dcm.membership.stored_clusters import choose_cluster
+    from covey.components.dcm.recovery import restore_backup
+    from covey.components.registry.administration import read_stored, safeguard_store, stored_clusters
 
     config = _load_node_file(node_file)
     if config.registry.engine != "etcd":
@@ -348,7 +348,7 @@ def adopt(which: str | None, node_file: str, number: int | None, check: bool, ho
 
 
 def _load_node_file(node_file: str) -> Any:
-    from ..config.commands import load_or_fail
+    from covey.cli.config.commands import load_or_fail
 
     if node_file == "-":
         raise UsageError("--node needs a file, not standard input")
@@ -364,9 +364,9 @@ def _load_node_file(node_file: str) -> Any:
 
 def _plan_recovery(config: Any, backup: Any, number: int | None, dry_run: bool) -> tuple[Any, Any]:
     """Return this host's identity, and the plan that makes it the only registry server."""
-    from ...components.dcm.identity.sources import installed_sources
-    from ...components.dcm.recovery import restore_backup
-    from ...plugins.manager import PluginManager
+    from covey.components.dcm.identity.sources import installed_sources
+    from covey.components.dcm.recovery import restore_backup
+    from covey.plugins.manager import PluginManager
 
     host = restore_backup.read_host_identity(
         config, config.node.state_dir, installed_sources(PluginManager()), dry_run=dry_run, backup=backup
@@ -381,7 +381,7 @@ def _check_old_servers(config: Any, host: Any, plan: Any, *, force: bool, dry_ru
     """
     import asyncio
 
-    from ...components.dcm.recovery.old_servers import probe_old_servers
+    from covey.components.dcm.recovery.old_servers import probe_old_servers
 
     servers = asyncio.run(probe_old_servers(config, host, plan))
     danger = "two clusters, and each may run the same failover services"
@@ -436,8 +436,8 @@ def _apply_recovery(
     config: Any, backup: Any, host: Any, plan: Any, writes: Sequence[Operation], commit: Callable[[Any, Any], None]
 ) -> Any:
     """Plan again with `writes`, commit that plan and return it. Its generation depends on the time."""
-    from ...components.dcm.recovery import restore_backup
-    from ...components.dcm.recovery.stopped_node import lock_stopped_node
+    from covey.components.dcm.recovery import restore_backup
+    from covey.components.dcm.recovery.stopped_node import lock_stopped_node
 
     with lock_stopped_node(config.node.state_dir) as stopped_node:
         if host.key == restore_backup.NOT_GENERATED:
@@ -455,7 +455,7 @@ def _print_recovery(data: dict[str, Any], config: Any, host: Any, plan: Any) -> 
 
 
 def _plan_summary(plan: Any, config: Any, node_file: str) -> dict[str, Any]:
-    from ...components.registry.administration import etcd_root
+    from covey.components.registry.administration import etcd_root
 
     replica = plan.replica
     new = plan.copy.store
@@ -514,8 +514,8 @@ def force(state_dirs: tuple[Path, ...], check: bool, despite_servers: bool, hold
     replica becomes the only server of a new registry generation. Replicas of the old generation are permanently
     rejected. The cluster is then held: see `covey cluster resume`.
     """
-    from ...components.dcm.recovery import force_quorum
-    from ...components.dcm.recovery.stopped_node import lock_stopped_node
+    from covey.components.dcm.recovery import force_quorum
+    from covey.components.dcm.recovery.stopped_node import lock_stopped_node
 
     directories = list(state_dirs) or [settings().state_directory]
     for directory in directories:
@@ -547,7 +547,7 @@ def _check_running_servers(survey: Any, *, only_warn: bool) -> None:
     """Raise Refused if another server seems to run, because it may have newer writes, or even the quorum."""
     import asyncio
 
-    from ...components.dcm.recovery.old_servers import find_listening
+    from covey.components.dcm.recovery.old_servers import find_listening
 
     listening = ", ".join(asyncio.run(find_listening(survey.other_servers())))
     if not listening:

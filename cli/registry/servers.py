@@ -7,20 +7,19 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING, NamedTuple
 
 import click
-
-from ...components.client.operations.hazards import IfSafe, guarding, let_force_accept, warn_of_pending_fencings
-from ...components.client.operations.node_numbers import node_number
-from ...components.client.operations.waiting import poll_until
-from ..core.command_types import standalone_command
-from ..core.hazards import if_safe_option
-from ..core.node_names import NODE
-from ..core.output import Table
-from ..core.session import Session, run_query
-from ..core.waiting import ignored_wait_option, should_wait, wait_option
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.hazards import if_safe_option
+from covey.cli.core.node_names import NODE
+from covey.cli.core.output import Table
+from covey.cli.core.session import Session, run_query
+from covey.cli.core.waiting import ignored_wait_option, should_wait, wait_option
+from covey.components.client.operations.hazards import IfSafe, guarding, let_force_accept, warn_of_pending_fencings
+from covey.components.client.operations.node_numbers import node_number
+from covey.components.client.operations.waiting import poll_until
 
 if TYPE_CHECKING:
-    from ...components.interfaces.dcm import DcmMethods
-    from ...components.interfaces.registry import RegistryStatus, ServerStatus
+    from covey.components.interfaces.dcm import DcmMethods
+    from covey.components.interfaces.registry import RegistryStatus, ServerStatus
 
 TIMEOUT_SECONDS = 60.0
 """Default timeout in seconds, which allows a new server to catch up."""

@@ -7,19 +7,19 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.node_names import NODE, require_node
+from covey.cli.core.output import Block, Fields, Table, format_cell, print_note, truncate
+from covey.cli.core.session import Session, run_query
+from covey.components.client.operations.node_numbers import node_number
+from covey.config.utilities.display_units import format_quantity
+from covey.errors import CoveyError, NotFound, from_wire
 
-from ...components.client.operations.node_numbers import node_number
-from ...config.utilities.display_units import format_quantity
-from ...errors import CoveyError, NotFound, from_wire
-from ..core.command_types import standalone_command
-from ..core.node_names import NODE, require_node
-from ..core.output import Block, Fields, Table, format_cell, print_note, truncate
-from ..core.session import Session, run_query
 from .named_nodes import add_names
 
 if TYPE_CHECKING:
-    from ...components.interfaces.resources import ActionOutcome, ActionRun, ProgressReport
-    from ...controllers.schema.queries import Progress
+    from covey.components.interfaces.resources import ActionOutcome, ActionRun, ProgressReport
+    from covey.controllers.schema.queries import Progress
 
 MAX_ACTION_SECONDS = 86400.0 + 60.0
 """Seconds: the longest deadline that a class can declare is a day."""

@@ -7,9 +7,8 @@ from collections.abc import Callable
 from typing import Any
 
 import click
-
-from ...errors import UsageError
-from ..core.file_arguments import input_name, read_text
+from covey.cli.core.file_arguments import input_name, read_text
+from covey.errors import UsageError
 
 
 def assignment_parameters(function: Callable[..., Any]) -> Callable[..., Any]:

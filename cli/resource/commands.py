@@ -7,16 +7,16 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.header_option import header_option
+from covey.cli.core.node_names import NODE, require_node
+from covey.cli.core.options import settings
+from covey.cli.core.output import Block, Fields, Stream, Table, format_cell
+from covey.cli.core.session import Session, run_in_session, run_query
+from covey.cli.core.waiting import confirm_subject, yes_option
+from covey.components.client.operations.node_numbers import node_number
+from covey.errors import CoveyError, UsageError
 
-from ...components.client.operations.node_numbers import node_number
-from ...errors import CoveyError, UsageError
-from ..core.command_types import CommandGroup
-from ..core.header_option import header_option
-from ..core.node_names import NODE, require_node
-from ..core.options import settings
-from ..core.output import Block, Fields, Stream, Table, format_cell
-from ..core.session import Session, run_in_session, run_query
-from ..core.waiting import confirm_subject, yes_option
 from . import actions
 from .assignments import assignment_parameters, read_assignments
 from .class_text import class_text
@@ -25,14 +25,14 @@ from .declarations import Declarations
 from .named_nodes import add_names, fetch_names
 
 if TYPE_CHECKING:
-    from ...components.interfaces.resources import (
+    from covey.components.interfaces.resources import (
         ActionOutcome,
         ClassSummary,
         DiscoveryOutcome,
         KeptResource,
         ResourcesMethods,
     )
-    from ...controllers.schema.queries import Row
+    from covey.controllers.schema.queries import Row
 
 command = CommandGroup(
     "resource",
@@ -99,7 +99,7 @@ def describe(name: str, node: str | None) -> int:
     """
 
     async def request(session: Session) -> dict[str, Any]:
-        from ...controllers.schema.classes import to_wire
+        from covey.controllers.schema.classes import to_wire
 
         number = await node_number(session, node) if node else None
         details = await session.resources().class_(cls=name, of_node=number)
@@ -422,7 +422,7 @@ def _change_resource(
     declared = Declarations()
 
     async def request(session: Session) -> Row:
-        from ...components.interfaces.resources import change_timeout
+        from covey.components.interfaces.resources import change_timeout
 
         if session.settings.timeout is None:
             session.restart_timeout(await change_timeout(session.resources(), cls))

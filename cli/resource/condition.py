@@ -9,22 +9,22 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey import config
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.file_arguments import input_name, read_text
+from covey.cli.core.node_names import NODE
+from covey.cli.core.options import DURATION
+from covey.cli.core.output import Block, Fields, Table, fields_of, format_cell, print_warning
+from covey.cli.core.session import Session, print_local_result, run_query
+from covey.cli.core.waiting import confirm_subject, yes_option
+from covey.components.client.operations.node_numbers import node_number
+from covey.config.utilities.display_units import format_duration
+from covey.errors import CoveyError, InvalidFile
 
-from ... import config
-from ...components.client.operations.node_numbers import node_number
-from ...config.utilities.display_units import format_duration
-from ...errors import CoveyError, InvalidFile
-from ..core.command_types import CommandGroup
-from ..core.file_arguments import input_name, read_text
-from ..core.node_names import NODE
-from ..core.options import DURATION
-from ..core.output import Block, Fields, Table, fields_of, format_cell, print_warning
-from ..core.session import Session, print_local_result, run_query
-from ..core.waiting import confirm_subject, yes_option
 from .named_nodes import add_names, fetch_names
 
 if TYPE_CHECKING:
-    from ...components.interfaces.conditions import (
+    from covey.components.interfaces.conditions import (
         AlertHistory,
         AlertTransition,
         Cleared,
@@ -62,7 +62,7 @@ def define_file(file: str) -> int:
     text, name = read_text(file), input_name(file)
 
     async def request(session: Session) -> Defined:
-        from ...components.interfaces.conditions import Defined
+        from covey.components.interfaces.conditions import Defined
 
         result = await session.resources().condition_define(text=text, file=name)
         session.warnings += result.warnings or ()
@@ -92,7 +92,7 @@ def undefine(name: str, yes: bool) -> int:
     """Remove a condition and its history, and end its alerts."""
 
     async def read_definition(session: Session) -> object:
-        from ...components.interfaces.conditions import ConditionDefinition
+        from covey.components.interfaces.conditions import ConditionDefinition
 
         shown = await session.resources().condition_show(name=name)
         return [getattr(shown, field) for field in ConditionDefinition.__struct_fields__]

@@ -7,16 +7,17 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ...config.fields.unit_conversion import conversion_factor
-from ...config.utilities.display_units import format_quantity
-from ...errors import CoveyError
-from ..core.output import format_cell
-from ..core.session import Session
+from covey.cli.core.output import format_cell
+from covey.cli.core.session import Session
+from covey.config.fields.unit_conversion import conversion_factor
+from covey.config.utilities.display_units import format_quantity
+from covey.errors import CoveyError
+
 from .unknown_values import value_text
 
 if TYPE_CHECKING:
-    from ...controllers.schema.classes import Attribute
-    from ...controllers.schema.queries import Row
+    from covey.controllers.schema.classes import Attribute
+    from covey.controllers.schema.queries import Row
 
 
 class Declarations:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Protocol
 
-from ..core.node_names import lookup_node_names
-from ..core.session import Session
+from covey.cli.core.node_names import lookup_node_names
+from covey.cli.core.session import Session
 
 if TYPE_CHECKING:
-    from ...bus.rpc.typed.results import Maybe
+    from covey.bus.rpc.typed.results import Maybe
 
 
 class OnNode(Protocol):

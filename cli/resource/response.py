@@ -5,18 +5,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import click
+from covey.cli.core.command_types import CommandGroup
+from covey.cli.core.node_names import NODE
+from covey.cli.core.output import Block, Table
+from covey.cli.core.session import Session, run_query
+from covey.cli.core.waiting import confirm_subject, yes_option
+from covey.components.client.operations.node_numbers import node_number
 
-from ...components.client.operations.node_numbers import node_number
-from ..core.command_types import CommandGroup
-from ..core.node_names import NODE
-from ..core.output import Block, Table
-from ..core.session import Session, run_query
-from ..core.waiting import confirm_subject, yes_option
 from .condition import define_file, definition_fields
 from .named_nodes import add_names
 
 if TYPE_CHECKING:
-    from ...components.interfaces.conditions import ResponseDefinition, ResponseDetails, ResponseTrial
+    from covey.components.interfaces.conditions import ResponseDefinition, ResponseDetails, ResponseTrial
 
 TEST_TIMEOUT_SECONDS = 45.0
 """The default timeout of `covey response test`, which exceeds the default `deadline` of a response."""

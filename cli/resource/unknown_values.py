@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from ...config.utilities.display_units import format_duration
-from ..core.output import format_cell
+from covey.cli.core.output import format_cell
+from covey.config.utilities.display_units import format_duration
 
 if TYPE_CHECKING:
-    from ...components.interfaces.resources import LocalChange
-    from ...controllers.schema.queries import Row
+    from covey.components.interfaces.resources import LocalChange
+    from covey.controllers.schema.queries import Row
 
 UNKNOWN = "unknown"
 

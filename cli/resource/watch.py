@@ -9,15 +9,16 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from ...bus.rpc.timing.wakeups import wait_for_event
-from ...errors import BadExpression, CoveyError, Denied
-from ..core.output import Stream, fields_of, format_cell, timestamp
-from ..core.session import Session
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.cli.core.output import Stream, fields_of, format_cell, timestamp
+from covey.cli.core.session import Session
+from covey.errors import BadExpression, CoveyError, Denied
+
 from .named_nodes import fetch_names
 from .unknown_values import value_text
 
 if TYPE_CHECKING:
-    from ...components.interfaces.resources import LocalChange
+    from covey.components.interfaces.resources import LocalChange
 
 LONG_POLL_SECONDS = 10.0
 """Long-poll duration, and the interval between checks for new nodes."""

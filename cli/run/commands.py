@@ -12,13 +12,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
-
-from ...errors import CoveyError, UsageError
-from ..core.command_types import standalone_command
-from ..core.options import settings
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.options import settings
+from covey.errors import CoveyError, UsageError
 
 if TYPE_CHECKING:
-    from ...apps.app import App
+    from covey.apps.app import App
 
 log = logging.getLogger(__name__)
 
@@ -56,8 +55,8 @@ def command(target: str, reload: bool, log_level: str, log_format: str) -> int:
         options = ["--log-level", log_level, "--log-format", log_format, *(["--cluster", cluster] if cluster else [])]
         run_with_reload(["run", target, *options])
         return 0
-    from ...controllers.commands.orphans import kill_descendants_at_exit
-    from ...plugins import log_handlers
+    from covey.controllers.commands.orphans import kill_descendants_at_exit
+    from covey.plugins import log_handlers
 
     try:
         try:
@@ -82,7 +81,7 @@ def command(target: str, reload: bool, log_level: str, log_format: str) -> int:
 
 
 def _prepare_failure(code: int) -> None:
-    from ...apps.process import enable_loggers
+    from covey.apps.process import enable_loggers
 
     enable_loggers()  # The import or the lifespan may have failed after it has configured logging.
     # Python waits for the app's own threads at its exit. If one hangs, systemd would never restart the app.
@@ -92,8 +91,8 @@ def _prepare_failure(code: int) -> None:
 
 
 def _set_up_log(process: str, level: str, log_format: str) -> None:
-    from ...components.daemon.process import console
-    from ...plugins import log_handlers
+    from covey.components.daemon.process import console
+    from covey.plugins import log_handlers
 
     log_handlers.set_node_level(level)
     log_handlers.log_thread_exceptions()
@@ -104,7 +103,7 @@ def _set_up_log(process: str, level: str, log_format: str) -> None:
 
 
 def _import_app(module_name: str, name: str) -> App:
-    from ...apps.app import App
+    from covey.apps.app import App
 
     sys.path.insert(0, str(Path.cwd()))
     try:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from ..plugin.dev_loop import FileWatcher
+from covey.cli.plugin.dev_loop import FileWatcher
 
 log = logging.getLogger(__name__)
 

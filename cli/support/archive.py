@@ -8,9 +8,9 @@ import tarfile
 import time
 from typing import Any
 
-from ... import __version__
-from ...components.management.diagnostics.support.redactor import Redactor
-from ..core.output import timestamp, to_plain
+from covey import __version__
+from covey.cli.core.output import timestamp, to_plain
+from covey.components.management.diagnostics.support.redactor import Redactor
 
 FORMAT_VERSION = 1
 DIRECTORY = "covey-support"

@@ -11,25 +11,29 @@ from typing import Any, TypeVar
 
 import click
 import msgspec
+from covey.bus.capture.record import Record
+from covey.bus.server.interface import call_broker
+from covey.bus.threads import run_detached
+from covey.cli.config.daemon_view import as_daemon
+from covey.cli.core.options import Settings
+from covey.cli.core.output import to_plain
+from covey.cli.core.session import Session
+from covey.cli.diagnostics.version import installed_versions
+from covey.cli.web.connection import Connection
+from covey.cli.web.queries import run_command
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.plugins import SupportReport
+from covey.components.interfaces.registry import call_registry
+from covey.components.management.diagnostics.doctor.probes import stopped_node_findings
+from covey.components.management.diagnostics.support.node_report import NodeReport, describe_failure, read_node
+from covey.components.management.diagnostics.support.settings import (
+    cluster_file_paths,
+    node_file_paths,
+    redact_settings,
+)
+from covey.components.management.failover.interface import call_failover
+from covey.errors import Denied, NoService, NotFound, WrongCluster
 
-from ...bus.capture.record import Record
-from ...bus.server.interface import call_broker
-from ...bus.threads import run_detached
-from ...components.interfaces.dcm import call_dcm
-from ...components.interfaces.plugins import SupportReport
-from ...components.interfaces.registry import call_registry
-from ...components.management.diagnostics.doctor.probes import stopped_node_findings
-from ...components.management.diagnostics.support.node_report import NodeReport, describe_failure, read_node
-from ...components.management.diagnostics.support.settings import cluster_file_paths, node_file_paths, redact_settings
-from ...components.management.failover.interface import call_failover
-from ...errors import Denied, NoService, NotFound, WrongCluster
-from ..config.daemon_view import as_daemon
-from ..core.options import Settings
-from ..core.output import to_plain
-from ..core.session import Session
-from ..diagnostics.version import installed_versions
-from ..web.connection import Connection
-from ..web.queries import run_command
 from . import traffic
 from .archive import Bundle, encode_json
 

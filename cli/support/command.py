@@ -8,13 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import click
-
-from ...errors import CoveyError, Refused
-from ..core.command_types import standalone_command
-from ..core.file_arguments import NamedPath
-from ..core.options import DEFAULT_STATE_DIR, Settings, settings
-from ..core.output import Block, Table
-from ..core.session import print_local_result
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.file_arguments import NamedPath
+from covey.cli.core.options import DEFAULT_STATE_DIR, Settings, settings
+from covey.cli.core.output import Block, Table
+from covey.cli.core.session import print_local_result
+from covey.errors import CoveyError, Refused
 
 SYSTEM_NODE_FILE = Path("/etc/covey/node.yaml")
 
@@ -44,7 +43,8 @@ def command(file: str, node_file: Path | None, include_output: bool, include_app
     """
     import asyncio
 
-    from ...config.utilities.atomic_files import write_atomic
+    from covey.config.utilities.atomic_files import write_atomic
+
     from .archive import Bundle
     from .collector import Collector
 
@@ -71,7 +71,7 @@ def command(file: str, node_file: Path | None, include_output: bool, include_app
 
 def _with_state_of(node_file: Path | None, options: Settings) -> Settings:
     """Use the state directory of a valid node file, unless one was given."""
-    from ...config.node import load_node
+    from covey.config.node import load_node
 
     if node_file is None or not node_file.is_file() or options.state or os.environ.get("COVEY_STATE"):
         return options

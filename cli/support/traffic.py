@@ -7,12 +7,11 @@ from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
 
+from covey.bus.capture.capture_file import Segments
+from covey.bus.capture.record import Record, TapState
+from covey.bus.messages import NodeInfo
+from covey.bus.server.interface import BrokerMethods
 from msgspec.structs import replace
-
-from ...bus.capture.capture_file import Segments
-from ...bus.capture.record import Record, TapState
-from ...bus.messages import NodeInfo
-from ...bus.server.interface import BrokerMethods
 
 RECENT_SECONDS = 3600.0
 

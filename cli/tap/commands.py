@@ -10,15 +10,15 @@ from pathlib import Path
 from typing import Any
 
 import click
+from covey.cli.core.command_types import Command, command_summary, standalone_command
+from covey.cli.core.node_names import NODE
+from covey.cli.core.options import DURATION, GlobalOption, settings
+from covey.cli.core.output import Stream, print_note
+from covey.cli.core.session import Session, print_local_result, run_in_session
+from covey.config.fields.quantity_text import parse_bytes, parse_seconds
+from covey.config.utilities.suggestions import closest_match
+from covey.errors import Refused
 
-from ...config.fields.quantity_text import parse_bytes, parse_seconds
-from ...config.utilities.suggestions import closest_match
-from ...errors import Refused
-from ..core.command_types import Command, command_summary, standalone_command
-from ..core.node_names import NODE
-from ..core.options import DURATION, GlobalOption, settings
-from ..core.output import Stream, print_note
-from ..core.session import Session, print_local_result, run_in_session
 from .latency import hist
 from .model.routine import is_terminal
 from .model.window import Window, live_window, recorded_window
@@ -86,7 +86,7 @@ def _parse_segment_limit(text: str) -> tuple[float, float]:
 
 def _parse_buffer_size(text: str) -> int:
     """Parse a size such as `64MB` into bytes, within the limits of a broker."""
-    from ...bus.capture.tap import MAX_BUFFER_BYTES, MIN_BUFFER_BYTES
+    from covey.bus.capture.tap import MAX_BUFFER_BYTES, MIN_BUFFER_BYTES
 
     size = parse_bytes(text)
     if size is None or not MIN_BUFFER_BYTES <= size <= MAX_BUFFER_BYTES:
@@ -208,7 +208,7 @@ def play(file: str, program: tuple[str, ...], select: str, speed: float, node: s
     if into is None:
         import asyncio
 
-        from ..core.closed_pipe import until_stdout_closes
+        from covey.cli.core.closed_pipe import until_stdout_closes
 
         try:
             return asyncio.run(until_stdout_closes(replay.play_on_private_bus(player, program), settings()))
@@ -339,7 +339,7 @@ def command(
     if last is not None:
         arguments["last"] = last
     elif buffer is not None:
-        from ...bus.capture.tap import MAX_LEASE_SECONDS
+        from covey.bus.capture.tap import MAX_LEASE_SECONDS
 
         arguments |= {"buffer": buffer, "lease": MAX_LEASE_SECONDS}  # A blocked pipe also stops the fetches.
     elif write is not None:
@@ -362,7 +362,8 @@ def command(
 
 def _recording_view(file: str, limits: tuple[tuple[float, float], ...], count: int | None) -> View:
     """Return a view that records to `file` and rotates it at the given limits."""
-    from ...bus.capture.capture_file import Segments
+    from covey.bus.capture.capture_file import Segments
+
     from .sources.recordings import RecordingView
 
     if file == "-":

@@ -7,10 +7,10 @@ import itertools
 import json
 from pathlib import Path
 
+from covey.bus.capture.pcapng import MAX_PACKET_BYTES
+from covey.bus.messages import PROTOCOL, Envelope
 from msgspec import inspect
 
-from ...bus.capture.pcapng import MAX_PACKET_BYTES
-from ...bus.messages import PROTOCOL, Envelope
 from .views.view import KIND_ABBREVIATIONS
 
 _MARKER = "--@definitions@\n"

@@ -7,19 +7,19 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.options import DURATION
+from covey.cli.core.output import Block, Table
+from covey.cli.core.session import Session, run_query
+from covey.config.utilities.control_characters import one_line
+from covey.config.utilities.routine import is_long_poll
 
-from ...config.utilities.control_characters import one_line
-from ...config.utilities.routine import is_long_poll
-from ..core.command_types import standalone_command
-from ..core.options import DURATION
-from ..core.output import Block, Table
-from ..core.session import Session, run_query
 from .model.routine import long_polls_option
 from .options import node_option
 from .sources.brokers import Brokers
 
 if TYPE_CHECKING:
-    from ...bus.server.interface import LatencyHistogram, Side
+    from covey.bus.server.interface import LatencyHistogram, Side
 
 QUANTILES = {"p50_ms": 0.5, "p90_ms": 0.9, "p99_ms": 0.99, "max_ms": 1.0}
 
@@ -61,7 +61,7 @@ def hist(node: str | None, duration: float | None, top: int | None, by: str, lon
 
 def latency_rows(histograms: Iterable[Mapping[str, LatencyHistogram]]) -> list[dict[str, Any]]:
     """Sum histograms into one row per topic, busiest first."""
-    from ...bus.server.routing.latencies import percentile
+    from covey.bus.server.routing.latencies import percentile
 
     steps: dict[str, Counter[int]] = {}
     others: dict[str, Counter[str]] = {}

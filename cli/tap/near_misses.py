@@ -10,15 +10,16 @@ from contextlib import suppress
 from difflib import SequenceMatcher
 from typing import Any
 
-from ...bus.capture.record import CapturedMessage, Record
-from ...config.expressions.expression import format_expression, parse
-from ...config.utilities.control_characters import one_line
-from ...config.utilities.suggestions import format_some
-from ...config.utilities.timestamps import format_time
-from ...errors import CoveyError
-from ..core.options import Settings
-from ..core.output import Stream, truncate
-from ..core.session import Session
+from covey.bus.capture.record import CapturedMessage, Record
+from covey.cli.core.options import Settings
+from covey.cli.core.output import Stream, truncate
+from covey.cli.core.session import Session
+from covey.config.expressions.expression import format_expression, parse
+from covey.config.utilities.control_characters import one_line
+from covey.config.utilities.suggestions import format_some
+from covey.config.utilities.timestamps import format_time
+from covey.errors import CoveyError
+
 from .filtering.criteria import Criteria
 from .filtering.filters import conjunction, reads_payload
 from .model.jobs import JOB_TOPICS

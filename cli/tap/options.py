@@ -8,12 +8,12 @@ from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
 import click
+from covey.cli.core.command_types import command_summary
+from covey.cli.core.node_names import NODE
+from covey.cli.core.options import DURATION, Converter, settings
+from covey.cli.core.output import Fields, Stream, print_note
+from covey.cli.core.session import print_local_result
 
-from ..core.command_types import command_summary
-from ..core.node_names import NODE
-from ..core.options import DURATION, Converter, settings
-from ..core.output import Fields, Stream, print_note
-from ..core.session import print_local_result
 from .model.routine import is_open_ended, is_terminal, long_polls_option, routine_option
 from .model.window import Moment, MomentType
 from .views.view import View
@@ -74,7 +74,8 @@ class TapOptions:
     @property
     def tests_outcome(self) -> bool:
         """Whether the filter needs the brief view: single messages do not tell how a call or a job has ended."""
-        from ...config.expressions.expression import parse
+        from covey.config.expressions.expression import parse
+
         from .filtering.filters import OUTCOME, fields_of
 
         return bool(self.filter) and OUTCOME in fields_of(parse(self.filter))
@@ -201,7 +202,7 @@ def _combine_filters(filter: str | None, kinds: Sequence[str], patterns: Mapping
 
 def _any_of(comparison: str, values: Sequence[str]) -> list[str]:
     """Return the test for the values of one option, if there are any."""
-    from ...config.expressions.expression import quote
+    from covey.config.expressions.expression import quote
 
     tests = [f"{comparison} {quote(value)}" for value in dict.fromkeys(values)]
     return tests if len(tests) < 2 else [f"({' || '.join(tests)})"]
@@ -209,9 +210,10 @@ def _any_of(comparison: str, values: Sequence[str]) -> list[str]:
 
 def _explain_filter(options: TapOptions) -> int:
     """Print where each part of the filter is evaluated."""
-    from ...bus.capture.tap import FIELDS, MESSAGE_FIELDS
-    from ...config.expressions.expression import format_expression, parse
-    from ...config.expressions.predicate import compile_predicate
+    from covey.bus.capture.tap import FIELDS, MESSAGE_FIELDS
+    from covey.config.expressions.expression import format_expression, parse
+    from covey.config.expressions.predicate import compile_predicate
+
     from .filtering.broker_filter import BrokerFilter
     from .filtering.filters import conjunction
     from .sources.selection import Selection

@@ -6,14 +6,14 @@ import sys
 from functools import partial
 
 import click
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.options import DURATION, settings
+from covey.cli.core.output import Stream, print_blocks, print_note
+from covey.cli.core.session import Session, run_in_session
+from covey.cli.tap.model.routine import is_terminal, long_polls_option, routine_option
+from covey.config.utilities.install_hints import install_hint, requirements_of
+from covey.config.utilities.routine import is_long_poll
 
-from ...config.utilities.install_hints import install_hint, requirements_of
-from ...config.utilities.routine import is_long_poll
-from ..core.command_types import standalone_command
-from ..core.options import DURATION, settings
-from ..core.output import Stream, print_blocks, print_note
-from ..core.session import Session, run_in_session
-from ..tap.model.routine import is_terminal, long_polls_option, routine_option
 from .sampling import LiveSampler, Sample, SampleSource
 from .tables import render_sample
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from ...errors import CoveyError, NoQuorum
-from ..core.session import Session
-from ..failover.reasons import describe_reason
+from covey.cli.core.session import Session
+from covey.cli.failover.reasons import describe_reason
+from covey.errors import CoveyError, NoQuorum
 
 if TYPE_CHECKING:
-    from ...components.interfaces.failover import Service
+    from covey.components.interfaces.failover import Service
 
 
 async def sample_failover(session: Session, timeout: float, *, has_quorum: bool) -> list[dict[str, Any]] | None:
@@ -36,7 +36,7 @@ async def sample_failover(session: Session, timeout: float, *, has_quorum: bool)
 
 async def _fetch_services(session: Session, timeout: float, *, has_quorum: bool) -> list[Service]:
     """Return the failover services, or without a quorum their last known states."""
-    from ...components.interfaces.failover import PREFIX, query_failover
+    from covey.components.interfaces.failover import PREFIX, query_failover
 
     failover = query_failover(session, timeout=timeout)
     if has_quorum:

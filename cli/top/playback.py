@@ -10,15 +10,15 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
+from covey.cli.tap.sources.brokers import Histograms
+from covey.cli.tap.sources.recordings import read_messages
+from covey.config.utilities.timestamps import format_time
 
-from ...config.utilities.timestamps import format_time
-from ..tap.sources.brokers import Histograms
-from ..tap.sources.recordings import read_messages
 from .sampling import Reading, Sample, mark_changes, request_rates
 
 if TYPE_CHECKING:
-    from ...bus.capture.capture_file import RecordedMessage
-    from ...bus.capture.record import Record
+    from covey.bus.capture.capture_file import RecordedMessage
+    from covey.bus.capture.record import Record
 
 _CONTROLLER_TOPICS = "controller."
 _MAX_HEADER_LAG_SECONDS = 1.0
@@ -61,7 +61,7 @@ class RecordingSampler:
     """Produces one sample per `seconds` of a recording."""
 
     def __init__(self, file: str, seconds: float) -> None:
-        from ...bus.server.routing.latencies import Latencies
+        from covey.bus.server.routing.latencies import Latencies
 
         self._seconds = seconds
         self._latencies = Latencies()
@@ -76,7 +76,7 @@ class RecordingSampler:
         return next(self._samples, None)
 
     def _generate_samples(self, messages: Iterator[RecordedMessage]) -> Iterator[Sample]:
-        from ...bus.capture.capture_file import STATE_TOPIC
+        from covey.bus.capture.capture_file import STATE_TOPIC
 
         until, at = 0.0, 0.0
         header_records: list[Record] = []
@@ -134,7 +134,7 @@ class RecordingSampler:
 
     def _make_sample(self, at: float, histograms: Histograms, values: Mapping[str, Reading]) -> Sample:
 
-        from ...bus.capture.capture_file import STATE_TOPIC
+        from covey.bus.capture.capture_file import STATE_TOPIC
 
         state = _body(self._last_events.get(STATE_TOPIC), _State) or _State()
         for key in [key for key, item in self._pending_requests.items() if 0 < item.budget < at - item.at]:
@@ -165,8 +165,8 @@ class RecordingSampler:
 
 def _body(record: Record | None, expected: type[T]) -> T | None:
     """Return a message's payload, or None if it is missing, malformed or of another type. Any client can send those."""
-    from ...bus.codec import DECODE_ERRORS, unpack_body
-    from ...errors import Malformed
+    from covey.bus.codec import DECODE_ERRORS, unpack_body
+    from covey.errors import Malformed
 
     if record is None or record.body is None:
         return None

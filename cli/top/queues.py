@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ...errors import CoveyError
-from ..core.session import Session
+from covey.cli.core.session import Session
+from covey.errors import CoveyError
 
 if TYPE_CHECKING:
-    from ...components.interfaces.queue import QueueStats
+    from covey.components.interfaces.queue import QueueStats
 
 
 async def sample_queues(session: Session, timeout: float, *, has_quorum: bool) -> list[QueueStats] | None:
     """Return the queues, or None if they are in use and cannot be read. This never starts their component."""
-    from ...components.interfaces.queue import PREFIX, call_queue
+    from covey.components.interfaces.queue import PREFIX, call_queue
 
     try:
         # The component runs only once the registry has keys under its prefix. Check that first, because a call to the

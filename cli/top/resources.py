@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from covey.cli.core.output import format_cell
+from covey.config.utilities.control_characters import one_line
 from rich.text import Text
-
-from ...config.utilities.control_characters import one_line
-from ..core.output import format_cell
 
 HIGHLIGHT = "bold yellow"
 

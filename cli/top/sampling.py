@@ -5,19 +5,20 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ...components.client.operations.waiting import polling
-from ...config.utilities.routine import is_long_poll
-from ...errors import CoveyError, Denied
-from ..bus.links import fetch_named_loads
-from ..core.output import fields_of, print_note, timestamp
-from ..core.session import Session
-from ..tap.latency import latency_rows
-from ..tap.sources.brokers import Histograms, subtract_histograms
+from covey.cli.bus.links import fetch_named_loads
+from covey.cli.core.output import fields_of, print_note, timestamp
+from covey.cli.core.session import Session
+from covey.cli.tap.latency import latency_rows
+from covey.cli.tap.sources.brokers import Histograms, subtract_histograms
+from covey.components.client.operations.waiting import polling
+from covey.config.utilities.routine import is_long_poll
+from covey.errors import CoveyError, Denied
+
 from .failover import sample_failover
 from .queues import sample_queues
 
 if TYPE_CHECKING:
-    from ...bus.server.interface import LatencyHistogram
+    from covey.bus.server.interface import LatencyHistogram
 
 REQUEST_TIMEOUT_SECONDS = 5.0
 """The timeout of each request, unless --timeout is given."""

@@ -6,15 +6,15 @@ import signal
 from collections.abc import Sequence
 from typing import Any, ClassVar, Literal
 
+from covey.cli.bus.links import LOAD_COLUMNS, load_rows
+from covey.cli.core.output import STYLES, truncate
+from covey.config.utilities.control_characters import one_line
+from covey.errors import CoveyError
 from rich.text import Text
 from textual.app import App, ComposeResult
 from textual.binding import Binding, BindingType
 from textual.widgets import DataTable, Footer, Input, Static
 
-from ...config.utilities.control_characters import one_line
-from ...errors import CoveyError
-from ..bus.links import LOAD_COLUMNS, load_rows
-from ..core.output import STYLES, truncate
 from .layout import fit_columns, share_lines, shorten
 from .resources import HIGHLIGHT, ResourceRows
 from .sampling import Sample, SampleSource

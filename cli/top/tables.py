@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ...components.interfaces.health import describe_state
-from ...config.utilities.control_characters import one_line
-from ...config.utilities.display_units import format_duration, format_latency
-from ..bus.links import load_table
-from ..core.output import Block, Fields, Table, format_cell
+from covey.cli.bus.links import load_table
+from covey.cli.core.output import Block, Fields, Table, format_cell
+from covey.components.interfaces.health import describe_state
+from covey.config.utilities.control_characters import one_line
+from covey.config.utilities.display_units import format_duration, format_latency
+
 from .sampling import Sample
 
 MAX_LINKS = 8

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from ...config.utilities.file_modes import read_only_mount_hint
-from ...config.utilities.host_port import join_host_port, split_host_port
-from ...errors import InvalidFile, UsageError
+from covey.config.utilities.file_modes import read_only_mount_hint
+from covey.config.utilities.host_port import join_host_port, split_host_port
+from covey.errors import InvalidFile, UsageError
 
 DEFAULT_PORT = 7480
 

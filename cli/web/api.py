@@ -8,12 +8,12 @@ from typing import Any
 
 import click
 from aiohttp import web
+from covey.cli.core.node_names import require_node
+from covey.cli.core.session import Session
+from covey.components.client.operations.node_numbers import node_number
+from covey.components.interfaces.registry import Consistency
+from covey.errors import NotFound, UsageError
 
-from ...components.client.operations.node_numbers import node_number
-from ...components.interfaces.registry import Consistency
-from ...errors import NotFound, UsageError
-from ..core.node_names import require_node
-from ..core.session import Session
 from . import traffic
 from .configuration import describe_version
 from .connection import Connection

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakSet
 
-from ..tap.model.calls import Call
-from ..tap.model.entries import Entry
-from ..tap.model.processes import Processes, service_of
-from ..tap.model.routine import is_open_ended
+from covey.cli.tap.model.calls import Call
+from covey.cli.tap.model.entries import Entry
+from covey.cli.tap.model.processes import Processes, service_of
+from covey.cli.tap.model.routine import is_open_ended
 
 MAX_EDGES = 200
 """Pairs of caller and service. Calls between further pairs are counted as `unmapped`, until some are idle."""

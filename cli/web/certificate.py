@@ -6,8 +6,8 @@ import ssl
 from pathlib import Path
 from typing import NamedTuple
 
-from ...errors import InvalidFile
-from ..core.output import print_note, print_warning
+from covey.cli.core.output import print_note, print_warning
+from covey.errors import InvalidFile
 
 
 class _FileVersion(NamedTuple):

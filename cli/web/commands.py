@@ -6,13 +6,13 @@ import secrets
 from pathlib import Path
 
 import click
+from covey.cli.core.command_types import standalone_command
+from covey.cli.core.file_arguments import NamedPath
+from covey.cli.core.options import settings
+from covey.cli.core.output import Stream
+from covey.config.utilities.install_hints import install_hint, requirements_of
+from covey.errors import CoveyError
 
-from ...config.utilities.install_hints import install_hint, requirements_of
-from ...errors import CoveyError
-from ..core.command_types import standalone_command
-from ..core.file_arguments import NamedPath
-from ..core.options import settings
-from ..core.output import Stream
 from .access import Access, Address, parse_address, read_token
 
 _FILE = NamedPath(dir_okay=False, path_type=Path)

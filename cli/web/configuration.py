@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..cluster.settings_file import render_changes
-from ..core.session import Session
+from covey.cli.cluster.settings_file import render_changes
+from covey.cli.core.session import Session
 
 
 async def describe_version(session: Session, version: int) -> dict[str, Any]:

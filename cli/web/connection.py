@@ -8,13 +8,13 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from typing import TypeVar
 
-from ...bus.rpc.client import Client
-from ...bus.rpc.local_endpoint import find_endpoint
-from ...components.client.operations.waiting import polling
-from ...config.utilities.routine import POLL_PREFIX
-from ...errors import Timeout
-from ..core.options import Settings
-from ..core.session import Session, connect_to_node, start_session
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.local_endpoint import find_endpoint
+from covey.cli.core.options import Settings
+from covey.cli.core.session import Session, connect_to_node, start_session
+from covey.components.client.operations.waiting import polling
+from covey.config.utilities.routine import POLL_PREFIX
+from covey.errors import Timeout
 
 T = TypeVar("T")
 

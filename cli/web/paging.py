@@ -6,12 +6,13 @@ from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
 from typing import Any
 
-from ...components.interfaces.registry import Consistency
-from ...config.utilities.trace_ids import short_trace_id
-from ...errors import UsageError
-from ..core.output import truncate
-from ..core.session import Session
-from ..registry.commands import value_text
+from covey.cli.core.output import truncate
+from covey.cli.core.session import Session
+from covey.cli.registry.commands import value_text
+from covey.components.interfaces.registry import Consistency
+from covey.config.utilities.trace_ids import short_trace_id
+from covey.errors import UsageError
+
 from .words import contains_words
 
 PAGE_ENTRIES = 100

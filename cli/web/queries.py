@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from typing import Any
 
 import click
+from covey.cli.core.options import GlobalOption, Settings
+from covey.cli.core.output import fields_of
+from covey.cli.core.session import DEFERRED_QUERIES_KEY, Query, Session
+from covey.components.client.operations.node_numbers import node_number
+from covey.errors import NotFound, UsageError
 from msgspec import Struct
 
-from ...components.client.operations.node_numbers import node_number
-from ...errors import NotFound, UsageError
-from ..core.options import GlobalOption, Settings
-from ..core.output import fields_of
-from ..core.session import DEFERRED_QUERIES_KEY, Query, Session
 from .connection import Connection
 from .paging import Paging
 

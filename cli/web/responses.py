@@ -9,8 +9,8 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from aiohttp import web
+from covey.errors import CoveyError, Overloaded
 
-from ...errors import CoveyError, Overloaded
 from .status import error_body
 from .traffic import Send
 

@@ -14,11 +14,11 @@ from typing import Any
 import click
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
+from covey.cli.core.options import Settings
+from covey.cli.core.output import print_warning
+from covey.config.utilities.hangup import sighup_reloads
+from covey.errors import CoveyError, Denied, NotFound
 
-from ...config.utilities.hangup import sighup_reloads
-from ...errors import CoveyError, Denied, NotFound
-from ..core.options import Settings
-from ..core.output import print_warning
 from .access import Access, Address
 from .api import LiveApi, RecordingApi
 from .certificate import Certificate

@@ -6,10 +6,11 @@ import asyncio
 import time
 from typing import Any
 
-from ...components.interfaces.health import ClusterStatus
-from ...errors import CoveyError
-from ..core.output import describe_error
-from ..core.session import Session
+from covey.cli.core.output import describe_error
+from covey.cli.core.session import Session
+from covey.components.interfaces.health import ClusterStatus
+from covey.errors import CoveyError
+
 from .connection import Connection
 
 STATUS_INTERVAL_SECONDS = 1.0

@@ -6,20 +6,20 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from covey.bus.capture.record import Record
+from covey.bus.codec import unpack_body
+from covey.cli.core.options import Settings
+from covey.cli.core.output import Stream, to_json, truncate
+from covey.cli.tap.model.calls import Call
+from covey.cli.tap.model.entries import Entry
+from covey.cli.tap.model.open_requests import latency_ms
+from covey.cli.tap.model.work import trace_arguments
+from covey.cli.tap.views.brief import BriefView
+from covey.cli.tap.views.trace import Span, TraceView
+from covey.config.utilities.trace_ids import short_trace_id
+from covey.errors import Malformed
 from msgspec.structs import replace
 
-from ...bus.capture.record import Record
-from ...bus.codec import unpack_body
-from ...config.utilities.trace_ids import short_trace_id
-from ...errors import Malformed
-from ..core.options import Settings
-from ..core.output import Stream, to_json, truncate
-from ..tap.model.calls import Call
-from ..tap.model.entries import Entry
-from ..tap.model.open_requests import latency_ms
-from ..tap.model.work import trace_arguments
-from ..tap.views.brief import BriefView
-from ..tap.views.trace import Span, TraceView
 from .call_map import CallMap
 from .words import contains_words
 

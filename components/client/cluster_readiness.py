@@ -11,15 +11,23 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.components.interfaces.dcm import DcmMethods, call_dcm
+from covey.components.interfaces.failover import (
+    MEMBERS,
+    SERVICES,
+    STATES,
+    Definition,
+    MemberSummary,
+    ServiceRecords,
+    State,
+)
+from covey.components.interfaces.health import ClusterStatus, NodeStatus
+from covey.components.interfaces.label_states import LABEL_PREFIXES, read_label_states
+from covey.components.interfaces.resources import ClassListing, ResourcesMethods, call_resources
+from covey.errors import CoveyError, Timeout
 
-from ...bus.rpc.client import Client
-from ...bus.rpc.timing.retry_delay import RetryDelay
-from ...errors import CoveyError, Timeout
-from ..interfaces.dcm import DcmMethods, call_dcm
-from ..interfaces.failover import MEMBERS, SERVICES, STATES, Definition, MemberSummary, ServiceRecords, State
-from ..interfaces.health import ClusterStatus, NodeStatus
-from ..interfaces.label_states import LABEL_PREFIXES, read_label_states
-from ..interfaces.resources import ClassListing, ResourcesMethods, call_resources
 from .registry.listing import read_prefix
 
 CALL_TIMEOUT_SECONDS = 5.0

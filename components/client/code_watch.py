@@ -17,9 +17,9 @@ from contextvars import ContextVar
 from typing import Any
 from weakref import WeakSet
 
-from ...bus.stacks import format_location, lines_of_error, lines_of_thread, package_of
-from ...plugins import debugger
-from ...plugins.tracebacks import format_error
+from covey.bus.stacks import format_location, lines_of_error, lines_of_thread, package_of
+from covey.plugins import debugger
+from covey.plugins.tracebacks import format_error
 
 log = logging.getLogger(__name__)
 

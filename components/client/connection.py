@@ -11,13 +11,14 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from ...bus.rpc.binding import ClusterBinding
-from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client, opened
-from ...bus.rpc.local_endpoint import endpoint_of, find_endpoint
-from ...bus.rpc.middleware import Middleware
-from ...config.fields.quantity_text import DurationLike, to_seconds
-from ...errors import ConnectionLost, CoveyError, ServiceDied, Timeout, UsageError
-from ..interfaces.registry_keys import LOCKS_PREFIX
+from covey.bus.rpc.binding import ClusterBinding
+from covey.bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client, opened
+from covey.bus.rpc.local_endpoint import endpoint_of, find_endpoint
+from covey.bus.rpc.middleware import Middleware
+from covey.components.interfaces.registry_keys import LOCKS_PREFIX
+from covey.config.fields.quantity_text import DurationLike, to_seconds
+from covey.errors import ConnectionLost, CoveyError, ServiceDied, Timeout, UsageError
+
 from .groups import Group, GroupEvents
 from .locks.client import Lease, Lock, LockRenewal, Renewal, describe_contender, read_holders
 from .locks.lease_machine import LeaseMachine
@@ -238,7 +239,7 @@ def load_middleware(entries: Iterable[Middleware | str]) -> list[Middleware]:
     objects = [entry for entry in entries if not isinstance(entry, str)]
     if len(objects) == len(entries):
         return objects
-    from ...plugins.middleware import resolve_middleware  # Imported late, so that commands start faster.
+    from covey.plugins.middleware import resolve_middleware  # Imported late, so that commands start faster.
 
     return resolve_middleware(entries, Middleware)
 

@@ -7,9 +7,10 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
-from ...bus.rpc import component_context
-from ...errors import CoveyError, UsageError
-from ..interfaces.dcm import call_dcm
+from covey.bus.rpc import component_context
+from covey.components.interfaces.dcm import call_dcm
+from covey.errors import CoveyError, UsageError
+
 from .connection import Connection
 from .grant_cache import GrantCache
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from ...bus.rpc.typed.interface import Caller
-from ...errors import NoService
-from ..interfaces.failover import STATES, Dependent, State, query_failover
+from covey.bus.rpc.typed.interface import Caller
+from covey.components.interfaces.failover import STATES, Dependent, State, query_failover
+from covey.errors import NoService
+
 from .registry.listing import read_prefix
 
 TIMEOUT_SECONDS = 10.0

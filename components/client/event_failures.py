@@ -12,13 +12,13 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from ...bus import codec
-from ...bus.messages import Kind
-from ...bus.rpc.client import Client
-from ...bus.rpc.events.subscription import Event
-from ...bus.rpc.services.service import current_cause
-from ...errors import CoveyError, Failed
-from ...plugins.tracebacks import PluginRoot, find_plugin_root, format_failure
+from covey.bus import codec
+from covey.bus.messages import Kind
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.events.subscription import Event
+from covey.bus.rpc.services.service import current_cause
+from covey.errors import CoveyError, Failed
+from covey.plugins.tracebacks import PluginRoot, find_plugin_root, format_failure
 
 log = logging.getLogger(__name__)
 

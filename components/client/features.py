@@ -7,11 +7,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from ...bus.rpc.client import Client
-from ...errors import CoveyError, KeyNotFound, Refused
-from ..interfaces.dcm import call_dcm
-from ..interfaces.liveness import call_liveness
-from ..interfaces.registry import call_registry
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.liveness import call_liveness
+from covey.components.interfaces.registry import call_registry
+from covey.errors import CoveyError, KeyNotFound, Refused
+
 from .registry.listing import read_prefix
 
 FEATURES_PREFIX = "/features/"

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from ...bus.messages import GRANTS_TOPIC
-from ...bus.rpc.client import Client
-from ...bus.rpc.events.subscription import Subscription
-from ...bus.rpc.services.service import Request
-from ...bus.server.grant_lookup import fetch_grant
-from ...bus.server.grants import Grant
+from covey.bus.messages import GRANTS_TOPIC
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.events.subscription import Subscription
+from covey.bus.rpc.services.service import Request
+from covey.bus.server.grant_lookup import fetch_grant
+from covey.bus.server.grants import Grant
 
 
 class GrantCache:

@@ -14,13 +14,12 @@ from collections.abc import Callable, Iterable
 from typing import Any, Self
 
 import msgspec
-from msgspec import UNSET
-
-from ...bus.rpc.calls.long_polls import PollingIterator
-from ...bus.rpc.client import Client
-from ...bus.rpc.header_context import context_without_headers, housekeeping
-from ...bus.rpc.services.execution import remaining_seconds, run_cleanup
-from ...errors import (
+from covey.bus.rpc.calls.long_polls import PollingIterator
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.header_context import context_without_headers, housekeeping
+from covey.bus.rpc.services.execution import remaining_seconds, run_cleanup
+from covey.components.interfaces.groups import Cursor, Default, GroupMember, PollResult, Vote, VoteCall, call_groups
+from covey.errors import (
     ConnectionLost,
     CoveyError,
     NoService,
@@ -31,7 +30,7 @@ from ...errors import (
     ServiceDied,
     Timeout,
 )
-from ..interfaces.groups import Cursor, Default, GroupMember, PollResult, Vote, VoteCall, call_groups
+from msgspec import UNSET
 
 log = logging.getLogger(__name__)
 

@@ -8,13 +8,12 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
-
-from ...bus import models, unset_fields
-from ...bus.annotations import evaluate_annotation, explaining_unresolved
-from ...bus.codec import DECODE_ERRORS, encode_with_secrets
-from ...bus.pydantic_types import has_models, read_default
-from ...bus.rpc.services.service import annotated_function, unbound_parameters
-from ...errors import BadArguments
+from covey.bus import models, unset_fields
+from covey.bus.annotations import evaluate_annotation, explaining_unresolved
+from covey.bus.codec import DECODE_ERRORS, encode_with_secrets
+from covey.bus.pydantic_types import has_models, read_default
+from covey.bus.rpc.services.service import annotated_function, unbound_parameters
+from covey.errors import BadArguments
 
 
 class HandlerSignature:

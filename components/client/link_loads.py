@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
+from covey.bus.counters import LinkLoad
+from covey.bus.rpc.typed.interface import Caller
+from covey.bus.server.interface import call_broker
+from covey.config.utilities.display_units import format_quantity
+from covey.errors import CoveyError
 from msgspec.structs import replace
-
-from ...bus.counters import LinkLoad
-from ...bus.rpc.typed.interface import Caller
-from ...bus.server.interface import call_broker
-from ...config.utilities.display_units import format_quantity
-from ...errors import CoveyError
 
 TIMEOUT_SECONDS = 1.5
 

@@ -10,14 +10,14 @@ import random
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from ...bus.rpc.calls.fan_out import call_each
-from ...bus.rpc.client import Client
-from ...bus.rpc.component_context import Local
-from ...bus.rpc.header_context import housekeeping
-from ...bus.rpc.services.service import current_cause
-from ...config.labels import key_problem, matches, value_problem
-from ...errors import NotDefined, Timeout, UsageError
-from ..interfaces.dcm import call_dcm
+from covey.bus.rpc.calls.fan_out import call_each
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.component_context import Local
+from covey.bus.rpc.header_context import housekeeping
+from covey.bus.rpc.services.service import current_cause
+from covey.components.interfaces.dcm import call_dcm
+from covey.config.labels import key_problem, matches, value_problem
+from covey.errors import NotDefined, Timeout, UsageError
 
 if TYPE_CHECKING:
     from pydantic import BaseModel

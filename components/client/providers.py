@@ -7,10 +7,10 @@ import math
 from contextlib import suppress
 from contextvars import Context
 
-from ...bus.rpc.client import Client
-from ...bus.rpc.header_context import housekeeping
-from ...config.utilities.suggestions import format_some
-from ...errors import CoveyError
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.header_context import housekeeping
+from covey.config.utilities.suggestions import format_some
+from covey.errors import CoveyError
 
 SEARCH_TIMEOUT_SECONDS = 1.0
 """How long a node that does not respond may delay a program's error."""
@@ -21,7 +21,7 @@ SEARCH_INTERVAL_SECONDS = 5.0
 
 async def find_providers(bus: Client, seconds: float) -> dict[str, list[str]]:
     """Return the names of the nodes that provide each service, as far as they respond within `seconds`."""
-    from ...bus.server.interface import call_broker  # Imported late, so that commands start faster.
+    from covey.bus.server.interface import call_broker  # Imported late, so that commands start faster.
 
     providers: dict[str, list[str]] = {}
 

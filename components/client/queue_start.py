@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from ...bus.rpc.client import Client
-from ...bus.rpc.header_context import housekeeping
-from ...bus.rpc.typed.interface import Caller
-from ...errors import NoQuorum, QueuesDown, Refused
-from ..interfaces.dcm import call_dcm
-from ..interfaces.queue import PREFIX, SERVICE, explain_plugin_fault
-from ..interfaces.registry import call_registry
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.header_context import housekeeping
+from covey.bus.rpc.typed.interface import Caller
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.queue import PREFIX, SERVICE, explain_plugin_fault
+from covey.components.interfaces.registry import call_registry
+from covey.errors import NoQuorum, QueuesDown, Refused
+
 from .operations.waiting import polling
 
 START_WAIT_SECONDS = 10.0

@@ -6,10 +6,10 @@ import logging
 from pathlib import Path
 from typing import Any
 
-from ...bus.messages import suspension_error
-from ...bus.rpc.client import Client, connect
-from ...bus.rpc.readiness import until_ready
-from ...errors import CoveyError, not_run
+from covey.bus.messages import suspension_error
+from covey.bus.rpc.client import Client, connect
+from covey.bus.rpc.readiness import until_ready
+from covey.errors import CoveyError, not_run
 
 log = logging.getLogger(__name__)
 

@@ -15,13 +15,13 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 import msgspec
+from covey.bus.rpc.calls.long_polls import PollingIterator
+from covey.bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
+from covey.bus.rpc.timing.retry_delay import RetryDelay, jittered
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.interfaces.resources import LocalChange, LocalChanges, call_resources
+from covey.errors import CoveyError, Denied, ResourceNotFound, UnknownNode, UsageError
 
-from ...bus.rpc.calls.long_polls import PollingIterator
-from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
-from ...bus.rpc.timing.retry_delay import RetryDelay, jittered
-from ...errors import CoveyError, Denied, ResourceNotFound, UnknownNode, UsageError
-from ..interfaces.registry_keys import NODES_PREFIX
-from ..interfaces.resources import LocalChange, LocalChanges, call_resources
 from .registry.watch import RegistryChange, RegistryWatch
 from .resource_results import ResourceChange, ResourceList, ResourceRow
 

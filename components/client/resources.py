@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
-from ...controllers.schema.key_notation import format_named_key, value_text
-from ...controllers.schema.queries import Row
-from ...errors import UnknownNode
-from ..interfaces.dcm import call_dcm
-from ..interfaces.resources import ResourcesMethods, call_resources, change_timeout
+from covey.bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.resources import ResourcesMethods, call_resources, change_timeout
+from covey.controllers.schema.key_notation import format_named_key, value_text
+from covey.controllers.schema.queries import Row
+from covey.errors import UnknownNode
+
 from .resource_results import ActionResult, ResourceList, ResourceRow
 
 if TYPE_CHECKING:

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 
-from ...bus.rpc.client import Client
-from ...errors import CoveyError
-from ..interfaces.dcm import call_dcm
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.dcm import call_dcm
+from covey.errors import CoveyError
 
 POLLS_PER_TIMEOUT = 5
 """How often a caller asks for a node's extensions within its own timeout."""

@@ -7,11 +7,10 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 
 import msgspec
-
-from ...bus import wall_clock
-from ...bus.lease_clock import lease_clock
-from ...bus.rpc.client import Client
-from ..interfaces.liveness import CLOCK_TOPIC, ClockVerdict, clocks_agree
+from covey.bus import wall_clock
+from covey.bus.lease_clock import lease_clock
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.liveness import CLOCK_TOPIC, ClockVerdict, clocks_agree
 
 
 class TrustedClock:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
-from ...bus.messages import Envelope
-from ...bus.rpc.driver import Background
-from ...bus.rpc.services.service import role_of
-from ...bus.transport.trust import RateLimit
-from ...errors import Denied
-from ..dcm.node.state import LocalNode
+from covey.bus.messages import Envelope
+from covey.bus.rpc.driver import Background
+from covey.bus.rpc.services.service import role_of
+from covey.bus.transport.trust import RateLimit
+from covey.components.dcm.node.state import LocalNode
+from covey.errors import Denied
 
 ENTRIES_PER_SECOND, BURST_ENTRIES = 0.2, 20.0
 """Entries per second per user, and the burst size."""

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 
-from ...bus.messages import Role
-from ...bus.rpc.services.service import Request, verb
-from ..dcm.lifecycle.rpc_context import RpcContext
-from ..dcm.plugins.status import COMPONENTS, CONTROLLERS, PluginList
-from ..interfaces.plugins import PluginObstacle, PluginRow
-from ..interfaces.resources import call_resources
-from ..interfaces.withheld import WITHHELD, may_see_data
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.plugins.status import COMPONENTS, CONTROLLERS, PluginList
+from covey.components.interfaces.plugins import PluginObstacle, PluginRow
+from covey.components.interfaces.resources import call_resources
+from covey.components.interfaces.withheld import WITHHELD, may_see_data
+
 from .hosting.host import ComponentHost
 
 FAILED_STATES = ("failed", "incompatible")

@@ -14,25 +14,25 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.node import config_file
+from covey.components.dcm.node.cluster_controllers import ControllerEntries, with_cluster_controllers
+from covey.components.dcm.node.cluster_section import ListedNodeFinder, enrolment_only_settings
+from covey.components.dcm.node.crash_points import reach_step
+from covey.components.dcm.plugins.status import COMPONENTS, CONTROLLERS, HOOKS, PluginList
+from covey.components.dcm.settings import DRAIN_TIMEOUT_SECONDS, PLUGIN_RESTART_WAIT_SECONDS, STOP_TIMEOUT_SECONDS
+from covey.components.interfaces.plugins import PluginChange, Reload, SettingChange
+from covey.errors import CoveyError, InvalidFile, Refused
+from covey.plugins import discovery
+from covey.plugins.discovery import Candidate
+from covey.plugins.imported_code import is_outdated
+from covey.plugins.manager import PluginManager
+from covey.plugins.middleware import Offer
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ...bus.messages import Role
-from ...bus.rpc.services.service import Request, verb
-from ...errors import CoveyError, InvalidFile, Refused
-from ...plugins import discovery
-from ...plugins.discovery import Candidate
-from ...plugins.imported_code import is_outdated
-from ...plugins.manager import PluginManager
-from ...plugins.middleware import Offer
-from ..dcm.lifecycle.rpc_context import RpcContext
-from ..dcm.node import config_file
-from ..dcm.node.cluster_controllers import ControllerEntries, with_cluster_controllers
-from ..dcm.node.cluster_section import ListedNodeFinder, enrolment_only_settings
-from ..dcm.node.crash_points import reach_step
-from ..dcm.plugins.status import COMPONENTS, CONTROLLERS, HOOKS, PluginList
-from ..dcm.settings import DRAIN_TIMEOUT_SECONDS, PLUGIN_RESTART_WAIT_SECONDS, STOP_TIMEOUT_SECONDS
-from ..interfaces.plugins import PluginChange, Reload, SettingChange
 from .hosting.controllers import ControllerProcesses, describe_actions
 from .hosting.host import ComponentHost
 from .hosting.middleware import check_creation, find_installed_middleware

@@ -12,14 +12,14 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from ...bus.messages import Role
-from ...bus.rpc.services.service import Request, verb
-from ...config.host.systemd import RESTART_PROPERTIES, check_restartable, show_own_unit, systemctl
-from ...config.utilities.install_hints import covey_command
-from ...errors import Refused
-from ..dcm.lifecycle.rpc_context import RpcContext
-from ..dcm.node.spawner import RestartingSpawner
-from ..dcm.node.state import new_id
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.node.spawner import RestartingSpawner
+from covey.components.dcm.node.state import new_id
+from covey.config.host.systemd import RESTART_PROPERTIES, check_restartable, show_own_unit, systemctl
+from covey.config.utilities.install_hints import covey_command
+from covey.errors import Refused
 
 SYSTEMCTL_TIMEOUT_SECONDS = 10.0
 FILE_CHECK_TIMEOUT_SECONDS = 120.0

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ...config.capabilities import FEATURES_OF_0_9, PRIVATE_KEY_FILES, REFERENCES
-from ...plugins.hookspecs import Component, hookimpl
+from covey.config.capabilities import FEATURES_OF_0_9, PRIVATE_KEY_FILES, REFERENCES
+from covey.plugins.hookspecs import Component, hookimpl
 
 
 @hookimpl

@@ -11,9 +11,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar, Unpack
 
-from ...bus.rpc.client import Client
-from ...bus.rpc.typed.interface import CallOptions
-from ...errors import CoveyError, Refused
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.typed.interface import CallOptions
+from covey.errors import CoveyError, Refused
+
 from .node.cluster_queries import run_transaction
 from .node.crash_points import reach_step
 from .node.state import LocalNode

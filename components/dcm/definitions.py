@@ -8,11 +8,10 @@ from contextlib import suppress
 from typing import Any, Literal
 
 import msgspec
-
-from ...config.utilities.host_port import join_host_port, split_host_port
-from ...errors import NotFound, UsageError
-from ..interfaces.nodes import ClusterDefinition as ClusterDefinition  # noqa: PLC0414
-from ..interfaces.nodes import NodeDefinition as NodeDefinition  # noqa: PLC0414
+from covey.components.interfaces.nodes import ClusterDefinition as ClusterDefinition  # noqa: PLC0414
+from covey.components.interfaces.nodes import NodeDefinition as NodeDefinition  # noqa: PLC0414
+from covey.config.utilities.host_port import join_host_port, split_host_port
+from covey.errors import NotFound, UsageError
 
 _NAME_PATTERN = re.compile(r"(?!\d+$)[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")
 _ID_PATTERN = re.compile(r"[0-9a-f]{32}", re.IGNORECASE)

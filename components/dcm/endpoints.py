@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...config.utilities.host_port import join_host_port, split_host_port
+from covey.config.utilities.host_port import join_host_port, split_host_port
+
 from .definitions import NodeDefinition, NodeTable, ServerList
 
 

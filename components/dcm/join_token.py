@@ -14,8 +14,8 @@ from collections.abc import Mapping
 from typing import Literal
 
 import msgspec
+from covey.errors import TokenInvalid
 
-from ...errors import TokenInvalid
 from .definitions import IssuedToken
 
 TOKEN_PREFIX = "covey1"

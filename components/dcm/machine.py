@@ -18,10 +18,10 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
+from covey.bus.backoff import backoff
+from covey.bus.machine import ImpossibleTransition
+from covey.components.interfaces.nodes import Verdict
 
-from ...bus.backoff import backoff
-from ...bus.machine import ImpossibleTransition
-from ..interfaces.nodes import Verdict
 from .identity.join_check import DEFINED_SCENARIOS
 from .node.lifecycle_events import (
     IDLE_STATES,

@@ -7,9 +7,9 @@ loses contact sends `Resolve`.
 from __future__ import annotations
 
 import msgspec
+from covey.bus.machine import Message
+from covey.components.interfaces.health import NodeReport
 
-from ...bus.machine import Message
-from ..interfaces.health import NodeReport
 from .definitions import ClusterDefinition, NodeDefinition, Replica
 
 

@@ -11,19 +11,14 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from msgspec import UNSET
-from msgspec.structs import asdict, replace
-
-from ...bus.counters import TrafficCounters
-from ...bus.messages import Role
-from ...bus.rpc.services.service import Request, verb
-from ...bus.rpc.typed.results import Maybe
-from ...bus.server.interface import call_broker
-from ...controllers.builtin.dcm_interface import AddressRow, NetworkRow
-from ...errors import AlreadyDefined, CoveyError, NotFound, Overloaded, Timeout, UsageError
-from ..interfaces.cluster_file import Change, Origin
-from ..interfaces.dcm import call_dcm
-from ..interfaces.networks import (
+from covey.bus.counters import TrafficCounters
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.bus.rpc.typed.results import Maybe
+from covey.bus.server.interface import call_broker
+from covey.components.interfaces.cluster_file import Change, Origin
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.networks import (
     AddressOrder,
     ChangedAddress,
     ChangedNetwork,
@@ -34,7 +29,12 @@ from ..interfaces.networks import (
     RemovedSubnet,
     SubnetRow,
 )
-from ..sections.plan import SERVICE as SECTION_SERVICE
+from covey.components.sections.plan import SERVICE as SECTION_SERVICE
+from covey.controllers.builtin.dcm_interface import AddressRow, NetworkRow
+from covey.errors import AlreadyDefined, CoveyError, NotFound, Overloaded, Timeout, UsageError
+from msgspec import UNSET
+from msgspec.structs import asdict, replace
+
 from .compare_and_swap import modify_definition
 from .definitions import NetworkTable, NodeDefinition, require_node
 from .lifecycle.rpc_context import RpcContext

@@ -5,13 +5,10 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from msgspec.structs import asdict
-
-from ...bus.messages import Role
-from ...bus.rpc.services.service import Request, verb
-from ...errors import CoveyError, NotFound, Refused, WrongCluster
-from ..interfaces.dcm import call_dcm
-from ..interfaces.nodes import (
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.nodes import (
     BootStep,
     DefinedNode,
     MoveProgress,
@@ -22,6 +19,9 @@ from ..interfaces.nodes import (
     UndefinedNode,
     Verdict,
 )
+from covey.errors import CoveyError, NotFound, Refused, WrongCluster
+from msgspec.structs import asdict
+
 from .definitions import normalize_endpoint
 from .identity import join_check
 from .join_token import parse_token

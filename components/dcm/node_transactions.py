@@ -16,9 +16,9 @@ from typing import Any, TypedDict
 from urllib.parse import quote
 
 import msgspec
+from covey.components.interfaces.nodes import FORMER_NAMES_PREFIX, DefinitionState
+from covey.components.interfaces.registry_keys import NODES_PREFIX
 
-from ..interfaces.nodes import FORMER_NAMES_PREFIX, DefinitionState
-from ..interfaces.registry_keys import NODES_PREFIX
 from .definitions import NodeDefinition, to_builtins
 
 ADDRESSES_PREFIX = "/addresses/"

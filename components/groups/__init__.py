@@ -13,7 +13,7 @@ on a node that has lost quorum or contact with the coordinator.
 
 from __future__ import annotations
 
-from ...plugins.hookspecs import Component, hookimpl
+from covey.plugins.hookspecs import Component, hookimpl
 
 
 @hookimpl

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Any, Literal
 
-from ..interfaces.groups import Vote
+from covey.components.interfaces.groups import Vote
+
 from .decision_builder import Draft, QueuedProposal, change_events
 from .messages import (
     Cast,

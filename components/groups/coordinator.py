@@ -16,11 +16,11 @@ from collections.abc import Callable, Iterable
 from typing import Literal, NamedTuple
 
 import msgspec
+from covey.bus.machine import Address, Effect, Message, Publish, Send
+from covey.components.liveness.messages import ViewChanged
+from covey.components.liveness.views import sharing_interval
+from covey.components.registry.messages import AppendSystem, ReadSystem, SystemAppended, SystemRead, SystemRefused
 
-from ...bus.machine import Address, Effect, Message, Publish, Send
-from ..liveness.messages import ViewChanged
-from ..liveness.views import sharing_interval
-from ..registry.messages import AppendSystem, ReadSystem, SystemAppended, SystemRead, SystemRefused
 from .ballot import Ballot, audit_record
 from .decision_builder import Draft, QueuedProposal, draft_decision, required_vote_rules
 from .fast_sequencer import Sequencer, Transport

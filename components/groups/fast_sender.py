@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ... import errors
-from ...bus.machine import Address, Effect, Reply, Send
-from ..interfaces.groups import GroupPosition
+from covey import errors
+from covey.bus.machine import Address, Effect, Reply, Send
+from covey.components.interfaces.groups import GroupPosition
+
 from .messages import SERVICE, FastMessage, FastSend
 from .replica import Replica
 from .settings import Settings

@@ -12,7 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from ...bus.machine import Message
+from covey.bus.machine import Message
+
 from .fast_streams import Streams
 from .messages import (
     UNNUMBERED,

@@ -11,7 +11,8 @@ from collections import deque
 from collections.abc import Iterable
 from itertools import islice
 
-from ..interfaces.groups import Cursor
+from covey.components.interfaces.groups import Cursor
+
 from .messages import UNNUMBERED, Census, Decision, Event, Fast, FastMessage, FastReport
 from .replica import Group
 from .settings import Settings

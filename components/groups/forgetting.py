@@ -25,9 +25,9 @@ from enum import Enum, auto
 from itertools import islice
 
 import msgspec
+from covey.bus.machine import Address, Effect, Send
+from covey.components.registry.messages import AppendSystem
 
-from ...bus.machine import Address, Effect, Send
-from ..registry.messages import AppendSystem
 from .fast_streams import Streams
 from .messages import ENTRY_KIND, FORGOTTEN_SLOT, Decision, Entry, Forgotten, GroupState
 from .replica import Replica

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ... import errors
-from ...bus.machine import Address, Effect, Reply, Send
-from ..interfaces.groups import AwaitedVote, CountedVote, Vote
+from covey import errors
+from covey.bus.machine import Address, Effect, Reply, Send
+from covey.components.interfaces.groups import AwaitedVote, CountedVote, Vote
+
 from .ballot import MAX_REASON_CHARS
 from .messages import SERVICE, CallVote, Votes
 from .replica import Group, Replica

@@ -11,10 +11,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...bus.backoff import backoff
-from ...bus.machine import Abandoned, Address, Asked, Effect, Message, Notify, Publish, Received, Send
-from ..liveness.messages import ViewChanged
-from ..registry.messages import Leading, SystemAppended, SystemRead, SystemRefused
+from covey.bus.backoff import backoff
+from covey.bus.machine import Abandoned, Address, Asked, Effect, Message, Notify, Publish, Received, Send
+from covey.components.liveness.messages import ViewChanged
+from covey.components.registry.messages import Leading, SystemAppended, SystemRead, SystemRefused
+
 from .coordinator import Coordinator
 from .fast_sender import FastSender
 from .fast_streams import Streams

@@ -15,9 +15,8 @@ from __future__ import annotations
 from typing import Literal
 
 import msgspec
-
-from ...bus.machine import Message
-from ..interfaces.groups import Default, Op, Vote
+from covey.bus.machine import Message
+from covey.components.interfaces.groups import Default, Op, Vote
 
 SERVICE = "groups"
 ENTRY_KIND = "group"  # The kind of the registry log entries. Each group's name is its slot.

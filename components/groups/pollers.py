@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 import msgspec
+from covey import errors
+from covey.bus.machine import Effect, Reply
+from covey.components.interfaces.groups import Cursor, PollResult
 
-from ... import errors
-from ...bus.machine import Effect, Reply
-from ..interfaces.groups import Cursor, PollResult
 from .fast_streams import Streams
 from .messages import Event
 from .replica import Replica

@@ -11,10 +11,10 @@ import math
 from typing import Any, Literal
 
 import msgspec
+from covey import errors
+from covey.bus.machine import Address, Effect, Reply, Send
+from covey.components.interfaces.groups import GroupPosition, JoinResult, Op
 
-from ... import errors
-from ...bus.machine import Address, Effect, Reply, Send
-from ..interfaces.groups import GroupPosition, JoinResult, Op
 from .decision_builder import vote_rules_for
 from .fast_streams import Streams
 from .messages import SERVICE, UNNUMBERED, Decision, Frontier, Proposal, Propose, Tally

@@ -14,7 +14,8 @@ from collections.abc import Iterable
 from itertools import islice, takewhile
 from typing import Literal
 
-from ..interfaces.groups import Op
+from covey.components.interfaces.groups import Op
+
 from .messages import Census, Decision, Event, Frontier, GroupState, Member, MemberKey, Settled, Snapshot, Tally
 from .settings import SYSTEM_PREFIX, Settings
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from ... import errors
-from ...bus.machine import Asked, Effect, Reply
-from ...bus.nesting import PORTABLE_DEPTH, measure
-from ..interfaces.groups import GroupDetails, GroupSummary
+from covey import errors
+from covey.bus.machine import Asked, Effect, Reply
+from covey.bus.nesting import PORTABLE_DEPTH, measure
+from covey.components.interfaces.groups import GroupDetails, GroupSummary
+
 from .fast_sender import FastSender
 from .fast_streams import Streams
 from .local_voters import Voters

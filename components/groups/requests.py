@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Generic, TypeVar
 
 import msgspec
-
-from ..interfaces.groups import (
+from covey.components.interfaces.groups import (
     AwaitedVote,
     CountedVote,
     GroupDetails,
@@ -18,6 +17,7 @@ from ..interfaces.groups import (
     Vote,
     VoteTranscript,
 )
+
 from .messages import VoteRules
 
 Result = TypeVar("Result")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import msgspec
+from covey.components.interfaces.groups import GroupMember, PolledEvent, RecordedVote, VoteCall, VoteTranscript
 
-from ..interfaces.groups import GroupMember, PolledEvent, RecordedVote, VoteCall, VoteTranscript
 from .messages import CallVote, Event, Member, Tally, display_name
 
 

@@ -18,10 +18,10 @@ from collections.abc import Awaitable, Callable, Hashable
 from typing import NamedTuple
 
 import msgspec
+from covey.bus.machine import Message, Send
+from covey.bus.rpc.driver import Background
+from covey.errors import CoveyError
 
-from ...bus.machine import Message, Send
-from ...bus.rpc.driver import Background
-from ...errors import CoveyError
 from .messages import Announce, CallVote, Fast, FastSend, Fetch, FetchResponse, Heartbeat, Propose, RecoverFastResponse
 from .settings import SYSTEM_PREFIX
 

@@ -14,17 +14,15 @@ from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
-
-from ...bus.machine import Address, Effect, Notify, Publish, Received, Send
-from ...bus.messages import CLIENT_TOPIC, Role
-from ...bus.rpc.component_context import ComponentContext
-from ...bus.rpc.driver import Background, Driver, Outbox, PeerDecoder
-from ...bus.rpc.services.service import Request, Seconds, verb
-from ...bus.rpc.timing.retry_delay import RetryDelay
-from ...bus.rpc.typed.interface import ping
-from ...bus.server.interface import call_broker
-from ...errors import CoveyError, Denied, Refused
-from ..interfaces.groups import (
+from covey.bus.machine import Address, Effect, Notify, Publish, Received, Send
+from covey.bus.messages import CLIENT_TOPIC, Role
+from covey.bus.rpc.component_context import ComponentContext
+from covey.bus.rpc.driver import Background, Driver, Outbox, PeerDecoder
+from covey.bus.rpc.services.service import Request, Seconds, verb
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.rpc.typed.interface import ping
+from covey.bus.server.interface import call_broker
+from covey.components.interfaces.groups import (
     AwaitedVote,
     CountedVote,
     Default,
@@ -38,10 +36,12 @@ from ..interfaces.groups import (
     Vote,
     VoteTranscript,
 )
-from ..interfaces.liveness import call_liveness
-from ..liveness.messages import VIEW_TOPIC, ViewChanged
-from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
-from ..registry.system_log import SystemLog, fetch_leading, parse_leading, read_nodes
+from covey.components.interfaces.liveness import call_liveness
+from covey.components.liveness.messages import VIEW_TOPIC, ViewChanged
+from covey.components.registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
+from covey.components.registry.system_log import SystemLog, fetch_leading, parse_leading, read_nodes
+from covey.errors import CoveyError, Denied, Refused
+
 from .machine import MISSED, SYNCED, GroupsMachine
 from .messages import SERVICE, ClientGone, GroupsMessage, VoteRules
 from .requests import (

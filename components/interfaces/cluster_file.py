@@ -4,9 +4,9 @@ from collections.abc import Collection, Sequence
 from typing import Annotated, Any, Literal, Protocol, TypedDict
 
 import msgspec
+from covey.bus.rpc.typed.results import Maybe, Result, Time, one_of
 from msgspec import UNSET
 
-from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
 from .fates import TEXTS, Cause, Fate
 from .rollouts import ROLLOUT_STATES, RolloutStatus
 

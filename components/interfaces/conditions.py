@@ -6,10 +6,9 @@ The results that name a node are mutable, because commands fill in `node_name`.
 from typing import Annotated, Any, Protocol
 
 import msgspec
+from covey.bus.rpc.typed.results import Maybe, Number, Result, Time, one_of
+from covey.controllers.schema.key_notation import Key
 from msgspec import UNSET
-
-from ...bus.rpc.typed.results import Maybe, Number, Result, Time, one_of
-from ...controllers.schema.key_notation import Key
 
 SENT_ALERTS_DIRECTORY = "sent-alerts"
 

@@ -2,7 +2,8 @@
 
 from typing import Protocol
 
-from ...bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.interface import Interface
+
 from .cluster_file import ClusterFileMethods
 from .health import HealthMethods
 from .hold import HoldMethods

@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from ...config.loading.findings import Problem, Severity
-from ...config.utilities.secret_text import PRIVATE_KEY_START
-from ...controllers.schema.classes import ClassDescription
-from ...controllers.schema.content import MAX_CONTENT_BYTES
+from covey.config.loading.findings import Problem, Severity
+from covey.config.utilities.secret_text import PRIVATE_KEY_START
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.content import MAX_CONTENT_BYTES
 
 RESOURCES_SECTION = "resources"
 DECLARATIONS_PREFIX = "/declared/"

@@ -14,12 +14,12 @@ from typing import Annotated, Literal, Protocol, Self, TypeVar
 from urllib.parse import unquote
 
 import msgspec
+from covey.bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.results import Maybe, Result, Time, one_of
+from covey.config.labels import format_labels, matches
+from covey.config.utilities.procfs import read_host_boot_id
 from msgspec import UNSET
 
-from ...bus.rpc.typed.interface import Interface
-from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
-from ...config.labels import format_labels, matches
-from ...config.utilities.procfs import read_host_boot_id
 from .hold import ServiceStep
 from .label_states import LabelState
 from .shutdown import Remainder

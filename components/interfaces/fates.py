@@ -3,7 +3,7 @@
 from enum import StrEnum, auto
 from typing import Annotated
 
-from ...bus.rpc.typed.results import Result, one_of
+from covey.bus.rpc.typed.results import Result, one_of
 
 
 class Cause(StrEnum):

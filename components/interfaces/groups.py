@@ -2,10 +2,9 @@
 
 from typing import Annotated, Any, Literal, Protocol
 
+from covey.bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.results import Maybe, Number, Result, one_of
 from msgspec import UNSET
-
-from ...bus.rpc.typed.interface import Interface
-from ...bus.rpc.typed.results import Maybe, Number, Result, one_of
 
 Op = Literal["join", "leave", "failed", "expel", "message", "state", "propose", "void"]
 Vote = Literal["approve", "reject", "continue"]

@@ -5,11 +5,11 @@ from collections.abc import Collection, Sequence
 from typing import Annotated, Literal, Protocol
 
 import msgspec
+from covey.bus.counters import LinkLoad
+from covey.bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.results import Maybe, Result, one_of
 from msgspec import UNSET
 
-from ...bus.counters import LinkLoad
-from ...bus.rpc.typed.interface import Interface
-from ...bus.rpc.typed.results import Maybe, Result, one_of
 from .registry import RegistrySummary
 
 Severity = Literal["error", "warning"]

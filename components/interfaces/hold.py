@@ -2,9 +2,9 @@
 
 from typing import Annotated, Protocol
 
+from covey.bus.rpc.typed.results import Maybe, Result, Time, one_of
 from msgspec import UNSET
 
-from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
 from .cluster_file import Effect, NodeChange
 
 HOLD_KEY = "/hold"

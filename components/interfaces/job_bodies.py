@@ -7,8 +7,8 @@ from typing import Any
 
 import lz4.block
 import msgspec
+from covey.errors import BadArguments, TooLarge
 
-from ...errors import BadArguments, TooLarge
 from .queue import MAX_VALUE_BYTES, Attempts, NewJob, Priority, Seconds, TimeoutSeconds
 
 MAX_BODY_BYTES = 8 * 2**20

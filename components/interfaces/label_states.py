@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from typing import Any
 
 import msgspec
+from covey.config.labels import matches
 
-from ...config.labels import matches
 from .catch_up import CAUGHT_UP_PREFIX, PREREQUISITES_PREFIX, Backlog, CaughtUp, Prerequisites
 from .registry_keys import NODES_PREFIX
 

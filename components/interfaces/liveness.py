@@ -2,11 +2,10 @@
 
 from typing import Annotated, Protocol
 
+from covey.bus.counters import TrafficCounters
+from covey.bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.results import Maybe, Number, Result, Time, one_of
 from msgspec import UNSET
-
-from ...bus.counters import TrafficCounters
-from ...bus.rpc.typed.interface import Interface
-from ...bus.rpc.typed.results import Maybe, Number, Result, Time, one_of
 
 CLOCK_TOPIC = "liveness.clock"
 

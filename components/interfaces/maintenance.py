@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from typing import Protocol
 
-from ...bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.interface import Interface
+
 from .cluster_file import Effect
 from .failover import FailoverQueries
 

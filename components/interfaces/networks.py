@@ -5,10 +5,9 @@ The result of a change has `warnings` if some nodes could not confirm the new ro
 
 from typing import Protocol
 
+from covey.bus.rpc.typed.results import Maybe, Result
+from covey.controllers.builtin.dcm_interface import AddressRow, NetworkQueries
 from msgspec import UNSET, field
-
-from ...bus.rpc.typed.results import Maybe, Result
-from ...controllers.builtin.dcm_interface import AddressRow, NetworkQueries
 
 
 class ChangedNetwork(Result, frozen=True):

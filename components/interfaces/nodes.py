@@ -3,10 +3,10 @@
 from typing import Annotated, Literal, Protocol, Self
 
 import msgspec
+from covey.bus.rpc.typed.results import Maybe, Number, Result, Time, one_of
+from covey.config.utilities.host_port import endpoint
+from covey.errors import CoveyError
 
-from ...bus.rpc.typed.results import Maybe, Number, Result, Time, one_of
-from ...config.utilities.host_port import endpoint
-from ...errors import CoveyError
 from .health import Finding, NodeStatus
 from .registry import ServersResult
 

@@ -2,12 +2,12 @@
 
 from typing import Annotated, Any, Protocol
 
+from covey.bus.rpc.component_context import ComponentMethods
+from covey.bus.rpc.typed.results import Maybe, Result, Time, one_of
+from covey.plugins.log_handlers import Level
 from msgspec import UNSET, field
 from msgspec.structs import replace
 
-from ...bus.rpc.component_context import ComponentMethods
-from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
-from ...plugins.log_handlers import Level
 from .resources import ActorStatus
 from .withheld import withhold
 

@@ -9,13 +9,13 @@ from hashlib import blake2s
 from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
+from covey.bus.messages import MAX_NAME_LENGTH
+from covey.bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.results import Maybe, Result, one_of
+from covey.bus.secret_values import SECRET_HEADER as SECRET_HEADER  # noqa: PLC0414
+from covey.config.utilities.routine import JOB_TRACE_PREFIX
 from msgspec import Meta
 
-from ...bus.messages import MAX_NAME_LENGTH
-from ...bus.rpc.typed.interface import Interface
-from ...bus.rpc.typed.results import Maybe, Result, one_of
-from ...bus.secret_values import SECRET_HEADER as SECRET_HEADER  # noqa: PLC0414
-from ...config.utilities.routine import JOB_TRACE_PREFIX
 from .health import Finding
 
 SERVICE = "covey-queue"

@@ -3,12 +3,12 @@
 from typing import Annotated, Any, Literal, Protocol, TypeVar
 
 import msgspec
+from covey.bus import models
+from covey.bus.counters import LinkLoad, TrafficCounters
+from covey.bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.results import Maybe, Number, Result, one_of
 from msgspec import UNSET
 
-from ...bus import models
-from ...bus.counters import LinkLoad, TrafficCounters
-from ...bus.rpc.typed.interface import Interface
-from ...bus.rpc.typed.results import Maybe, Number, Result, one_of
 from .hold import Hold
 from .job_keys import JobUsage
 

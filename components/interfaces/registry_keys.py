@@ -8,10 +8,10 @@ from collections.abc import Iterable
 from typing import Any
 
 import msgspec
+from covey.bus import models
+from covey.bus.codec import DECODE_ERRORS
+from covey.errors import BadArguments, BadKey, ReservedKey, TooLarge
 
-from ...bus import models
-from ...bus.codec import DECODE_ERRORS
-from ...errors import BadArguments, BadKey, ReservedKey, TooLarge
 from .registry import Prefix
 
 MAX_KEY_BYTES = 512

@@ -58,7 +58,7 @@ def _read_unit_requirement(values: Values) -> tuple[ResourceState, str]:
 
 def evaluate_running(ref: ResourceRef, description: Values, values: Values) -> tuple[ResourceState, str]:
     """Return the state according to the `running` expression, and the reason."""
-    from ...controllers.runtime.standalone_resources import resource_test  # The guard must not load the controllers.
+    from covey.controllers.runtime.standalone_resources import resource_test  # The guard must not load the controllers.
 
     holds = resource_test(description, ref.running)(values)
     if holds:

@@ -9,13 +9,13 @@ from enum import Enum
 from typing import Annotated, Any, Protocol
 
 import msgspec
+from covey.bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.results import Maybe, Result, Time, one_of
+from covey.controllers.schema.key_notation import Key
+from covey.controllers.schema.queries import LastKnown, Progress, ResourceQueries, Row, Scope
+from covey.errors import CoveyError
 from msgspec import UNSET
 
-from ...bus.rpc.typed.interface import Interface
-from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
-from ...controllers.schema.key_notation import Key
-from ...controllers.schema.queries import LastKnown, Progress, ResourceQueries, Row, Scope
-from ...errors import CoveyError
 from .cluster_file import Change
 from .conditions import ConditionMethods
 from .health import Finding

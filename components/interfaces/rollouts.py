@@ -3,9 +3,8 @@
 from collections.abc import Collection
 from typing import Annotated, Any, Protocol
 
+from covey.bus.rpc.typed.results import Maybe, Result, Time, one_of
 from msgspec import UNSET
-
-from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
 
 ROLLOUT_STATES = ("none", "running", "stuck", "halted", "waiting", "complete")
 NODE_STATES = ("waiting", "applying", "failing", "done", "failed", "lost", "offline", "late", "unsupported")

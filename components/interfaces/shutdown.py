@@ -2,7 +2,7 @@
 
 from typing import Annotated
 
-from ...bus.rpc.typed.results import Result, one_of
+from covey.bus.rpc.typed.results import Result, one_of
 
 SHUTDOWN_KEY = "/shutdown"
 """While this key exists, failover stops its services where they run, and starts none. It has a short lease."""

@@ -3,9 +3,9 @@
 Names, states and numbers are status. A reason is not: it may quote a setting, a command, its output or a value.
 """
 
-from ...bus.messages import Role
-from ...bus.rpc.services.service import Request
-from ...errors import Denied
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request
+from covey.errors import Denied
 
 WITHHELD = "details need the role operator"
 

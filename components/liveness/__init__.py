@@ -12,7 +12,7 @@ A member is *quorate* while it has recent contact with the leader, directly or t
 
 from __future__ import annotations
 
-from ...plugins.hookspecs import Component, hookimpl
+from covey.plugins.hookspecs import Component, hookimpl
 
 
 @hookimpl

@@ -6,7 +6,8 @@ Only a node that was removed while running is delayed; it is recognized by its r
 
 from __future__ import annotations
 
-from ...bus.backoff import backoff
+from covey.bus.backoff import backoff
+
 from .messages import RejoinDelay
 from .settings import Settings
 

@@ -14,7 +14,7 @@ from collections.abc import Collection, Sequence
 from statistics import median_low
 from typing import NamedTuple
 
-from ..interfaces.liveness import ClockVerdict, clocks_agree
+from covey.components.interfaces.liveness import ClockVerdict, clocks_agree
 
 MIN_PEERS = 3
 

@@ -6,13 +6,14 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from ...bus import wall_clock
-from ...bus.lease_clock import lease_clock
-from ...bus.rpc.component_context import ComponentContext
-from ...bus.server.interface import call_broker
-from ...errors import CoveyError
-from ..interfaces.liveness import CLOCK_TOPIC, ClockVerdict
-from ..interfaces.registry import HAND_OVER_SECONDS, call_registry
+from covey.bus import wall_clock
+from covey.bus.lease_clock import lease_clock
+from covey.bus.rpc.component_context import ComponentContext
+from covey.bus.server.interface import call_broker
+from covey.components.interfaces.liveness import CLOCK_TOPIC, ClockVerdict
+from covey.components.interfaces.registry import HAND_OVER_SECONDS, call_registry
+from covey.errors import CoveyError
+
 from .clock_check import ClockCheck, Situation, choose_peers, has_majority
 from .machine import LivenessMachine
 

@@ -6,10 +6,9 @@ from contextlib import suppress
 from typing import Literal
 
 import msgspec
-
-from ...bus.rpc.client import Client
-from ..client.registry.listing import read_prefix
-from ..interfaces.registry import Comparison, Operation, call_registry
+from covey.bus.rpc.client import Client
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.registry import Comparison, Operation, call_registry
 
 DEPARTURES_PREFIX = "/departures/"
 """A departure is stored under the node's number until the node is seen again."""

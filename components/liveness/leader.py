@@ -12,9 +12,9 @@ from __future__ import annotations
 from typing import Literal
 
 import msgspec
+from covey.bus.machine import Message
+from covey.components.registry.messages import AppendSystem, ReadSystem, SystemRead
 
-from ...bus.machine import Message
-from ..registry.messages import AppendSystem, ReadSystem, SystemRead
 from .backoff import RejoinBackoff
 from .dissemination import FAN_OUT, CatchUp, relay_children
 from .failure_detector import FailureDetector

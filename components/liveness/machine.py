@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple
 
-from ...bus.machine import (
+from covey.bus.machine import (
     Address,
     Asked,
     Effect,
@@ -21,8 +21,9 @@ from ...bus.machine import (
     Reply,
     Send,
 )
-from ..interfaces.liveness import LivenessStatus, ViewReached
-from ..registry.messages import Leading, SystemAppended, SystemRead, SystemRefused
+from covey.components.interfaces.liveness import LivenessStatus, ViewReached
+from covey.components.registry.messages import Leading, SystemAppended, SystemRead, SystemRefused
+
 from . import report
 from .dissemination import CatchUp, relay_children
 from .failure_detector import FailureDetector, Peer

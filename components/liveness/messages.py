@@ -14,8 +14,7 @@ from __future__ import annotations
 from typing import Literal, NamedTuple
 
 import msgspec
-
-from ...bus.machine import Message
+from covey.bus.machine import Message
 
 ViewId = tuple[int, int]
 NO_VIEW: ViewId = (0, 0)

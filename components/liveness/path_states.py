@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Literal
 
-from ..interfaces.liveness import PathObservation, PathStatus
+from covey.components.interfaces.liveness import PathObservation, PathStatus
+
 from .failure_detector import FailureDetector, Target
 from .settings import Settings
 from .topology import Networks

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ...bus.machine import Asked, Reply
-from ...errors import Timeout
-from ..interfaces.liveness import ViewReached
+from covey.bus.machine import Asked, Reply
+from covey.components.interfaces.liveness import ViewReached
+from covey.errors import Timeout
+
 from .settings import Settings
 
 

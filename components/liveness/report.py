@@ -2,8 +2,16 @@
 
 from __future__ import annotations
 
-from ...config.utilities.timestamps import format_time
-from ..interfaces.liveness import CurrentView, LivenessStatus, ObservedPeer, PastView, ViewLeader, ViewMember
+from covey.components.interfaces.liveness import (
+    CurrentView,
+    LivenessStatus,
+    ObservedPeer,
+    PastView,
+    ViewLeader,
+    ViewMember,
+)
+from covey.config.utilities.timestamps import format_time
+
 from .failure_detector import FailureDetector
 from .topology import Networks
 from .views import ViewChain

@@ -14,27 +14,34 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from covey.bus.counters import TrafficCounters
+from covey.bus.machine import Address, Effect, Notify, Publish, Received, Send
+from covey.bus.messages import CUT_TOPIC, PEER_TOPIC, Role, SubnetRoute
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.component_context import ComponentContext
+from covey.bus.rpc.driver import Background, Driver, Outbox, PeerDecoder
+from covey.bus.rpc.services.service import Request, verb
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.rpc.typed.interface import OneWay, ping
+from covey.bus.server.interface import call_broker
+from covey.bus.transport.prefix_table import Prefixes
+from covey.components.interfaces.failover import GUARD_DIRECTORY, started_services
+from covey.components.interfaces.liveness import (
+    LivenessStatus,
+    PastView,
+    PathObservation,
+    PathStatus,
+    ViewReached,
+    call_liveness,
+)
+from covey.components.interfaces.registry import call_registry
+from covey.components.registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
+from covey.components.registry.system_log import SystemLog, fetch_leading, parse_leading, read_nodes
+from covey.config.utilities.node_names import NodeNames
+from covey.errors import ConnectionLost, CoveyError, Denied, NotFound, Timeout
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ...bus.counters import TrafficCounters
-from ...bus.machine import Address, Effect, Notify, Publish, Received, Send
-from ...bus.messages import CUT_TOPIC, PEER_TOPIC, Role, SubnetRoute
-from ...bus.rpc.client import Client
-from ...bus.rpc.component_context import ComponentContext
-from ...bus.rpc.driver import Background, Driver, Outbox, PeerDecoder
-from ...bus.rpc.services.service import Request, verb
-from ...bus.rpc.timing.retry_delay import RetryDelay
-from ...bus.rpc.typed.interface import OneWay, ping
-from ...bus.server.interface import call_broker
-from ...bus.transport.prefix_table import Prefixes
-from ...config.utilities.node_names import NodeNames
-from ...errors import ConnectionLost, CoveyError, Denied, NotFound, Timeout
-from ..interfaces.failover import GUARD_DIRECTORY, started_services
-from ..interfaces.liveness import LivenessStatus, PastView, PathObservation, PathStatus, ViewReached, call_liveness
-from ..interfaces.registry import call_registry
-from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
-from ..registry.system_log import SystemLog, fetch_leading, parse_leading, read_nodes
 from .clock_watch import ClockWatch
 from .machine import LivenessMachine
 from .messages import (

@@ -27,10 +27,10 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
+from covey.bus.backoff import backoff
+from covey.bus.codec import DECODE_ERRORS
+from covey.bus.transport.traffic import Traffic
 
-from ...bus.backoff import backoff
-from ...bus.codec import DECODE_ERRORS
-from ...bus.transport.traffic import Traffic
 from .messages import Heartbeat, HeartbeatAck
 from .topology import Networks
 

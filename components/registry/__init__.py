@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ...plugins.hookspecs import Component, hookimpl
+from covey.plugins.hookspecs import Component, hookimpl
 
 if TYPE_CHECKING:
     from .admin.bootstrap import create as create

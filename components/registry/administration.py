@@ -11,7 +11,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ...errors import Refused
+from covey.errors import Refused
+
 from .admin import bootstrap, replace_replica
 from .admin.backup import (
     Backup,

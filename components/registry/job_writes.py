@@ -5,15 +5,15 @@ from __future__ import annotations
 import time
 
 import msgspec
+from covey.bus import models
+from covey.bus.rpc.services.service import Request
+from covey.components.interfaces.job_bodies import StoredJob, compress
+from covey.components.interfaces.job_keys import DONE_PREFIX, FENCE_KEY, NEWEST_FORMAT, format_key
+from covey.components.interfaces.queue import NewJob
+from covey.components.interfaces.registry import Comparison, GetResult, Operation, WriteResult
+from covey.config.utilities.routine import JOB_TRACE_PREFIX
+from covey.errors import CoveyError, KeyNotFound, NoQuorum, RequestExpired
 
-from ...bus import models
-from ...bus.rpc.services.service import Request
-from ...config.utilities.routine import JOB_TRACE_PREFIX
-from ...errors import CoveyError, KeyNotFound, NoQuorum, RequestExpired
-from ..interfaces.job_bodies import StoredJob, compress
-from ..interfaces.job_keys import DONE_PREFIX, FENCE_KEY, NEWEST_FORMAT, format_key
-from ..interfaces.queue import NewJob
-from ..interfaces.registry import Comparison, GetResult, Operation, WriteResult
 from . import messages
 from .runtime.forwarding import RequestRouter
 

@@ -15,11 +15,11 @@ from math import inf
 from mmap import mmap
 from typing import Any
 
-from msgspec.structs import replace
-
-from ...bus.machine import Abandoned, Asked, Effect, Message, Persisted, Received, Reply, Send
-from ...bus.rpc.timing.deadlines import clamp_wait
-from ...errors import (
+from covey.bus.machine import Abandoned, Asked, Effect, Message, Persisted, Received, Reply, Send
+from covey.bus.rpc.timing.deadlines import clamp_wait
+from covey.components.interfaces.registry import Phase, TransferResult, WatchResult
+from covey.components.interfaces.registry_keys import check_prefixes
+from covey.errors import (
     CoveyError,
     NoQuorum,
     NotPrimary,
@@ -29,8 +29,8 @@ from ...errors import (
     StaleEpoch,
     UsageError,
 )
-from ..interfaces.registry import Phase, TransferResult, WatchResult
-from ..interfaces.registry_keys import check_prefixes
+from msgspec.structs import replace
+
 from . import messages
 from .messages import SERVICE, AppendSystem, Leading
 from .raft import membership

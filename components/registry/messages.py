@@ -9,10 +9,9 @@ from mmap import mmap
 from typing import ClassVar, Generic, Literal, TypeVar
 
 import msgspec
-
-from ...bus.machine import Message
-from ..interfaces.job_keys import JobUsage
-from ..interfaces.registry import (
+from covey.bus.machine import Message
+from covey.components.interfaces.job_keys import JobUsage
+from covey.components.interfaces.registry import (
     AppendResult,
     Consistency,
     GetResult,
@@ -30,8 +29,8 @@ from ..interfaces.registry import (
     WatchResult,
     WriteResult,
 )
-from ..interfaces.registry import Comparison as Comparison  # noqa: PLC0414
-from ..interfaces.registry import Operation as Operation  # noqa: PLC0414
+from covey.components.interfaces.registry import Comparison as Comparison  # noqa: PLC0414
+from covey.components.interfaces.registry import Operation as Operation  # noqa: PLC0414
 
 Change = Literal["define", "undefine", "start", "stop"]
 SERVICE = "registry"

@@ -14,20 +14,20 @@ from typing import Any
 from urllib.parse import unquote
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.services.service import Request
+from covey.bus.server.grant_lookup import fetch_grant
+from covey.bus.server.grants import Grant, matches_any
+from covey.components.client.grant_cache import GrantCache
+from covey.components.interfaces import failover
+from covey.components.interfaces.hold import HOLD_KEY
+from covey.components.interfaces.registry import LeaseDetails, ListResult, Operation
+from covey.components.interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_key, check_prefix
+from covey.components.interfaces.resources import ACTOR_LOCKS
+from covey.errors import BadKey, Denied, KeyNotFound, LeaseNotFound
 from msgspec.structs import replace
 
-from ...bus.messages import Role
-from ...bus.rpc.client import Client
-from ...bus.rpc.services.service import Request
-from ...bus.server.grant_lookup import fetch_grant
-from ...bus.server.grants import Grant, matches_any
-from ...errors import BadKey, Denied, KeyNotFound, LeaseNotFound
-from ..client.grant_cache import GrantCache
-from ..interfaces import failover
-from ..interfaces.hold import HOLD_KEY
-from ..interfaces.registry import LeaseDetails, ListResult, Operation
-from ..interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_key, check_prefix
-from ..interfaces.resources import ACTOR_LOCKS
 from . import messages
 from .requests.validation import check_request_id
 from .runtime.forwarding import RequestRouter

@@ -12,22 +12,18 @@ from functools import partial
 from typing import Any
 
 import msgspec
-from msgspec import UNSET
-from msgspec.structs import replace
-
-from ...bus import models
-from ...bus.counters import LinkLoad, TrafficCounters
-from ...bus.messages import Role
-from ...bus.rpc.component_context import ComponentContext
-from ...bus.rpc.services.service import Request, Requests, Seconds, verb
-from ...bus.rpc.timing.deadlines import clamp_wait
-from ...bus.rpc.typed.results import Maybe
-from ...bus.wall_clock import current_timestamp
-from ...errors import BadArguments, CoveyError, Denied, QuotaExceeded, ReservedKey
-from ..interfaces.hold import Hold
-from ..interfaces.job_keys import JobUsage
-from ..interfaces.queue import NewJob
-from ..interfaces.registry import (
+from covey.bus import models
+from covey.bus.counters import LinkLoad, TrafficCounters
+from covey.bus.messages import Role
+from covey.bus.rpc.component_context import ComponentContext
+from covey.bus.rpc.services.service import Request, Requests, Seconds, verb
+from covey.bus.rpc.timing.deadlines import clamp_wait
+from covey.bus.rpc.typed.results import Maybe
+from covey.bus.wall_clock import current_timestamp
+from covey.components.interfaces.hold import Hold
+from covey.components.interfaces.job_keys import JobUsage
+from covey.components.interfaces.queue import NewJob
+from covey.components.interfaces.registry import (
     AppendResult,
     BackupTransfer,
     Comparison,
@@ -48,7 +44,11 @@ from ..interfaces.registry import (
     WatchResult,
     WriteResult,
 )
-from ..interfaces.registry_keys import check_key, check_user_keys, pack_value
+from covey.components.interfaces.registry_keys import check_key, check_user_keys, pack_value
+from covey.errors import BadArguments, CoveyError, Denied, QuotaExceeded, ReservedKey
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from . import job_writes, messages
 from .admin.backup_download import BackupDownload
 from .messages import SERVICE, Caller, Change

@@ -9,11 +9,11 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
+from covey.components.interfaces import failover
+from covey.components.interfaces.job_keys import QUEUES_PREFIX
+from covey.components.interfaces.registry import ListResult, RegistryEntry
 from msgspec.structs import replace
 
-from ..interfaces import failover
-from ..interfaces.job_keys import QUEUES_PREFIX
-from ..interfaces.registry import ListResult, RegistryEntry
 from . import messages
 
 ON_DEMAND_PREFIXES = (QUEUES_PREFIX, failover.PREFIX, "/backups/")

@@ -6,12 +6,13 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from ...bus.rpc.client import Client
-from ...bus.rpc.timing.retry_delay import RetryDelay
-from ...errors import ConnectionLost, CoveyError, Overloaded, ServiceDied, Timeout, Unreachable
-from ..client.registry.listing import read_prefix
-from ..interfaces.registry import RegistryEntry, call_registry
-from ..interfaces.registry_keys import NODES_PREFIX
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.registry import RegistryEntry, call_registry
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.errors import ConnectionLost, CoveyError, Overloaded, ServiceDied, Timeout, Unreachable
+
 from .messages import AppendSystem, Leading, ReadSystem, SystemAppended, SystemRead, SystemRefused
 
 log = logging.getLogger(__name__)

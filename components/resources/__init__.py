@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...plugins.hookspecs import Component, hookimpl
+from covey.plugins.hookspecs import Component, hookimpl
 
 
 @hookimpl

@@ -14,11 +14,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from ...bus.messages import CLIENT_TOPIC, GOODBYE
-from ...bus.rpc.timing.retry_delay import RetryDelay
-from ...errors import CoveyError
-from ...plugins import debugger
-from ..interfaces.dcm import call_dcm
+from covey.bus.messages import CLIENT_TOPIC, GOODBYE
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.components.interfaces.dcm import call_dcm
+from covey.errors import CoveyError
+from covey.plugins import debugger
+
 from .classes.builtin import builtin_class_versions, builtin_controller_names
 from .classes.class_publisher import ClassPublisher
 from .classes.version_exchange import Member, VersionExchange

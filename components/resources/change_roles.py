@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from covey.bus.messages import Role
+from covey.controllers.schema.classes import ClassDescription
+from covey.errors import Denied
 from msgspec.structs import replace
 
-from ...bus.messages import Role
-from ...controllers.schema.classes import ClassDescription
-from ...errors import Denied
 from .messages import ChangeRequest
 
 

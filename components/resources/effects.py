@@ -7,16 +7,17 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, Protocol
 
-from ...bus.machine import Address, Effect, Message, Notify, Received, Send
-from ...bus.rpc.client import Client
-from ...bus.rpc.driver import Background, Driver, Steppable, perform_common
-from ...bus.rpc.header_context import headers
-from ...bus.wall_clock import current_timestamp
-from ...controllers.api.base import requested_pause
-from ...controllers.runtime.interface import ReportedAttributes, call_controller
-from ...errors import CoveyError, Malformed, NoService
-from ..client.registry.listing import read_prefix
-from ..interfaces.registry import Comparison, Operation, call_registry
+from covey.bus.machine import Address, Effect, Message, Notify, Received, Send
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.driver import Background, Driver, Steppable, perform_common
+from covey.bus.rpc.header_context import headers
+from covey.bus.wall_clock import current_timestamp
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.registry import Comparison, Operation, call_registry
+from covey.controllers.api.base import requested_pause
+from covey.controllers.runtime.interface import ReportedAttributes, call_controller
+from covey.errors import CoveyError, Malformed, NoService
+
 from .messages import (
     AwaitReports,
     CallFailed,

@@ -8,18 +8,18 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import timedelta
 
 import msgspec
+from covey.bus.rpc.calls.large_results import LargeResults
+from covey.bus.rpc.component_context import ComponentContext
+from covey.bus.rpc.driver import Background
+from covey.bus.rpc.timing.retry_delay import jittered
+from covey.components.client.trusted_clock import TrustedClock
+from covey.components.interfaces.health import Finding
+from covey.components.sections.plan import Planner
+from covey.config.utilities.timestamps import format_time
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.queries import AssignedResources
+from covey.plugins import debugger
 
-from ...bus.rpc.calls.large_results import LargeResults
-from ...bus.rpc.component_context import ComponentContext
-from ...bus.rpc.driver import Background
-from ...bus.rpc.timing.retry_delay import jittered
-from ...config.utilities.timestamps import format_time
-from ...controllers.schema.classes import ClassDescription
-from ...controllers.schema.queries import AssignedResources
-from ...plugins import debugger
-from ..client.trusted_clock import TrustedClock
-from ..interfaces.health import Finding
-from ..sections.plan import Planner
 from .actors.candidacy import Duties
 from .classes.version_exchange import Member
 from .effects import EffectRunner

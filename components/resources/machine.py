@@ -15,12 +15,12 @@ from functools import partial
 from typing import Any, Protocol
 
 import msgspec
+from covey.bus.machine import Abandoned, Address, Asked, Effect, Notify, Received, Reply, Send
+from covey.components.interfaces.resources import ClassListing
+from covey.controllers.schema.catalog import FILE_CLASS, Catalog, Versions
+from covey.controllers.schema.selection import compile_selection
+from covey.errors import CoveyError
 
-from ...bus.machine import Abandoned, Address, Asked, Effect, Notify, Received, Reply, Send
-from ...controllers.schema.catalog import FILE_CLASS, Catalog, Versions
-from ...controllers.schema.selection import compile_selection
-from ...errors import CoveyError
-from ..interfaces.resources import ClassListing
 from .local.changes import ChangeQueue
 from .local.pending_requests import PendingRequests, build_response
 from .local.polling import PolledResource, Poller

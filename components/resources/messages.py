@@ -10,11 +10,10 @@ from collections.abc import Mapping
 from typing import Any, Literal
 
 import msgspec
-
-from ...bus.machine import Message
-from ...bus.messages import Role
-from ...controllers.schema.catalog import Versions
-from ...controllers.schema.classes import Field
+from covey.bus.machine import Message
+from covey.bus.messages import Role
+from covey.controllers.schema.catalog import Versions
+from covey.controllers.schema.classes import Field
 
 SERVICE = "resources"
 GROUP = "sys.resources"

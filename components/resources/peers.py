@@ -2,8 +2,9 @@
 
 from typing import Protocol
 
-from ...bus.rpc.typed.interface import Interface
-from ..interfaces.resources import ActionRun, CandidateStatus, LocalChanges, ResourcesMethods
+from covey.bus.rpc.typed.interface import Interface
+from covey.components.interfaces.resources import ActionRun, CandidateStatus, LocalChanges, ResourcesMethods
+
 from .messages import SERVICE, ChangeRequest
 from .model.rows import DynamicValues
 

@@ -6,19 +6,20 @@ import asyncio
 from contextlib import AsyncExitStack
 from typing import Any, cast
 
-from ...bus.messages import Role
-from ...bus.rpc.component_context import ComponentContext
-from ...bus.rpc.services.service import rpc_methods, verb
-from ...controllers.runtime.interface import call_controller
-from ...controllers.schema.classes import ClassDescription, from_wire
-from ...controllers.schema.queries import AssignedResources, ClusterMember
-from ...errors import NoQuorum
-from ...plugins import management
-from ..client.connection import Connection
-from ..interfaces.dcm import call_dcm
-from ..interfaces.health import Finding, main_address
-from ..sections.plan import SERVICE as SECTION_SERVICE
-from ..sections.service import PlannerService
+from covey.bus.messages import Role
+from covey.bus.rpc.component_context import ComponentContext
+from covey.bus.rpc.services.service import rpc_methods, verb
+from covey.components.client.connection import Connection
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.health import Finding, main_address
+from covey.components.sections.plan import SERVICE as SECTION_SERVICE
+from covey.components.sections.service import PlannerService
+from covey.controllers.runtime.interface import call_controller
+from covey.controllers.schema.classes import ClassDescription, from_wire
+from covey.controllers.schema.queries import AssignedResources, ClusterMember
+from covey.errors import NoQuorum
+from covey.plugins import management
+
 from .actors.candidacy import Candidacies
 from .boot import Boot
 from .host import ResourcesHost

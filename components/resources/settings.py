@@ -6,9 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 import msgspec
-
-from ...bus.backoff import backoff
-from ...controllers.api.base import MAX_RESOURCES
+from covey.bus.backoff import backoff
+from covey.controllers.api.base import MAX_RESOURCES
 
 
 class Settings(msgspec.Struct, frozen=True):

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal
 
+from covey.config.fields.field_types import Name
+from covey.config.fields.label_types import Selector, validate_selector
+from covey.config.fields.quantities import DURATION_PATTERN, Duration, between
+from covey.config.fields.setting_marks import PUBLIC, Setting
+from covey.config.fields.strict_model import StrictModel
+from covey.config.loading.error_messages import validation_error
 from pydantic import BeforeValidator, Field, TypeAdapter, WithJsonSchema, field_validator
-
-from ...config.fields.field_types import Name
-from ...config.fields.label_types import Selector, validate_selector
-from ...config.fields.quantities import DURATION_PATTERN, Duration, between
-from ...config.fields.setting_marks import PUBLIC, Setting
-from ...config.fields.strict_model import StrictModel
-from ...config.loading.error_messages import validation_error
 
 ALL_NODES_HINT = "omit 'nodes' to declare the resource on every node that has the class"
 

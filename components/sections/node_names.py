@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from covey.bus.rpc.client import Client
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.cluster_file import Change
+from covey.components.interfaces.nodes import FORMER_NAMES_PREFIX
+from covey.config.labels import NO_NODE, matches
+from covey.config.utilities.suggestions import format_some
 from msgspec.structs import replace
 
-from ...bus.rpc.client import Client
-from ...config.labels import NO_NODE, matches
-from ...config.utilities.suggestions import format_some
-from ..client.registry.listing import read_prefix
-from ..interfaces.cluster_file import Change
-from ..interfaces.nodes import FORMER_NAMES_PREFIX
 from .plan import ClusterFile
 
 NODE_FIELDS = ("nodes", "per_node")

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from covey.components.interfaces.cluster_file import Change, ChangeSummary
 from msgspec import UNSET
 from msgspec.structs import replace
-
-from ..interfaces.cluster_file import Change, ChangeSummary
 
 OWNERS_KEY = "/owners"
 """Only `SettingsHistory` writes it, in the transaction that changes the entries."""

@@ -6,12 +6,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Protocol
 
 import msgspec
+from covey.bus.messages import Role
+from covey.components.interfaces.cluster_file import CancelledRemoval, Change, ContentSource, Effect, NodeChange
+from covey.components.interfaces.registry import RegistryEntry
+from covey.config.loading.findings import Finding
+from covey.controllers.schema.key_notation import key_text, names_resource
 
-from ...bus.messages import Role
-from ...config.loading.findings import Finding
-from ...controllers.schema.key_notation import key_text, names_resource
-from ..interfaces.cluster_file import CancelledRemoval, Change, ContentSource, Effect, NodeChange
-from ..interfaces.registry import RegistryEntry
 from .owners import Owners, entry_path
 
 FUNCTION = "section."

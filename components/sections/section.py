@@ -8,27 +8,27 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.services.service import Request
+from covey.components.client.context import ComponentContext
+from covey.components.client.features import require_feature
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.cluster_file import Change, Effect, Origin
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.config.loading.findings import Finding, Problem
+from covey.controllers.schema.key_notation import names_resource
+from covey.errors import Refused
 
-from ...bus.messages import Role
-from ...bus.rpc.client import Client
-from ...bus.rpc.services.service import Request
-from ...config.loading.findings import Finding, Problem
-from ...controllers.schema.key_notation import names_resource
-from ...errors import Refused
-from ..client.context import ComponentContext
-from ..client.features import require_feature
-from ..client.registry.listing import read_prefix
-from ..interfaces.cluster_file import Change, Effect, Origin
-from ..interfaces.registry_keys import NODES_PREFIX
 from .node_names import SECTIONS_WITH_SELECTORS, find_former_names, warn_of_former_names, with_matching_nodes
 from .plan import BUILT_IN_SECTIONS, FUNCTION, GUARDS, SERVICE, ClusterFile, Plan, PlannedClass, Stored, changes_in
 from .service import PlannerService, commit_settings, revision_of
 
 # Planners import this module when they start. Most never read a file, so pydantic is imported where it is used.
 if TYPE_CHECKING:
+    from covey.config.cluster_file import Sections
     from pydantic import BaseModel
 
-    from ...config.cluster_file import Sections
     from .declaration_entry import DeclarationEntry
 
 
@@ -142,7 +142,8 @@ class SectionDraft:
         return {name: entry.model_dump(by_alias=True) for name, entry in entries.items() if name in changed}
 
     async def _read_declarations(self) -> dict[str, DeclarationEntry]:
-        from ...config.cluster_file import Sections
+        from covey.config.cluster_file import Sections
+
         from .declaration_entry import DeclarationEntry
 
         if self._declarations is None:
@@ -207,7 +208,7 @@ class Section:
 
     def needed_features(self, entry: Any) -> Iterator[tuple[str, str]]:
         """Yield each feature that every node needs for an entry, and what needs it. By default, see `Setting`."""
-        from ...config.fields.setting_marks import needed_features
+        from covey.config.fields.setting_marks import needed_features
 
         return ((feature, f"`{setting}`") for feature, setting in needed_features(entry))
 
@@ -217,7 +218,7 @@ class Section:
 
     def encode(self, entry: Any) -> Any:
         """Return the registry value of an entry. By default it is the entry as written, without default values."""
-        from ...config.fields.quantities import AS_WRITTEN
+        from covey.config.fields.quantities import AS_WRITTEN
 
         return entry.model_dump(mode="json", by_alias=True, exclude_defaults=True, context=AS_WRITTEN)
 
@@ -256,8 +257,8 @@ class Section:
 
 async def _read_section(section: Section | type[Section], file: ClusterFile) -> Sections:
     """An entry may name files, such as secrets. They are opened only for a caller who may change the section."""
-    from ...config.cluster_file import Sections
-    from ...config.fields.field_types import ANY_HOST
+    from covey.config.cluster_file import Sections
+    from covey.config.fields.field_types import ANY_HOST
 
     context = {ANY_HOST: file.role < section.role}
     return await asyncio.to_thread(Sections, file.text, file.name, {section.name: section.entry}, context=context)
@@ -265,7 +266,7 @@ async def _read_section(section: Section | type[Section], file: ClusterFile) -> 
 
 async def locate_problems(file: ClusterFile, problems: Sequence[Problem]) -> list[Finding]:
     """Return the problems of a valid file as findings, which have their positions in it."""
-    from ...config.cluster_file import Sections
+    from covey.config.cluster_file import Sections
 
     if not problems:
         return []
@@ -274,7 +275,7 @@ async def locate_problems(file: ClusterFile, problems: Sequence[Problem]) -> lis
 
 def check_without_cluster(section: type[Section], file: ClusterFile) -> list[Finding]:
     """Return the findings of a section's model and of its `check_file`."""
-    from ...config.cluster_file import Sections
+    from covey.config.cluster_file import Sections
 
     parsed = Sections(file.text, file.name, {section.name: section.entry})
     draft = SectionDraft(section.name, parsed.entries[section.name], {}, {})

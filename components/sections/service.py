@@ -6,16 +6,16 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.services.service import verb
+from covey.bus.rpc.typed.interface import Interface
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.cluster_file import Change, Origin
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.registry import call_registry
+from covey.errors import KeyNotFound
 
-from ...bus.messages import Role
-from ...bus.rpc.client import Client
-from ...bus.rpc.services.service import verb
-from ...bus.rpc.typed.interface import Interface
-from ...errors import KeyNotFound
-from ..client.registry.listing import read_prefix
-from ..interfaces.cluster_file import Change, Origin
-from ..interfaces.dcm import call_dcm
-from ..interfaces.registry import call_registry
 from .plan import SERVICE, ClusterFile, Plan, Planner, Stored
 
 TIMEOUT_SECONDS = 60.0

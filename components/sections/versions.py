@@ -14,9 +14,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
+from covey.components.interfaces.cluster_file import Change, ChangeSummary, VersionSummary
+from covey.components.registry.settings import KIB, MAX_OPERATIONS, MAX_TRANSACTION_BYTES, MIB
 
-from ..interfaces.cluster_file import Change, ChangeSummary, VersionSummary
-from ..registry.settings import KIB, MAX_OPERATIONS, MAX_TRANSACTION_BYTES, MIB
 from .owners import OWNERS_KEY, Owners, entry_path, find_reassigned, list_affected, mark_owner, split_path
 from .plan import Plan
 

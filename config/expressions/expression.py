@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ...errors import BadExpression
-from ..fields.unit_conversion import BYTES, SECONDS
+from covey.config.fields.unit_conversion import BYTES, SECONDS
+from covey.errors import BadExpression
 
 MAX_LENGTH = 4096
 """Maximum expression length in characters."""

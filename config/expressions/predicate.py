@@ -15,9 +15,10 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal
 
-from ...errors import BadExpression
-from ..fields.unit_conversion import accepted_units, conversion_factor
-from ..utilities.suggestions import closest_match
+from covey.config.fields.unit_conversion import accepted_units, conversion_factor
+from covey.config.utilities.suggestions import closest_match
+from covey.errors import BadExpression
+
 from . import evaluators as ev
 from . import expression as tree
 from .evaluators import Evaluate, Values

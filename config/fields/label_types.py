@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
+from covey.config.labels import MAX_LABELS, key_problem, value_problem
+from covey.config.loading.error_messages import validation_error
+from covey.config.loading.verbatim import KeepText
 from pydantic import BeforeValidator, WithJsonSchema
-
-from ..labels import MAX_LABELS, key_problem, value_problem
-from ..loading.error_messages import validation_error
-from ..loading.verbatim import KeepText
 
 _EXAMPLE_HINT = "write KEY: VALUE for each label, such as {role: web, site: a}"
 _SCHEMA = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from ..loading.findings import quoted
+from covey.config.loading.findings import quoted
 
 MAX_NAME_LENGTH = 63
 NAME_PATTERN = r"^(?![0-9]+$)[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}$"

@@ -9,11 +9,11 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Annotated, Any
 
+from covey.config.loading.error_messages import validation_error
+from covey.config.loading.findings import quoted
+from covey.config.loading.fixes import Repair
 from pydantic import AfterValidator, BeforeValidator, PlainSerializer, SerializationInfo, WithJsonSchema
 
-from ..loading.error_messages import validation_error
-from ..loading.findings import quoted
-from ..loading.fixes import Repair
 from .quantity_text import MAX_QUANTITY_LENGTH, NUMBER, SIZE_UNITS, TIME_UNITS, parse_bytes, parse_seconds
 from .unit_conversion import BYTES, SECONDS
 

@@ -10,7 +10,7 @@ from datetime import timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from ...errors import UsageError
+from covey.errors import UsageError
 
 if TYPE_CHECKING:
     from fractions import Fraction

@@ -1,8 +1,7 @@
 """The base class of the sections of configuration files."""
 
+from covey.config.utilities.broken_packages import keep_pydantic_usable
 from pydantic import BaseModel, ConfigDict
-
-from ..utilities.broken_packages import keep_pydantic_usable
 
 keep_pydantic_usable()
 

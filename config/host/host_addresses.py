@@ -8,8 +8,9 @@ import os
 import socket
 from collections.abc import Collection, Sequence
 
-from ...errors import CoveyError
-from ..utilities.polling import Poll
+from covey.config.utilities.polling import Poll
+from covey.errors import CoveyError
+
 from . import interfaces
 from .adapter_selection import AUTO, Host, HostAddress, Selection, entry_kind, is_fixed, select_addresses
 

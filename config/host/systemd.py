@@ -6,7 +6,8 @@ import os
 import subprocess
 from collections.abc import Mapping
 
-from ...errors import Failed, Refused
+from covey.errors import Failed, Refused
+
 from .cgroups import read_cgroups
 
 RESTART_PROPERTIES = "ActiveState,FragmentPath,KillMode,LoadState,NeedDaemonReload"

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple, get_args, get_origin
 
+from covey.config.utilities.suggestions import closest_match
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 
-from ..utilities.suggestions import closest_match
 from . import error_messages
 from .conditional_defaults import ConditionalDefaults
 from .expected_types import Expected

@@ -10,12 +10,12 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple, get_args
 
+from covey.config.utilities.known_secrets import scrub
+from covey.config.utilities.suggestions import closest_match, ranked_matches
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticCustomError
 from pydantic_core.core_schema import ErrorType
 
-from ..utilities.known_secrets import scrub
-from ..utilities.suggestions import closest_match, ranked_matches
 from .findings import quoted
 from .fixes import DROP, Repair
 from .yaml_tree import Scalar, Section, Sequence, Tree

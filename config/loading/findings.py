@@ -13,7 +13,8 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
-from ..utilities.secret_text import shows_secret
+from covey.config.utilities.secret_text import shows_secret
+
 from .fixes import BREAKS, Fix, Repair, Span, edit
 
 Severity = Literal["error", "warning"]

@@ -16,11 +16,11 @@ from functools import lru_cache
 from pathlib import Path as FilePath
 from typing import Any, BinaryIO, TypeVar
 
+from covey import errors
+from covey.config.utilities.atomic_files import write_atomic
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from ... import errors
-from ..utilities.atomic_files import write_atomic
 from .conditional_defaults import ConditionalDefaults
 from .drop_ins import parse_with_drop_ins
 from .error_locator import ErrorLocator, Part

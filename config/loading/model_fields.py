@@ -7,10 +7,9 @@ from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
 import pydantic
+from covey.config.utilities.broken_packages import keep_pydantic_usable
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
-
-from ..utilities.broken_packages import keep_pydantic_usable
 
 keep_pydantic_usable()  # The first use of `pydantic.RootModel` defines a model.
 

@@ -8,8 +8,7 @@ import re
 from bisect import bisect_right
 
 import yaml
-
-from ...errors import InvalidFile
+from covey.errors import InvalidFile
 
 MAX_TEXT_BYTES = 16 * 1024 * 1024
 """A text is sent in one bus message, whose size is limited."""

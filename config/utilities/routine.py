@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Container
 from functools import lru_cache
 
-from ...errors import Cancelled, Denied, JobNotFound, KeyNotFound, NoService
+from covey.errors import Cancelled, Denied, JobNotFound, KeyNotFound, NoService
 
 POLL_PREFIX = "poll:"
 """Begins the trace id of a request that is repeated whether or not anything happens, such as an idle worker's."""

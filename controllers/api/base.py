@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, ClassVar, Protocol, Self, SupportsFloat, SupportsIndex, TypeVar
 
-from ...bus.annotations import list_class_members
-from ...errors import Failed, Retry, Unsupported
+from covey.bus.annotations import list_class_members
+from covey.errors import Failed, Retry, Unsupported
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ...errors import Failed
+from covey.errors import Failed
 
 CODE = Failed.code
 """The code of the finding that carries the failure to the Resource Manager."""

@@ -9,8 +9,8 @@ from __future__ import annotations
 import time
 from typing import SupportsFloat, SupportsIndex
 
-from ...bus.rpc.services.control import Control, current
-from ...config.utilities.known_secrets import scrub
+from covey.bus.rpc.services.control import Control, current
+from covey.config.utilities.known_secrets import scrub
 
 __all__ = ["Control", "cancelled", "current", "progress"]
 

@@ -11,7 +11,8 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import Literal
 
-from ...errors import Unsupported
+from covey.errors import Unsupported
+
 from .base import Resource
 
 TIMEOUT_SECONDS = {

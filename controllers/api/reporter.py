@@ -11,7 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
-from ...errors import Retry
+from covey.errors import Retry
+
 from .base import MAX_RESOURCES, Found
 
 

@@ -2,9 +2,9 @@
 
 from typing import Protocol
 
-from ...bus.counters import TrafficCounters
-from ...bus.rpc.typed.interface import Interface
-from ...bus.rpc.typed.results import Result
+from covey.bus.counters import TrafficCounters
+from covey.bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.results import Result
 
 
 class NetworkRow(Result, frozen=True):

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated
 
+from covey.config.fields.quantities import Size, between
+from covey.config.node import Settings, as_written
 from pydantic import Field
-
-from ...config.fields.quantities import Size, between
-from ...config.node import Settings, as_written
 
 
 class CommandOptions(Settings):

@@ -23,10 +23,11 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...config.utilities.known_secrets import scrub
-from ...errors import Cancelled
-from ..api import progress
-from ..api.base import Failed, Node, Resource
+from covey.config.utilities.known_secrets import scrub
+from covey.controllers.api import progress
+from covey.controllers.api.base import Failed, Node, Resource
+from covey.errors import Cancelled
+
 from .pidfd import pidfd_open
 from .process_tags import tag_command
 

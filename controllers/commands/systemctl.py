@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ..api.base import Failed
+from covey.controllers.api.base import Failed
+
 from . import subprocesses
 
 

@@ -6,11 +6,12 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from ...config.loading.findings import Finding, render_findings, sort_findings
-from ...config.utilities.suggestions import closest_match
-from ...errors import InvalidFile, NotFound
-from ..schema.classes import ClassDescription
-from ..schema.description import Description
+from covey.config.loading.findings import Finding, render_findings, sort_findings
+from covey.config.utilities.suggestions import closest_match
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.description import Description
+from covey.errors import InvalidFile, NotFound
+
 from .drift import LocatedDescription, bad_entry_point_finding, check_entry, read_located_description
 from .hook_checks import unknown_hooks, unknown_names
 from .package import Package, read_package

@@ -17,16 +17,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ...bus.virtual_clock import run_in_real_time
-from ...config.utilities.polling import Poll
-from ...errors import CoveyError, OtherKey, PluginError, Timeout
-from ..api.abilities import Restorable
-from ..api.base import Controller, Node
-from ..runtime.binding import BoundController, bind
-from ..runtime.lifecycle import has_hooks
-from ..runtime.rpc import CALL_TIMEOUT_SECONDS
-from ..schema.classes import Action, Attribute, ClassDescription
-from ..schema.conformance import checked_changes, checked_definition, redact_attributes
+from covey.bus.virtual_clock import run_in_real_time
+from covey.config.utilities.polling import Poll
+from covey.controllers.api.abilities import Restorable
+from covey.controllers.api.base import Controller, Node
+from covey.controllers.runtime.binding import BoundController, bind
+from covey.controllers.runtime.lifecycle import has_hooks
+from covey.controllers.runtime.rpc import CALL_TIMEOUT_SECONDS
+from covey.controllers.schema.classes import Action, Attribute, ClassDescription
+from covey.controllers.schema.conformance import checked_changes, checked_definition, redact_attributes
+from covey.errors import CoveyError, OtherKey, PluginError, Timeout
+
 from .harness import (
     MAX_PAUSED_SECONDS,
     Harness,

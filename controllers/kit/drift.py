@@ -10,12 +10,13 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...config.loading.error_messages import suggestion_hint
-from ...config.loading.findings import Finding, Position, Source
-from ...config.loading.yaml_tree import Section, Tree, parse
-from ..schema.classes import Action, ClassDescription
-from ..schema.conformance import must_report
-from ..schema.description import Description, read_description
+from covey.config.loading.error_messages import suggestion_hint
+from covey.config.loading.findings import Finding, Position, Source
+from covey.config.loading.yaml_tree import Section, Tree, parse
+from covey.controllers.schema.classes import Action, ClassDescription
+from covey.controllers.schema.conformance import must_report
+from covey.controllers.schema.description import Description, read_description
+
 from .hook_checks import check_hooks
 from .package import Entry, Package
 from .source_analysis import (

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ..api.base import Member, Node, Resource
-from ..schema.classes import resource_id
-from ..schema.content import content_reference
+from covey.controllers.api.base import Member, Node, Resource
+from covey.controllers.schema.classes import resource_id
+from covey.controllers.schema.content import content_reference
 
 
 @dataclass(frozen=True)

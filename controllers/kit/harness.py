@@ -10,25 +10,24 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-
-from ...bus.messages import Role
-from ...bus.rpc.services.service import Request
-from ...bus.virtual_clock import run_in_real_time
-from ...errors import CoveyError, Unsupported
-from ...plugins.tracebacks import find_plugin_root
-from ..api import partial_discovery
-from ..api.abilities import SavePoint
-from ..api.base import MAX_RESOURCE_BYTES, MAX_RESOURCES, Controller, Node, requested_pause
-from ..runtime.binding import BoundController, add_described_classes, bind
-from ..runtime.executor import Executor
-from ..runtime.interface import ReportedPreview
-from ..runtime.inventory import TASK_FAILED_CODE
-from ..runtime.lifecycle import is_single_threaded
-from ..runtime.options import create_controller
-from ..runtime.rpc import MAX_PAGE_RESOURCES, ControllerService
-from ..schema.classes import ClassDescription
-from ..schema.conformance import must_report
-from ..schema.queries import AssignedResource
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request
+from covey.bus.virtual_clock import run_in_real_time
+from covey.controllers.api import partial_discovery
+from covey.controllers.api.abilities import SavePoint
+from covey.controllers.api.base import MAX_RESOURCE_BYTES, MAX_RESOURCES, Controller, Node, requested_pause
+from covey.controllers.runtime.binding import BoundController, add_described_classes, bind
+from covey.controllers.runtime.executor import Executor
+from covey.controllers.runtime.interface import ReportedPreview
+from covey.controllers.runtime.inventory import TASK_FAILED_CODE
+from covey.controllers.runtime.lifecycle import is_single_threaded
+from covey.controllers.runtime.options import create_controller
+from covey.controllers.runtime.rpc import MAX_PAGE_RESOURCES, ControllerService
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.conformance import must_report
+from covey.controllers.schema.queries import AssignedResource
+from covey.errors import CoveyError, Unsupported
+from covey.plugins.tracebacks import find_plugin_root
 
 CREATE_TIMEOUT_SECONDS = 10.0
 """Timeout in seconds for creating a controller, as on a node."""

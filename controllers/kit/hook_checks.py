@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from importlib import import_module
 from importlib.util import find_spec
 
-from ...config.loading.findings import Finding
-from ...config.utilities.suggestions import closest_match
-from ...plugins.manager import HOOK_NAMES
+from covey.config.loading.findings import Finding
+from covey.config.utilities.suggestions import closest_match
+from covey.plugins.manager import HOOK_NAMES
+
 from .source_analysis import ControllerCode, Function, Method, Module, Symbol, last_name, own_nodes
 
 _MAX_HOOK_ARGUMENTS = {"setup": 1, "teardown": 0, "discovery_deadline": 0, "validator": 1, "secret_check": 3}

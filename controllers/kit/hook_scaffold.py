@@ -8,8 +8,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from string import Template
 
-from ...errors import Refused, UsageError
-from ...plugins.discovery import RESERVED, RESERVED_PREFIXES, find_plugins
+from covey.errors import Refused, UsageError
+from covey.plugins.discovery import RESERVED, RESERVED_PREFIXES, find_plugins
+
 from .scaffold import Plan
 from .templates import INSTALLATION
 

@@ -13,10 +13,10 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
-from ...config.loading.findings import Finding, Position, Source
-from ...config.utilities.suggestions import closest_match
-from ..api.base import GROUP
-from ..schema.field_reader import as_list, as_mapping
+from covey.config.loading.findings import Finding, Position, Source
+from covey.config.utilities.suggestions import closest_match
+from covey.controllers.api.base import GROUP
+from covey.controllers.schema.field_reader import as_list, as_mapping
 
 PROJECT_FILE = "pyproject.toml"
 NEW_PACKAGE_HINT = "create a package with `covey plugin new controller NAME --class CLASS`"

@@ -7,9 +7,9 @@ import shlex
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from ...config.fields.quantities import format_seconds
-from ..schema.classes import Action, Attribute, ClassDescription, Field
-from ..schema.values import limits_text
+from covey.config.fields.quantities import format_seconds
+from covey.controllers.schema.classes import Action, Attribute, ClassDescription, Field
+from covey.controllers.schema.values import limits_text
 
 _EXAMPLES = {
     "bool": True,

@@ -18,13 +18,13 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+from covey.bus.virtual_clock import run_in_real_time
+from covey.config.utilities.polling import Poll
+from covey.controllers.api.base import Node
+from covey.controllers.api.replication import InstanceStatus, Primary, PrimarySettings
+from covey.controllers.runtime.binding import BoundController
+from covey.errors import CoveyError, Diverged, Failed
 
-from ...bus.virtual_clock import run_in_real_time
-from ...config.utilities.polling import Poll
-from ...errors import CoveyError, Diverged, Failed
-from ..api.base import Node
-from ..api.replication import InstanceStatus, Primary, PrimarySettings
-from ..runtime.binding import BoundController
 from .contract_tests import Skipped
 from .harness import open_harness
 

@@ -11,11 +11,12 @@ from pathlib import Path
 from string import Template
 from typing import Literal
 
-from ...config.loading.findings import render_findings
-from ...config.loading.yaml_tree import Section
-from ...errors import InvalidFile, Refused, UsageError
-from ..schema.description import load_builtin_description
-from ..schema.description_schema import NAME_PATTERN
+from covey.config.loading.findings import render_findings
+from covey.config.loading.yaml_tree import Section
+from covey.controllers.schema.description import load_builtin_description
+from covey.controllers.schema.description_schema import NAME_PATTERN
+from covey.errors import InvalidFile, Refused, UsageError
+
 from . import templates
 from .drift import read_located_description
 from .package import PROJECT_FILE, Entry, Package, read_package

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 
-from ...config.loading.findings import Finding, Position, Source
+from covey.config.loading.findings import Finding, Position, Source
+
 from .package import Entry, Package
 from .typed_module import RESOURCE_SUFFIX
 

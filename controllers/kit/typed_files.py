@@ -6,9 +6,10 @@ import ast
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from ...config.loading.findings import Finding, Position, Source
-from ...errors import Refused
-from ..schema.description import Description
+from covey.config.loading.findings import Finding, Position, Source
+from covey.controllers.schema.description import Description
+from covey.errors import Refused
+
 from .source_analysis import Module, Symbol
 from .typed_module import GENERATED_HEADER, first_line, module_path, module_text
 

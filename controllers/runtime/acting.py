@@ -22,8 +22,9 @@ from contextlib import contextmanager
 from functools import wraps
 from typing import Any
 
-from ...bus.lease_clock import lease_clock
-from ...errors import Retry
+from covey.bus.lease_clock import lease_clock
+from covey.errors import Retry
+
 from .executor import call_on_loop
 
 log = logging.getLogger(__name__)

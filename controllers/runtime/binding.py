@@ -14,16 +14,21 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from covey.bus.annotations import read_parameters
+from covey.config.utilities.suggestions import closest_match
+from covey.controllers.api.abilities import Previewable, Restorable
+from covey.controllers.api.base import Controller, find_action_methods
+from covey.controllers.api.replication import Replicable
+from covey.controllers.schema.classes import Action, ClassDescription
+from covey.controllers.schema.description import (
+    Description,
+    load_builtin_description,
+    load_description,
+    parse_generated_description,
+)
+from covey.controllers.schema.values import format_value
+from covey.errors import PluginError
 
-from ...bus.annotations import read_parameters
-from ...config.utilities.suggestions import closest_match
-from ...errors import PluginError
-from ..api.abilities import Previewable, Restorable
-from ..api.base import Controller, find_action_methods
-from ..api.replication import Replicable
-from ..schema.classes import Action, ClassDescription
-from ..schema.description import Description, load_builtin_description, load_description, parse_generated_description
-from ..schema.values import format_value
 from .lifecycle import is_single_threaded, list_actor_tasks, list_plain_tasks
 from .options import format_findings_inline, options_model
 

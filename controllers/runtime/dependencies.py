@@ -8,15 +8,15 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from ...bus.rpc.header_context import housekeeping
-from ...errors import BadAttribute, CoveyError, Failed, KeyNotFound, Retry
-from ..api.base import Member, Resource
-from ..schema.classes import ClassDescription
-from ..schema.code_values import attributes_for_code
-from ..schema.queries import AssignedResources, ResourceQueries, Row, query_resources
+from covey.bus.rpc.header_context import housekeeping
+from covey.controllers.api.base import Member, Resource
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.code_values import attributes_for_code
+from covey.controllers.schema.queries import AssignedResources, ResourceQueries, Row, query_resources
+from covey.errors import BadAttribute, CoveyError, Failed, KeyNotFound, Retry
 
 if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
-    from ...bus.rpc.client import Client
+    from covey.bus.rpc.client import Client
 
 READ_TIMEOUT_SECONDS = 4.0
 """The timeout of a listing, which is shorter than the default deadline of the `read` that may be waiting for it."""

@@ -28,15 +28,16 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from ...bus.rpc.timing.wakeups import wait_for_event
-from ...bus.stacks import frame_of_awaitable, lines_of_awaitable
-from ...bus.threads import thread_policy
-from ...errors import Cancelled, CoveyError, Failed, Gone, PluginError, Retry, Timeout, Unsupported
-from ...plugins import debugger, log_handlers
-from ...plugins.tracebacks import PluginRoot, format_failure, locate_exception, locate_frame
-from ..api.base import MAX_RESOURCES
-from ..api.progress import Control, current
-from ..commands.orphans import kill_descendants_of_thread
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.bus.stacks import frame_of_awaitable, lines_of_awaitable
+from covey.bus.threads import thread_policy
+from covey.controllers.api.base import MAX_RESOURCES
+from covey.controllers.api.progress import Control, current
+from covey.controllers.commands.orphans import kill_descendants_of_thread
+from covey.errors import Cancelled, CoveyError, Failed, Gone, PluginError, Retry, Timeout, Unsupported
+from covey.plugins import debugger, log_handlers
+from covey.plugins.tracebacks import PluginRoot, format_failure, locate_exception, locate_frame
+
 from .call_threads import CallThreads, Job, run_on_new_thread
 
 MAX_ABANDONED_CALLS = 4

@@ -6,13 +6,12 @@ What a controller's code has reported stays untyped: the Resource Manager valida
 from typing import Any, Protocol
 
 import msgspec
+from covey.bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.results import Maybe, Result
+from covey.controllers.api.abilities import SavePoint
+from covey.controllers.schema.queries import AssignedResource
+from covey.plugins.log_handlers import Level
 from msgspec import UNSET
-
-from ...bus.rpc.typed.interface import Interface
-from ...bus.rpc.typed.results import Maybe, Result
-from ...plugins.log_handlers import Level
-from ..api.abilities import SavePoint
-from ..schema.queries import AssignedResource
 
 
 class ControllerStatus(Result, frozen=True):

@@ -10,13 +10,12 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ...errors import PluginError
-from ..api import partial_discovery
-from ..api.base import MAX_RESOURCES, Found, Resource, pause_seconds
-from ..api.reporter import Report, TaskRun
-from ..schema.classes import ClassDescription
-from ..schema.code_values import attributes_for_code
-from ..schema.conformance import (
+from covey.controllers.api import partial_discovery
+from covey.controllers.api.base import MAX_RESOURCES, Found, Resource, pause_seconds
+from covey.controllers.api.reporter import Report, TaskRun
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.code_values import attributes_for_code
+from covey.controllers.schema.conformance import (
     DUPLICATE_CODE,
     Duplicate,
     Violation,
@@ -25,10 +24,11 @@ from ..schema.conformance import (
     checked_key,
     redact_attributes,
 )
-from ..schema.description import Description
-from ..schema.queries import AssignedResource
-from ..schema.secret_tracking import register_secrets
-from ..schema.values import format_value
+from covey.controllers.schema.description import Description
+from covey.controllers.schema.queries import AssignedResource
+from covey.controllers.schema.secret_tracking import register_secrets
+from covey.controllers.schema.values import format_value
+from covey.errors import PluginError
 
 TASK_FAILED_CODE = "plugin.task_failed"
 

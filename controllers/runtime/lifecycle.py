@@ -12,9 +12,10 @@ from collections.abc import Callable, Sized
 from contextvars import copy_context
 from typing import Any, TypeVar
 
-from ...errors import CoveyError, PluginError
-from ..api.base import Controller, Method, Resource, Seconds, validate_deadline
-from ..api.reporter import Reporter, Reports
+from covey.controllers.api.base import Controller, Method, Resource, Seconds, validate_deadline
+from covey.controllers.api.reporter import Reporter, Reports
+from covey.errors import CoveyError, PluginError
+
 from .acting import Acting
 from .executor import Executor
 from .tasks import TaskFailure, Tasks, takes_reporter

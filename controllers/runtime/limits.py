@@ -10,8 +10,8 @@ import asyncio
 import resource
 from pathlib import Path
 
-from ...bus.transport.trust import RateLimit
-from ...config.fields.quantities import format_bytes
+from covey.bus.transport.trust import RateLimit
+from covey.config.fields.quantities import format_bytes
 
 DEFAULT_MAX_MEMORY_BYTES = 1024 * 1024 * 1024
 
@@ -30,7 +30,7 @@ MAX_MESSAGE_BURST = 10_000.0
 
 def limit_messages() -> None:
     """Make this process's bus clients raise `Overloaded` above the message rate."""
-    from ...bus.rpc import client  # Failover's workers import this module, and need not load ZeroMQ.
+    from covey.bus.rpc import client  # Failover's workers import this module, and need not load ZeroMQ.
 
     client.quota = client.quota or RateLimit(MAX_MESSAGES_PER_SECOND, MAX_MESSAGE_BURST)
 

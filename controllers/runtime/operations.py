@@ -15,14 +15,15 @@ from contextlib import contextmanager, suppress
 from functools import wraps
 from typing import Any
 
-from ...bus.rpc.header_context import housekeeping
-from ...bus.rpc.timing.wakeups import wait_for_event
-from ...bus.threads import thread_policy
-from ...errors import Cancelled, CoveyError, Retry
-from ..api.base import Resource
-from ..api.progress import Control, current
-from ..schema.classes import resource_path
-from ..schema.queries import Progress
+from covey.bus.rpc.header_context import housekeeping
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.bus.threads import thread_policy
+from covey.controllers.api.base import Resource
+from covey.controllers.api.progress import Control, current
+from covey.controllers.schema.classes import resource_path
+from covey.controllers.schema.queries import Progress
+from covey.errors import Cancelled, CoveyError, Retry
+
 from .executor import Executor, call_on_loop
 from .interface import RunningOperation
 

@@ -10,17 +10,16 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from covey.bus.annotations import evaluate_annotation
+from covey.config.loading.findings import Finding
+from covey.config.loading.loader import read_bytes
+from covey.config.node import AnyOptions, OptionsOf
+from covey.controllers.api.base import GROUP, Controller, Node
+from covey.controllers.schema.description import description_files
+from covey.errors import PluginError, UsageError
+from covey.plugins.discovery import Candidate
+from covey.plugins.manager import PluginManager
 from pydantic import BaseModel
-
-from ...bus.annotations import evaluate_annotation
-from ...config.loading.findings import Finding
-from ...config.loading.loader import read_bytes
-from ...config.node import AnyOptions, OptionsOf
-from ...errors import PluginError, UsageError
-from ...plugins.discovery import Candidate
-from ...plugins.manager import PluginManager
-from ..api.base import GROUP, Controller, Node
-from ..schema.description import description_files
 
 
 def options_model(controller: type[Controller]) -> type[BaseModel] | None:

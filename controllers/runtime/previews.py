@@ -12,8 +12,9 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any
 
-from ...errors import Failed, Retry, Timeout
-from ..api.base import Resource
+from covey.controllers.api.base import Resource
+from covey.errors import Failed, Retry, Timeout
+
 from .executor import Executor
 
 

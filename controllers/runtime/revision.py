@@ -8,9 +8,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from covey.plugins.tracebacks import PluginRoot
 from pydantic import BaseModel, SecretStr
-
-from ...plugins.tracebacks import PluginRoot
 
 DESCRIPTION_SUFFIXES = (".yaml", ".yml")
 

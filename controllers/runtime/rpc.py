@@ -17,22 +17,17 @@ from functools import partial, update_wrapper
 from typing import Any
 
 import msgspec
-from msgspec import UNSET
-
-from ...bus.messages import Role
-from ...bus.rpc.services.service import Request, Seconds, verb
-from ...config.utilities.known_secrets import scrub
-from ...errors import CoveyError, Failed, OtherKey, PluginError, ResourceNotFound, Retry, Timeout, Unsupported
-from ...plugins import log_handlers
-from ...plugins.tracebacks import PluginRoot, format_traceback_tail
-from ..api.abilities import Preview, Previewable, Proposal, Restorable, SavePoint
-from ..api.base import MAX_RESOURCES, Controller, Resource
-from ..api.partial_discovery import Undiscovered
-from ..api.replication import TIMEOUT_SECONDS, InstanceStatus, Replicable
-from ..commands.process_tags import tagging_commands
-from ..schema.classes import ClassDescription, to_wire
-from ..schema.code_values import arguments_for_code, attributes_for_code
-from ..schema.conformance import (
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, Seconds, verb
+from covey.config.utilities.known_secrets import scrub
+from covey.controllers.api.abilities import Preview, Previewable, Proposal, Restorable, SavePoint
+from covey.controllers.api.base import MAX_RESOURCES, Controller, Resource
+from covey.controllers.api.partial_discovery import Undiscovered
+from covey.controllers.api.replication import TIMEOUT_SECONDS, InstanceStatus, Replicable
+from covey.controllers.commands.process_tags import tagging_commands
+from covey.controllers.schema.classes import ClassDescription, to_wire
+from covey.controllers.schema.code_values import arguments_for_code, attributes_for_code
+from covey.controllers.schema.conformance import (
     Duplicate,
     Violation,
     check_reported,
@@ -44,10 +39,15 @@ from ..schema.conformance import (
     redact_attributes,
     unknown_action_error,
 )
-from ..schema.key_notation import key_text
-from ..schema.queries import AssignedResource
-from ..schema.secret_tracking import fields_showing_secrets, register_secrets
-from ..schema.values import format_value
+from covey.controllers.schema.key_notation import key_text
+from covey.controllers.schema.queries import AssignedResource
+from covey.controllers.schema.secret_tracking import fields_showing_secrets, register_secrets
+from covey.controllers.schema.values import format_value
+from covey.errors import CoveyError, Failed, OtherKey, PluginError, ResourceNotFound, Retry, Timeout, Unsupported
+from covey.plugins import log_handlers
+from covey.plugins.tracebacks import PluginRoot, format_traceback_tail
+from msgspec import UNSET
+
 from .acting import Acting
 from .binding import BoundController
 from .executor import ABANDONED_CHECK_INTERVAL_SECONDS, Executor

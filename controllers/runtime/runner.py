@@ -16,18 +16,19 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from ...bus.backoff import backoff
-from ...bus.rpc.component_context import ComponentContext, Local
-from ...bus.rpc.typed.interface import OneWay
-from ...config.utilities.known_secrets import scrub
-from ...errors import CoveyError, PluginError, Timeout
-from ...plugins import debugger, log_handlers
-from ...plugins.imported_code import is_outdated
-from ...plugins.manager import PluginManager
-from ...plugins.tracebacks import find_plugin_root, format_traceback_tail
-from ..api.base import GROUP, Controller, Node
-from ..schema.description import description_files, load_builtin_description
-from ..schema.queries import Progress, query_resources
+from covey.bus.backoff import backoff
+from covey.bus.rpc.component_context import ComponentContext, Local
+from covey.bus.rpc.typed.interface import OneWay
+from covey.config.utilities.known_secrets import scrub
+from covey.controllers.api.base import GROUP, Controller, Node
+from covey.controllers.schema.description import description_files, load_builtin_description
+from covey.controllers.schema.queries import Progress, query_resources
+from covey.errors import CoveyError, PluginError, Timeout
+from covey.plugins import debugger, log_handlers
+from covey.plugins.imported_code import is_outdated
+from covey.plugins.manager import PluginManager
+from covey.plugins.tracebacks import find_plugin_root, format_traceback_tail
+
 from . import limits, options
 from .acting import Acting
 from .binding import BoundController, add_described_classes, bind
@@ -40,7 +41,7 @@ from .revision import compute_revision, digest_options
 from .rpc import ControllerService
 
 if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
-    from ...bus.rpc.client import Client
+    from covey.bus.rpc.client import Client
 
 log = logging.getLogger(__name__)
 

@@ -10,18 +10,19 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from importlib import import_module
 from typing import Any
 
-from ...bus.messages import Role
-from ...bus.rpc.component_context import ComponentContext, Local
-from ...bus.rpc.services.service import Request
-from ...errors import CoveyError, ResourceNotFound
-from ...plugins.discovery import find_plugins, rescan
-from ...plugins.manager import PluginManager
-from ..api.base import GROUP
-from ..api.replication import InstanceStatus
-from ..schema.classes import from_wire
-from ..schema.key_notation import names_resource
-from ..schema.queries import query_resources
-from ..schema.selection import compile_selection
+from covey.bus.messages import Role
+from covey.bus.rpc.component_context import ComponentContext, Local
+from covey.bus.rpc.services.service import Request
+from covey.controllers.api.base import GROUP
+from covey.controllers.api.replication import InstanceStatus
+from covey.controllers.schema.classes import from_wire
+from covey.controllers.schema.key_notation import names_resource
+from covey.controllers.schema.queries import query_resources
+from covey.controllers.schema.selection import compile_selection
+from covey.errors import CoveyError, ResourceNotFound
+from covey.plugins.discovery import find_plugins, rescan
+from covey.plugins.manager import PluginManager
+
 from .interface import call_controller
 from .rpc import ControllerService
 from .runner import load_service, preload

@@ -10,16 +10,17 @@ from contextvars import copy_context
 from functools import wraps
 from typing import Any, NamedTuple
 
-from ...bus.annotations import read_parameters
-from ...bus.backoff import backoff
-from ...bus.rpc.timing.wakeups import wait_for_event
-from ...bus.threads import thread_policy
-from ...config.utilities.known_secrets import scrub
-from ...errors import CoveyError
-from ...plugins.log_handlers import TRACEBACK
-from ...plugins.tracebacks import format_failure, format_traceback_tail, locate_exception
-from ..api.progress import Control, current
-from ..api.reporter import Reporter, Reports, TaskRun
+from covey.bus.annotations import read_parameters
+from covey.bus.backoff import backoff
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.bus.threads import thread_policy
+from covey.config.utilities.known_secrets import scrub
+from covey.controllers.api.progress import Control, current
+from covey.controllers.api.reporter import Reporter, Reports, TaskRun
+from covey.errors import CoveyError
+from covey.plugins.log_handlers import TRACEBACK
+from covey.plugins.tracebacks import format_failure, format_traceback_tail, locate_exception
+
 from .executor import Call, Executor, call_on_loop
 
 log = logging.getLogger(__name__)

@@ -15,21 +15,21 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import msgspec
+from covey.bus.threads import run_on_daemon_thread
+from covey.config.cluster_file import Sections
+from covey.config.fields.field_types import ANY_HOST
+from covey.config.loading.findings import Finding, Severity
+from covey.config.node import AnyOptions, ControllerSettings, OptionsOf, option_checks
+from covey.config.utilities.known_secrets import scrub
+from covey.controllers.api.base import GROUP, Member, Node, Resource
+from covey.controllers.schema.classes import ClassDescription, to_wire
+from covey.controllers.schema.code_values import attributes_for_code
+from covey.controllers.schema.queries import AssignedResource
+from covey.errors import CoveyError, PluginError
+from covey.plugins.manager import PluginManager
+from covey.plugins.tracebacks import format_error
 from pydantic import BaseModel
 
-from ...bus.threads import run_on_daemon_thread
-from ...config.cluster_file import Sections
-from ...config.fields.field_types import ANY_HOST
-from ...config.loading.findings import Finding, Severity
-from ...config.node import AnyOptions, ControllerSettings, OptionsOf, option_checks
-from ...config.utilities.known_secrets import scrub
-from ...errors import CoveyError, PluginError
-from ...plugins.manager import PluginManager
-from ...plugins.tracebacks import format_error
-from ..api.base import GROUP, Member, Node, Resource
-from ..schema.classes import ClassDescription, to_wire
-from ..schema.code_values import attributes_for_code
-from ..schema.queries import AssignedResource
 from .binding import BoundController, add_described_classes, bind
 from .inventory import Inventory
 from .lifecycle import checked_messages, find_validator

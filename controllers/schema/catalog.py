@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...config.utilities.suggestions import closest_match
-from ...errors import CycleError, PluginError, ResourceNotFound
+from covey.config.utilities.suggestions import closest_match
+from covey.errors import CycleError, PluginError, ResourceNotFound
+
 from .classes import ClassDescription
 
 Versions = dict[str, tuple[int, str, str]]

@@ -11,7 +11,8 @@ from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from typing import Any
 
-from ...config.utilities.known_secrets import REDACTED
+from covey.config.utilities.known_secrets import REDACTED
+
 from .classes import STRUCTURED, Action, ClassDescription, Field
 
 _CONVERTERS: dict[str, Callable[[Any], Any]] = {

@@ -10,9 +10,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from ...config.utilities.known_secrets import REDACTED, scrub
-from ...config.utilities.suggestions import closest_match
-from ...errors import BadAttribute, ResourceNotFound
+from covey.config.utilities.known_secrets import REDACTED, scrub
+from covey.config.utilities.suggestions import closest_match
+from covey.errors import BadAttribute, ResourceNotFound
+
 from .classes import Action, Attribute, ClassDescription, Field
 from .code_values import for_code
 from .key_notation import UNIT_CLASS, UNIT_NAME_PATTERN, to_key_text

@@ -11,13 +11,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from covey.config.loading.error_messages import closest_repair, suggestion_hint
+from covey.config.loading.findings import Finding, Position, Problem, Severity, Source, quoted
+from covey.config.loading.fixes import DROP, Repair
+from covey.config.loading.loader import load, read, read_bytes
+from covey.config.loading.yaml_tree import Limits
 from msgspec.structs import asdict
 
-from ...config.loading.error_messages import closest_repair, suggestion_hint
-from ...config.loading.findings import Finding, Position, Problem, Severity, Source, quoted
-from ...config.loading.fixes import DROP, Repair
-from ...config.loading.loader import load, read, read_bytes
-from ...config.loading.yaml_tree import Limits
 from . import classes
 from .classes import FORMAT_4_TYPES, STRUCTURED, ClassDescription
 from .description_schema import AttributeSection, ClassSection, DescriptionFile, FieldSection

@@ -6,15 +6,15 @@ import keyword
 import re
 from typing import Annotated, Any, Literal
 
+from covey.config.fields.quantities import Duration, between
+from covey.config.fields.strict_model import StrictModel
+from covey.config.loading.error_messages import closest_repair, suggestion_hint, validation_error
+from covey.config.loading.findings import quoted
+from covey.config.loading.fixes import Repair
+from covey.config.utilities.suggestions import closest_match
 from pydantic import AfterValidator, BeforeValidator, PlainSerializer, WithJsonSchema
 from pydantic import Field as Setting
 
-from ...config.fields.quantities import Duration, between
-from ...config.fields.strict_model import StrictModel
-from ...config.loading.error_messages import closest_repair, suggestion_hint, validation_error
-from ...config.loading.findings import quoted
-from ...config.loading.fixes import Repair
-from ...config.utilities.suggestions import closest_match
 from .classes import FORMAT_4_TYPES, STRUCTURED, TYPES
 
 NAME_PATTERN = r"[A-Za-z][A-Za-z0-9_]{0,63}"

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from covey.config.loading.findings import Problem, quoted
+from covey.config.loading.fixes import DROP, Repair
+from covey.config.loading.yaml_scalars import BOOLEANS, resolve
 from msgspec.structs import replace
 
-from ...config.loading.findings import Problem, quoted
-from ...config.loading.fixes import DROP, Repair
-from ...config.loading.yaml_scalars import BOOLEANS, resolve
 from .classes import FORMAT_4_TYPES, NUMERIC, STRUCTURED, TYPES, Field
 from .code_values import for_code
 from .values import from_text, is_ascending, normalize

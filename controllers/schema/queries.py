@@ -7,10 +7,10 @@ other methods.
 from typing import Annotated, Any, Protocol
 
 import msgspec
+from covey.bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.results import Maybe, Result, Time, one_of
 from msgspec import UNSET
 
-from ...bus.rpc.typed.interface import Interface
-from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
 from .classes import ClassDescription, from_wire, to_wire
 from .key_notation import Key
 

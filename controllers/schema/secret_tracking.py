@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from ...config.utilities.known_secrets import Source, remember_secret, scrub
+from covey.config.utilities.known_secrets import Source, remember_secret, scrub
+
 from .classes import Action, Field
 from .sensitive_values import redact_value, secrets_in
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...bus import wall_clock
-from ...config.expressions.predicate import FieldType, Kind, Predicate, compile_predicate
+from covey.bus import wall_clock
+from covey.config.expressions.predicate import FieldType, Kind, Predicate, compile_predicate
+
 from .classes import NUMERIC, Attribute, ClassDescription, Field, TypeName
 
 _KINDS: dict[TypeName, Kind] = {

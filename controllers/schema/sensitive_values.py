@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from ...config.utilities.known_secrets import REDACTED
+from covey.config.utilities.known_secrets import REDACTED
+
 from .classes import Field
 
 

@@ -19,13 +19,14 @@ from decimal import Decimal
 from numbers import Rational
 from typing import Any, SupportsFloat
 
-from ...config.fields.quantity_text import parse_bytes, parse_seconds
-from ...config.fields.unit_conversion import accepted_units, conversion_factor
-from ...config.loading.yaml_scalars import BOOLEANS, octal_warning
-from ...config.utilities.known_secrets import REDACTED, scrub
-from ...config.utilities.secret_text import hide_private_keys
-from ...config.utilities.suggestions import closest_match
-from ...config.utilities.timestamps import format_time
+from covey.config.fields.quantity_text import parse_bytes, parse_seconds
+from covey.config.fields.unit_conversion import accepted_units, conversion_factor
+from covey.config.loading.yaml_scalars import BOOLEANS, octal_warning
+from covey.config.utilities.known_secrets import REDACTED, scrub
+from covey.config.utilities.secret_text import hide_private_keys
+from covey.config.utilities.suggestions import closest_match
+from covey.config.utilities.timestamps import format_time
+
 from .classes import NUMERIC, STRUCTURED, Field
 from .content import FOUND_PREFIX, is_content_reference
 from .sensitive_values import redact_value
@@ -188,7 +189,7 @@ def limits_text(field: Field) -> str:
 def quantity_text(value: Any, field: Field) -> str:
     """Format a normalized number, duration or timestamp with its unit."""
     if field.type == "duration":
-        from ...config.fields.quantities import format_seconds
+        from covey.config.fields.quantities import format_seconds
 
         return format_seconds(value)
     return f"{value} {field.unit}".strip()
@@ -280,7 +281,7 @@ def _normalize_duration(value: Any, type_name: str) -> float:
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, str):
-        from ...config.fields.quantities import validate_duration  # Slow to import, and rarely needed.
+        from covey.config.fields.quantities import validate_duration  # Slow to import, and rarely needed.
 
         return validate_duration(value)
     return _normalize_float(value, type_name)

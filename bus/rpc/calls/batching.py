@@ -15,17 +15,17 @@ import time
 from collections.abc import Iterable
 
 import msgspec
+from covey.bus import codec
+from covey.bus.codec import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
+from covey.bus.headers import decoded_size
+from covey.bus.messages import MAX_NAME_LENGTH, MAX_RETAINED_BYTES, MAX_RETAINED_EVENTS, Envelope, ItemVariant, Kind
+from covey.bus.rpc.header_context import NO_HEADERS
+from covey.bus.transport.inproc import Pipe
+from covey.bus.transport.ipc import IpcConnection
+from covey.bus.transport.priorities import is_for_user, is_urgent, mixed_topic
+from covey.bus.transport.traffic import BULK_TOPIC_SUFFIXES
+from covey.errors import Overloaded, TooLarge, UsageError
 
-from ....errors import Overloaded, TooLarge, UsageError
-from ... import codec
-from ...codec import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
-from ...headers import decoded_size
-from ...messages import MAX_NAME_LENGTH, MAX_RETAINED_BYTES, MAX_RETAINED_EVENTS, Envelope, ItemVariant, Kind
-from ...transport.inproc import Pipe
-from ...transport.ipc import IpcConnection
-from ...transport.priorities import is_for_user, is_urgent, mixed_topic
-from ...transport.traffic import BULK_TOPIC_SUFFIXES
-from ..header_context import NO_HEADERS
 from .unconfirmed_sends import UnconfirmedSends
 
 log = logging.getLogger(__name__)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TypeVar
 
-from ....errors import CoveyError
+from covey.errors import CoveyError
 
 Node = TypeVar("Node")
 T = TypeVar("T")

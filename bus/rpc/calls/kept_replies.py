@@ -6,8 +6,8 @@ from collections.abc import Awaitable
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
-from ... import models, unset_fields
-from ...pydantic_types import has_models
+from covey.bus import models, unset_fields
+from covey.bus.pydantic_types import has_models
 
 T = TypeVar("T")
 

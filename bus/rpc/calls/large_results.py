@@ -12,8 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 import msgspec
-
-from ....errors import NotFound, TooLarge
+from covey.errors import NotFound, TooLarge
 
 T = TypeVar("T")
 

@@ -7,10 +7,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import Generic, Self, TypeVar
 
-from ....errors import Timeout
-from ...messages import Envelope, Role
-from ...transport.priorities import USER_LABEL, is_for_user
-from ..header_context import housekeeping
+from covey.bus.messages import Envelope, Role
+from covey.bus.rpc.header_context import housekeeping
+from covey.bus.transport.priorities import USER_LABEL, is_for_user
+from covey.errors import Timeout
 
 T = TypeVar("T")
 Item = TypeVar("Item")

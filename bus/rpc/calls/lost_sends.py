@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from ...messages import CANCEL_METHOD
+from covey.bus.messages import CANCEL_METHOD
+
 from .summed_log import SummedLog
 
 log = logging.getLogger(__name__)

@@ -9,11 +9,11 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
+from covey.bus import codec
+from covey.bus.messages import Envelope, Kind
+from covey.bus.rpc.timing.deadlines import Deadlines
+from covey.errors import ConnectionLost, CoveyError, Malformed, Overloaded
 
-from ....errors import ConnectionLost, CoveyError, Malformed, Overloaded
-from ... import codec
-from ...messages import Envelope, Kind
-from ..timing.deadlines import Deadlines
 from .kept_replies import KeptReply, current_keeper
 
 _item_decoder = msgspec.msgpack.Decoder()

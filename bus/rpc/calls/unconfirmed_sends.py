@@ -11,7 +11,8 @@ import asyncio
 from collections import deque
 from dataclasses import dataclass
 
-from ...transport.ipc import IpcConnection
+from covey.bus.transport.ipc import IpcConnection
+
 from .lost_sends import LostSends
 
 CONFIRM_AFTER_SECONDS = 0.1

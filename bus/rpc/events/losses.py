@@ -15,8 +15,7 @@ import math
 from collections import deque
 
 import msgspec
-
-from ...messages import Envelope, Lookback, Subscribed, Tally
+from covey.bus.messages import Envelope, Lookback, Subscribed, Tally
 
 MAX_EARLY_MESSAGES = 1000
 """Messages remembered from before the first confirmation. They arrive if the client has a similar subscription."""

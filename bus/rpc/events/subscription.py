@@ -18,12 +18,9 @@ from itertools import chain, repeat
 from typing import Any, TypeVar
 
 import msgspec
-
-from ....config.fields.quantity_text import DurationLike, to_seconds
-from ....errors import CoveyError, Malformed, Timeout, UnknownNode, UsageError, WrongCluster
-from ... import codec, models, unset_fields
-from ...headers import decoded_size
-from ...messages import (
+from covey.bus import codec, models, unset_fields
+from covey.bus.headers import decoded_size
+from covey.bus.messages import (
     ALL_NODES,
     BACKLOG,
     MAX_NAME_LENGTH,
@@ -40,9 +37,12 @@ from ...messages import (
     Tally,
     topic_matches,
 )
-from ..header_context import NO_HEADERS, FrozenHeaders
-from ..middleware import Message, Middleware, Wrapping
-from ..timing.wakeups import wait_for_event
+from covey.bus.rpc.header_context import NO_HEADERS, FrozenHeaders
+from covey.bus.rpc.middleware import Message, Middleware, Wrapping
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.config.fields.quantity_text import DurationLike, to_seconds
+from covey.errors import CoveyError, Malformed, Timeout, UnknownNode, UsageError, WrongCluster
+
 from .losses import NodeLosses
 
 log = logging.getLogger(__name__)

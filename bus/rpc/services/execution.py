@@ -16,10 +16,10 @@ from functools import partial
 from typing import Any
 
 import msgspec
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.bus.stacks import format_location, lines_of_awaitable, lines_of_thread
+from covey.errors import Timeout
 
-from ....errors import Timeout
-from ...stacks import format_location, lines_of_awaitable, lines_of_thread
-from ..timing.wakeups import wait_for_event
 from .control import Control
 
 CANCELLED_DEADLINE = -math.inf

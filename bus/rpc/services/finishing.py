@@ -12,9 +12,10 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from ....errors import Cancelled, CoveyError
-from ...messages import MAX_CONCURRENT_REQUESTS
-from ..timing.deadlines import Deadlines
+from covey.bus.messages import MAX_CONCURRENT_REQUESTS
+from covey.bus.rpc.timing.deadlines import Deadlines
+from covey.errors import Cancelled, CoveyError
+
 from .execution import CANCELLED_DEADLINE, Execution
 
 log = logging.getLogger(__name__)

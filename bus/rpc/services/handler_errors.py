@@ -9,7 +9,11 @@ import traceback
 from pathlib import Path
 from typing import Any
 
-from ....errors import (
+from covey.bus.messages import Envelope
+from covey.bus.rpc.calls.summed_log import SummedLog
+from covey.bus.stacks import format_location, lines_of_error
+from covey.bus.transport.priorities import without_user_label
+from covey.errors import (
     BadArguments,
     CoveyError,
     Denied,
@@ -25,10 +29,7 @@ from ....errors import (
     WrongCluster,
     from_wire,
 )
-from ...messages import Envelope
-from ...stacks import format_location, lines_of_error
-from ...transport.priorities import without_user_label
-from ..calls.summed_log import SummedLog
+
 from .service import Verb
 
 log = logging.getLogger(__name__)

@@ -15,10 +15,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from ....errors import CoveyError, Timeout
-from ...stacks import format_location, lines_of_thread
-from ..calls.summed_log import SummedLog
-from ..contexts import adopt_context
+from covey.bus.rpc.calls.summed_log import SummedLog
+from covey.bus.rpc.contexts import adopt_context
+from covey.bus.stacks import format_location, lines_of_thread
+from covey.errors import CoveyError, Timeout
+
 from .execution import executions, thread_execution, thread_ids
 from .forked_children import call_ending_children
 

@@ -18,8 +18,8 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Any, NamedTuple
 
-from ...messages import RESPONSE_KINDS, Envelope, Kind
-from ...transport.priorities import serves_cluster
+from covey.bus.messages import RESPONSE_KINDS, Envelope, Kind
+from covey.bus.transport.priorities import serves_cluster
 
 SLICE_SECONDS = 0.005
 """Seconds of handling users' requests after which the loop gets a turn."""

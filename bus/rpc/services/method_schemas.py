@@ -9,9 +9,8 @@ from types import UnionType
 from typing import Any, Union, get_args, get_origin
 
 import msgspec
-
-from ... import models
-from ...annotations import evaluate_annotation
+from covey.bus import models
+from covey.bus.annotations import evaluate_annotation
 
 
 def describe_arguments(arguments_type: type[msgspec.Struct]) -> dict[str, Any]:

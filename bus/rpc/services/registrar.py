@@ -12,7 +12,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
-from ....errors import CoveyError
+from covey.errors import CoveyError
+
 from .exit_signal import draining_before_exit, draining_workers_on_exit
 from .request_dispatch import RequestDispatcher
 from .service import Service

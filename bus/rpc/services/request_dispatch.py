@@ -17,8 +17,18 @@ from types import CoroutineType
 from typing import Any
 
 import msgspec
-
-from ....errors import (
+from covey.bus import codec
+from covey.bus.messages import ROUTINE_MARK, Envelope, Kind, Role
+from covey.bus.rpc.calls.batching import Outbox
+from covey.bus.rpc.calls.long_polls import LongPolls
+from covey.bus.rpc.calls.lost_sends import LostSends
+from covey.bus.rpc.calls.summed_log import SummedLog
+from covey.bus.rpc.header_context import NO_HEADERS, current_headers
+from covey.bus.rpc.middleware import Message, Wrapping
+from covey.bus.rpc.timing.deadlines import Deadlines
+from covey.bus.streams import PROVIDER_PREFIX
+from covey.bus.transport.priorities import is_for_user, serves_cluster, without_user_label
+from covey.errors import (
     Cancelled,
     CoveyError,
     NoService,
@@ -28,17 +38,7 @@ from ....errors import (
     TooLarge,
     is_declined,
 )
-from ... import codec
-from ...messages import ROUTINE_MARK, Envelope, Kind, Role
-from ...streams import PROVIDER_PREFIX
-from ...transport.priorities import is_for_user, serves_cluster, without_user_label
-from ..calls.batching import Outbox
-from ..calls.long_polls import LongPolls
-from ..calls.lost_sends import LostSends
-from ..calls.summed_log import SummedLog
-from ..header_context import NO_HEADERS, current_headers
-from ..middleware import Message, Wrapping
-from ..timing.deadlines import Deadlines
+
 from .control import Control
 from .control import current as current_control
 from .execution import CANCELLED_DEADLINE, Execution, executions

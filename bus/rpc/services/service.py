@@ -17,16 +17,16 @@ from types import FunctionType, MethodType, UnionType
 from typing import Annotated, Any, Generic, Literal, NamedTuple, Protocol, TypeVar, Union, get_args, get_origin
 
 import msgspec
+from covey.bus import models, unset_fields
+from covey.bus.annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
+from covey.bus.codec import DECODE_ERRORS, check_body, split_items
+from covey.bus.messages import MAX_CONCURRENT_REQUESTS, Envelope, Role, split_address
+from covey.bus.pydantic_types import has_models, has_secrets, read_default
+from covey.bus.rpc.header_context import NO_HEADERS, FrozenHeaders, context_without_headers
+from covey.bus.rpc.middleware import Middleware
+from covey.bus.streams import START_SUFFIX
+from covey.errors import BadArguments, CoveyError, Denied, Malformed, NoVerb, UsageError, WrongCluster
 
-from ....errors import BadArguments, CoveyError, Denied, Malformed, NoVerb, UsageError, WrongCluster
-from ... import models, unset_fields
-from ...annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
-from ...codec import DECODE_ERRORS, check_body, split_items
-from ...messages import MAX_CONCURRENT_REQUESTS, Envelope, Role, split_address
-from ...pydantic_types import has_models, has_secrets, read_default
-from ...streams import START_SUFFIX
-from ..header_context import NO_HEADERS, FrozenHeaders, context_without_headers
-from ..middleware import Middleware
 from .execution import take_slot
 from .method_schemas import describe_arguments, describe_items, describe_result
 

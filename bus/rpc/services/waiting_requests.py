@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import msgspec
+from covey.bus.messages import Envelope
 
-from ...messages import Envelope
 from .service import Service, Verb
 
 MAX_WAITING_REQUESTS = 10_000

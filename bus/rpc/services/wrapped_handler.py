@@ -8,13 +8,13 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
 import msgspec
+from covey.bus.codec import encode_with_secrets
+from covey.bus.messages import Envelope
+from covey.bus.rpc.contexts import adopt_context
+from covey.bus.rpc.header_context import FrozenHeaders
+from covey.bus.rpc.middleware import Message, Middleware, Wrapping, select_middleware
+from covey.errors import CoveyError
 
-from ....errors import CoveyError
-from ...codec import encode_with_secrets
-from ...messages import Envelope
-from ..contexts import adopt_context
-from ..header_context import FrozenHeaders
-from ..middleware import Message, Middleware, Wrapping, select_middleware
 from .forked_children import await_ending_children, call_ending_children
 from .handler_errors import report_returned, report_unsendable, split_results
 from .service import Request, Verb

@@ -5,9 +5,8 @@ from __future__ import annotations
 from typing import Generic, TypeVar
 
 import msgspec
-
-from ....errors import CoveyError, UsageError
-from ...streams import SILENCE_SECONDS
+from covey.bus.streams import SILENCE_SECONDS
+from covey.errors import CoveyError, UsageError
 
 Pull = TypeVar("Pull")
 

@@ -17,15 +17,16 @@ from contextlib import aclosing, closing, suppress
 from contextvars import copy_context
 from typing import Any
 
-from ....errors import Cancelled, CoveyError, TooLarge
-from ... import codec
-from ...messages import Envelope
-from ...streams import SILENCE_SECONDS
-from ..contexts import adopt_context
-from ..services import control
-from ..services.execution import CANCELLED_DEADLINE, Execution, thread_execution
-from ..services.forked_children import await_ending_children
-from ..services.handler_errors import report_unsendable
+from covey.bus import codec
+from covey.bus.messages import Envelope
+from covey.bus.rpc.contexts import adopt_context
+from covey.bus.rpc.services import control
+from covey.bus.rpc.services.execution import CANCELLED_DEADLINE, Execution, thread_execution
+from covey.bus.rpc.services.forked_children import await_ending_children
+from covey.bus.rpc.services.handler_errors import report_unsendable
+from covey.bus.streams import SILENCE_SECONDS
+from covey.errors import Cancelled, CoveyError, TooLarge
+
 from .outflow import FULL_BYTES, FULL_ITEMS, Outflow
 
 log = logging.getLogger(__name__)

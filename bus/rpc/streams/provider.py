@@ -10,8 +10,13 @@ from functools import partial
 from typing import Any
 
 import msgspec
-
-from ....errors import (
+from covey.bus import codec
+from covey.bus.messages import Envelope, Kind, Welcome
+from covey.bus.rpc.calls.batching import Outbox
+from covey.bus.rpc.services.execution import Execution, executions
+from covey.bus.rpc.services.request_dispatch import RequestDispatcher
+from covey.bus.streams import CLOSE, PROVIDER_PREFIX, PULL, RENEW, SILENCE_SECONDS, STARTED, Started, StreamCall
+from covey.errors import (
     BadArguments,
     Cancelled,
     ConnectionLost,
@@ -21,12 +26,7 @@ from ....errors import (
     UsageError,
     declined,
 )
-from ... import codec
-from ...messages import Envelope, Kind, Welcome
-from ...streams import CLOSE, PROVIDER_PREFIX, PULL, RENEW, SILENCE_SECONDS, STARTED, Started, StreamCall
-from ..calls.batching import Outbox
-from ..services.execution import Execution, executions
-from ..services.request_dispatch import RequestDispatcher
+
 from .producer import Offload, Producer
 
 SWEEP_SECONDS = 1.0

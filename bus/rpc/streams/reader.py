@@ -10,14 +10,13 @@ from functools import partial
 from typing import Any, Generic, Self, TypeVar
 
 import msgspec
-
-from ....errors import Cancelled, ConnectionLost, CoveyError, NoVerb, Timeout, Unreachable, UsageError, not_run
-from ... import models
-from ...pydantic_types import has_models
-from ...streams import CLOSE, PULL, RENEW, SILENCE_SECONDS, START_SUFFIX, Started
-from ..calls.kept_replies import KeptReply
-from ..header_context import housekeeping
-from ..services.execution import remaining_seconds, wait_within_deadline
+from covey.bus import models
+from covey.bus.pydantic_types import has_models
+from covey.bus.rpc.calls.kept_replies import KeptReply
+from covey.bus.rpc.header_context import housekeeping
+from covey.bus.rpc.services.execution import remaining_seconds, wait_within_deadline
+from covey.bus.streams import CLOSE, PULL, RENEW, SILENCE_SECONDS, START_SUFFIX, Started
+from covey.errors import Cancelled, ConnectionLost, CoveyError, NoVerb, Timeout, Unreachable, UsageError, not_run
 
 T = TypeVar("T")
 

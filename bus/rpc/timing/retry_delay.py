@@ -9,7 +9,8 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from ....errors import (
+from covey.bus.backoff import backoff
+from covey.errors import (
     ConnectionLost,
     CoveyError,
     NoQuorum,
@@ -21,7 +22,6 @@ from ....errors import (
     Timeout,
     Unreachable,
 )
-from ...backoff import backoff
 
 T = TypeVar("T")
 

@@ -10,11 +10,11 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, cast, get_args, get_origin
 
-from ....config.fields.quantity_text import DurationLike
-from ...annotations import evaluate_annotation, read_parameters
-from ..calls.kept_replies import convert_result
-from ..calls.large_results import fetch_complete
-from ..streams.reader import BaseStream
+from covey.bus.annotations import evaluate_annotation, read_parameters
+from covey.bus.rpc.calls.kept_replies import convert_result
+from covey.bus.rpc.calls.large_results import fetch_complete
+from covey.bus.rpc.streams.reader import BaseStream
+from covey.config.fields.quantity_text import DurationLike
 
 Methods = TypeVar("Methods")
 Result = TypeVar("Result")

@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, get_args, get_origin, get_type_hints
 
 import msgspec
+from covey.bus.annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Verb
 
-from ...annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
-from ...messages import Role
-from ..services.service import Verb
 from .interface import Interface, stream_item_type
 
 

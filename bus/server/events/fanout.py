@@ -14,9 +14,8 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any
 
-from ....errors import Overloaded, TooLarge, UsageError
-from ... import codec
-from ...messages import (
+from covey.bus import codec
+from covey.bus.messages import (
     MAX_NAME_LENGTH,
     MAX_SUBSCRIPTIONS,
     SUBSCRIBING,
@@ -28,9 +27,11 @@ from ...messages import (
     matching_patterns,
     topic_matches,
 )
-from ...peers.endpoints import Endpoint, LocalClient, Output, broker_message
-from ...peers.session import PEER_TIMEOUT_SECONDS
-from ...transport.compression import compress
+from covey.bus.peers.endpoints import Endpoint, LocalClient, Output, broker_message
+from covey.bus.peers.session import PEER_TIMEOUT_SECONDS
+from covey.bus.transport.compression import compress
+from covey.errors import Overloaded, TooLarge, UsageError
+
 from .retained import RetainedEvent, RetainedEvents
 from .retained_shares import Key
 from .tallies import Tallies

@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 import msgspec
+from covey.bus import codec
+from covey.bus.messages import MAX_RETAINED_BYTES, MAX_RETAINED_EVENTS, Envelope, Role, Subscribe, topic_matches
 
-from ... import codec
-from ...messages import MAX_RETAINED_BYTES, MAX_RETAINED_EVENTS, Envelope, Role, Subscribe, topic_matches
 from .retained_shares import Candidate, Key, select_within
 
 log = logging.getLogger(__name__)

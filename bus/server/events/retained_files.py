@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+from covey.bus import codec
+from covey.bus.messages import Kind
+from covey.config.utilities.atomic_files import write_all, write_atomic
+from covey.errors import CoveyError, Malformed
 
-from ....config.utilities.atomic_files import write_all, write_atomic
-from ....errors import CoveyError, Malformed
-from ... import codec
-from ...messages import Kind
 from .retained import RetainedEvents
 from .retained_shares import Key
 

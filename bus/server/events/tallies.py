@@ -15,7 +15,7 @@ from collections.abc import Container
 from dataclasses import dataclass
 from itertools import takewhile
 
-from ...messages import Envelope, Lookback, Tally, matching_patterns, topic_matches
+from covey.bus.messages import Envelope, Lookback, Tally, matching_patterns, topic_matches
 
 MAX_TALLIES = 10_000
 """Tallies beyond which the oldest one without subscribers is dropped."""

@@ -20,9 +20,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from ....errors import CoveyError
-from ...transport.listener import BACKLOG, Listener
-from ...transport.sockets import ipc_endpoint
+from covey.bus.transport.listener import BACKLOG, Listener
+from covey.bus.transport.sockets import ipc_endpoint
+from covey.errors import CoveyError
+
 from .open_files import RESERVED_DESCRIPTORS, free_descriptors
 
 log = logging.getLogger(__name__)

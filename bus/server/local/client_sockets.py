@@ -10,10 +10,10 @@ import secrets
 from collections.abc import Callable
 from typing import Any
 
-from ... import codec
-from ...messages import RESPONSE_KINDS
-from ...transport.call_socket import DETACH_ENVELOPE, POSITION_BYTES, REQUEST_PREFIX
-from ...transport.listener import Incoming, Listener
+from covey.bus import codec
+from covey.bus.messages import RESPONSE_KINDS
+from covey.bus.transport.call_socket import DETACH_ENVELOPE, POSITION_BYTES, REQUEST_PREFIX
+from covey.bus.transport.listener import Incoming, Listener
 
 
 class ClientSockets:

@@ -12,7 +12,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Any
 
-from ...transport.listener import Incoming
+from covey.bus.transport.listener import Incoming
 
 LARGE_BYTES = 256 * 1024
 """The size from which a message waits, and the bytes that one turn routes."""

@@ -17,14 +17,14 @@ from pathlib import Path
 from typing import Any
 
 import zmq
+from covey.bus.codec import MAX_BODY_BYTES
+from covey.bus.messages import MAX_CLIENTS
+from covey.bus.transport.call_socket import ATTACH_ENVELOPE, MAX_SOCKETS, REQUEST_PREFIX
+from covey.bus.transport.dispatcher import BROKER_SLICE_SECONDS, Channel, Dispatcher
+from covey.bus.transport.ipc import FEED_SOCKET, SYNC_ENVELOPE
+from covey.bus.transport.listener import Incoming, Listener
+from covey.bus.transport.sockets import new_context
 
-from ...codec import MAX_BODY_BYTES
-from ...messages import MAX_CLIENTS
-from ...transport.call_socket import ATTACH_ENVELOPE, MAX_SOCKETS, REQUEST_PREFIX
-from ...transport.dispatcher import BROKER_SLICE_SECONDS, Channel, Dispatcher
-from ...transport.ipc import FEED_SOCKET, SYNC_ENVELOPE
-from ...transport.listener import Incoming, Listener
-from ...transport.sockets import new_context
 from .admission import BATCH_CONNECTIONS, Admission
 from .client_sockets import ClientSockets
 from .json_gateway import JsonClient, is_request

@@ -7,7 +7,7 @@ import os
 import resource
 import time
 
-from ....errors import Overloaded
+from covey.errors import Overloaded
 
 log = logging.getLogger(__name__)
 

@@ -7,12 +7,11 @@ from collections.abc import Callable
 from typing import Any
 
 import zmq
-
-from ....errors import Malformed
-from ... import codec
-from ...messages import MAX_NAME_LENGTH, Envelope
-from ...transport.listener import Incoming, Listener
-from ...transport.sockets import ZERO_COPY_BYTES, Context, make_tracked_frame
+from covey.bus import codec
+from covey.bus.messages import MAX_NAME_LENGTH, Envelope
+from covey.bus.transport.listener import Incoming, Listener
+from covey.bus.transport.sockets import ZERO_COPY_BYTES, Context, make_tracked_frame
+from covey.errors import Malformed
 
 MAX_SUBSCRIBERS = 1000
 """Connections at a time. Further ones are closed."""

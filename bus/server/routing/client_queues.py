@@ -6,10 +6,10 @@ own messages then use the window's reserve.
 
 from __future__ import annotations
 
-from ...messages import Envelope, Kind, Role
-from ...peers.endpoints import Endpoint, LocalClient
-from ...transport.flow_control import Window
-from ...transport.priorities import LEASE_RENEWAL_TOPIC, is_for_user, serves_cluster
+from covey.bus.messages import Envelope, Kind, Role
+from covey.bus.peers.endpoints import Endpoint, LocalClient
+from covey.bus.transport.flow_control import Window
+from covey.bus.transport.priorities import LEASE_RENEWAL_TOPIC, is_for_user, serves_cluster
 
 MAX_QUEUE_FOR_READ_ONLY = 1_500
 """Queue length of a service at which requests from the read-only role are rejected."""

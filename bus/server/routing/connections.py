@@ -7,10 +7,8 @@ from collections.abc import Hashable
 from typing import Any
 
 import msgspec
-
-from ....errors import CoveyError
-from ... import codec
-from ...messages import (
+from covey.bus import codec
+from covey.bus.messages import (
     ALL_NODES,
     CLIENT_TOPIC,
     FEATURES,
@@ -27,7 +25,7 @@ from ...messages import (
     Role,
     Welcome,
 )
-from ...peers.endpoints import (
+from covey.bus.peers.endpoints import (
     Connection,
     Endpoint,
     InboundPeer,
@@ -36,8 +34,10 @@ from ...peers.endpoints import (
     broker_message,
     count_malformed,
 )
-from ..events.fanout import Fanout
-from ..grants import Grants
+from covey.bus.server.events.fanout import Fanout
+from covey.bus.server.grants import Grants
+from covey.errors import CoveyError
+
 from . import suspension
 from .directory import Directory
 from .exchange import Exchange

@@ -4,21 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
 
-from ....config.utilities.node_names import NodeFormatter
-from ....errors import (
-    NoService,
-    ServiceDied,
-    UnknownNode,
-    Unreachable,
-    UsageError,
-)
-from ...messages import (
+from covey.bus.messages import (
     Envelope,
     NodeInfo,
     Peer,
     split_address,
 )
-from ...peers.endpoints import (
+from covey.bus.peers.endpoints import (
     Connection,
     Endpoint,
     InboundPeer,
@@ -26,8 +18,16 @@ from ...peers.endpoints import (
     LinkKey,
     LocalClient,
 )
-from ...streams import PROVIDER_PREFIX
-from ...transport.traffic import BULK, service_of
+from covey.bus.streams import PROVIDER_PREFIX
+from covey.bus.transport.traffic import BULK, service_of
+from covey.config.utilities.node_names import NodeFormatter
+from covey.errors import (
+    NoService,
+    ServiceDied,
+    UnknownNode,
+    Unreachable,
+    UsageError,
+)
 
 MAX_ROUTES = 10_000
 """Size of each route cache."""

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from ....errors import Malformed
-from ... import codec
-from ...messages import ALL_NODES, RESOLVE, ROLE_SHARES, SUBSCRIBE, UNSUBSCRIBE, Envelope, Kind
-from ...peers.endpoints import LocalClient
+from covey.bus import codec
+from covey.bus.messages import ALL_NODES, RESOLVE, ROLE_SHARES, SUBSCRIBE, UNSUBSCRIBE, Envelope, Kind
+from covey.bus.peers.endpoints import LocalClient
+from covey.errors import Malformed
 
 MAX_HELD_LOOKUPS = 10_000
 MAX_LOOKUP_BYTES = 2048

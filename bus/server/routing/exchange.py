@@ -6,14 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from ....errors import (
-    Cancelled,
-    ServiceDied,
-    Unreachable,
-    not_run,
-)
-from ... import codec
-from ...messages import (
+from covey.bus import codec
+from covey.bus.messages import (
     CANCEL,
     CANCEL_METHOD,
     Envelope,
@@ -24,7 +18,7 @@ from ...messages import (
     WorkerOptions,
     count_one_way,
 )
-from ...peers.endpoints import (
+from covey.bus.peers.endpoints import (
     Connection,
     Endpoint,
     LinkKey,
@@ -34,7 +28,14 @@ from ...peers.endpoints import (
     broker_message,
     node_of,
 )
-from ..grants import Grants
+from covey.bus.server.grants import Grants
+from covey.errors import (
+    Cancelled,
+    ServiceDied,
+    Unreachable,
+    not_run,
+)
+
 from .directory import Directory
 from .failures import Failures
 from .jobs import JobKey

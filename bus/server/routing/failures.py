@@ -5,20 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 
-from ....errors import (
-    CoveyError,
-    Overloaded,
-    Timeout,
-    not_run,
-)
-from ... import codec
-from ...messages import (
+from covey.bus import codec
+from covey.bus.messages import (
     MAX_NAME_LENGTH,
     Envelope,
     Kind,
     Role,
 )
-from ...peers.endpoints import (
+from covey.bus.peers.endpoints import (
     Endpoint,
     LocalClient,
     Output,
@@ -26,7 +20,14 @@ from ...peers.endpoints import (
     Route,
     broker_message,
 )
-from ...streams import is_stream
+from covey.bus.streams import is_stream
+from covey.errors import (
+    CoveyError,
+    Overloaded,
+    Timeout,
+    not_run,
+)
+
 from .directory import Directory
 from .jobs import Job
 from .latencies import Latencies

@@ -11,10 +11,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 import msgspec
-
-from ... import codec
-from ...messages import Envelope, Kind
-from ...peers.endpoints import Endpoint, Output
+from covey.bus import codec
+from covey.bus.messages import Envelope, Kind
+from covey.bus.peers.endpoints import Endpoint, Output
 
 MAX_BYTES = 128 * 1024 * 1024
 MAX_BYTES_PER_CONNECTION = MAX_BYTES // 2

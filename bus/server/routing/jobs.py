@@ -6,11 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 import msgspec
-
-from ... import codec
-from ...headers import decoded_size
-from ...messages import MAX_TIMEOUT_SECONDS, Envelope
-from ...peers.endpoints import Endpoint
+from covey.bus import codec
+from covey.bus.headers import decoded_size
+from covey.bus.messages import MAX_TIMEOUT_SECONDS, Envelope
+from covey.bus.peers.endpoints import Endpoint
 
 OVERHEAD_BYTES = 1024
 """The memory that a job takes besides its body and the caller's strings."""

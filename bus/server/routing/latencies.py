@@ -12,15 +12,14 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
+from covey.bus.server.interface import LatencyHistogram, Side
+from covey.bus.streams import PROVIDER_PREFIX, START_SUFFIX, is_stream
+from covey.bus.transport.counted_names import CountedNames
+from covey.bus.transport.priorities import without_user_label
 from msgspec import UNSET
 
-from ...streams import PROVIDER_PREFIX, START_SUFFIX, is_stream
-from ...transport.counted_names import CountedNames
-from ...transport.priorities import without_user_label
-from ..interface import LatencyHistogram, Side
-
 if TYPE_CHECKING:
-    from ...peers.endpoints import Route
+    from covey.bus.peers.endpoints import Route
 
 BUCKETS_PER_DOUBLING = 16
 """Buckets per doubling."""

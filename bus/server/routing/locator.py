@@ -18,13 +18,13 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 import msgspec
+from covey.bus import codec
+from covey.bus.headers import decoded_size
+from covey.bus.messages import ROLE_SHARES, Envelope, Kind, Role
+from covey.bus.peers.endpoints import Connection, Endpoint, LocalClient, Output, Pending
+from covey.config.utilities.node_names import NodeFormatter
+from covey.errors import CoveyError, Malformed, NoService, Overloaded
 
-from ....config.utilities.node_names import NodeFormatter
-from ....errors import CoveyError, Malformed, NoService, Overloaded
-from ... import codec
-from ...headers import decoded_size
-from ...messages import ROLE_SHARES, Envelope, Kind, Role
-from ...peers.endpoints import Connection, Endpoint, LocalClient, Output, Pending
 from .jobs import JobKey
 
 CACHE_SECONDS = 2.0

@@ -11,16 +11,16 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import msgspec
-
-from ...messages import (
+from covey.bus.messages import (
     MAX_TIMEOUT_SECONDS,
     Envelope,
 )
-from ...peers.endpoints import (
+from covey.bus.peers.endpoints import (
     Endpoint,
     LocalClient,
     Pending,
 )
+
 from .jobs import JobKey, clamp_timeout
 
 EXPIRY_GRACE_SECONDS = 1

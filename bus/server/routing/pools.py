@@ -34,10 +34,8 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import msgspec
-
-from ....errors import CoveyError, Malformed, NoService, Overloaded
-from ... import codec
-from ...messages import (
+from covey.bus import codec
+from covey.bus.messages import (
     ANY_NODE,
     FIRST_RECEIPT_ID,
     INVITE,
@@ -50,8 +48,10 @@ from ...messages import (
     Role,
     WorkerOptions,
 )
-from ...peers.endpoints import Connection, Endpoint, LocalClient, Output, broker_message
-from ..interface import PoolStatus, WorkerStatus
+from covey.bus.peers.endpoints import Connection, Endpoint, LocalClient, Output, broker_message
+from covey.bus.server.interface import PoolStatus, WorkerStatus
+from covey.errors import CoveyError, Malformed, NoService, Overloaded
+
 from .directory import Directory
 from .failures import Failures
 from .jobs import Job, JobKey

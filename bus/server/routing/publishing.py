@@ -8,21 +8,21 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
-
-from ....errors import CoveyError, Denied, TooLarge, UsageError
-from ...headers import check_received_headers
-from ...messages import (
+from covey.bus.headers import check_received_headers
+from covey.bus.messages import (
     MAX_NAME_LENGTH,
     Envelope,
     Kind,
     Role,
 )
-from ...peers.endpoints import (
+from covey.bus.peers.endpoints import (
     LocalClient,
     Output,
 )
-from ..events.fanout import Fanout
-from ..grants import Grants
+from covey.bus.server.events.fanout import Fanout
+from covey.bus.server.grants import Grants
+from covey.errors import CoveyError, Denied, TooLarge, UsageError
+
 from .directory import Directory
 from .failures import Failures
 

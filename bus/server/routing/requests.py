@@ -12,16 +12,9 @@ from collections.abc import Mapping
 from typing import Any
 
 import msgspec
-
-from ....errors import (
-    CoveyError,
-    Overloaded,
-    UnknownNode,
-    UsageError,
-)
-from ... import codec
-from ...headers import check_received_headers
-from ...messages import (
+from covey.bus import codec
+from covey.bus.headers import check_received_headers
+from covey.bus.messages import (
     ALL_NODES,
     ANY_NODE,
     MAX_NAME_LENGTH,
@@ -30,7 +23,7 @@ from ...messages import (
     Kind,
     Role,
 )
-from ...peers.endpoints import (
+from covey.bus.peers.endpoints import (
     Endpoint,
     InboundPeer,
     LocalClient,
@@ -38,9 +31,16 @@ from ...peers.endpoints import (
     TrySend,
     count_malformed,
 )
-from ...transport.compression import MAX_UNCOMPRESSED_BYTES, compress
-from ...transport.traffic import BULK, service_of
-from ..grants import Grants
+from covey.bus.server.grants import Grants
+from covey.bus.transport.compression import MAX_UNCOMPRESSED_BYTES, compress
+from covey.bus.transport.traffic import BULK, service_of
+from covey.errors import (
+    CoveyError,
+    Overloaded,
+    UnknownNode,
+    UsageError,
+)
+
 from .client_queues import admit_request, would_flood_component
 from .directory import Directory
 from .failures import Failures

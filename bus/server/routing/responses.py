@@ -11,15 +11,8 @@ from contextlib import suppress
 from itertools import zip_longest
 from typing import Any
 
-from ....errors import (
-    Malformed,
-    NoService,
-    Overloaded,
-    ServiceDied,
-    TooLarge,
-)
-from ... import codec
-from ...messages import (
+from covey.bus import codec
+from covey.bus.messages import (
     FIRST_RECEIPT_ID,
     ROUTINE_MARK,
     Envelope,
@@ -27,16 +20,24 @@ from ...messages import (
     ItemVariant,
     Kind,
 )
-from ...peers.endpoints import (
+from covey.bus.peers.endpoints import (
     Connection,
     Output,
     Pending,
     TrySend,
     count_malformed,
 )
-from ...transport.compression import MAX_UNCOMPRESSED_BYTES, compress
-from ...transport.counted_names import CountedNames
-from ...transport.priorities import SMALL_BYTES, mixed_topic
+from covey.bus.transport.compression import MAX_UNCOMPRESSED_BYTES, compress
+from covey.bus.transport.counted_names import CountedNames
+from covey.bus.transport.priorities import SMALL_BYTES, mixed_topic
+from covey.errors import (
+    Malformed,
+    NoService,
+    Overloaded,
+    ServiceDied,
+    TooLarge,
+)
+
 from .client_queues import admit_response
 from .failures import Failures
 from .held_responses import HeldResponses

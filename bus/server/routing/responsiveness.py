@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from ... import codec
-from ...messages import BACKLOG, FIRST_RECEIPT_ID, Envelope, Kind, Role
-from ...peers.endpoints import LocalClient, Output, broker_message
+from covey.bus import codec
+from covey.bus.messages import BACKLOG, FIRST_RECEIPT_ID, Envelope, Kind, Role
+from covey.bus.peers.endpoints import LocalClient, Output, broker_message
 
 MAX_PROBE_SWEEPS = 2
 """The sweeps, one a second, for which a probe may stay unanswered."""

@@ -14,10 +14,8 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
-
-from ....errors import CoveyError, Malformed, TooLarge, not_run
-from ... import codec
-from ...messages import (
+from covey.bus import codec
+from covey.bus.messages import (
     BACKLOG,
     CANCEL,
     COUNTERS_TOPIC,
@@ -39,7 +37,7 @@ from ...messages import (
     Peer,
     count_one_way,
 )
-from ...peers.endpoints import (
+from covey.bus.peers.endpoints import (
     Connection,
     Endpoint,
     InboundPeer,
@@ -52,9 +50,11 @@ from ...peers.endpoints import (
     link_connection,
     node_of,
 )
-from ...streams import STARTED
-from ..events.fanout import Fanout
-from ..grants import Grants
+from covey.bus.server.events.fanout import Fanout
+from covey.bus.server.grants import Grants
+from covey.bus.streams import STARTED
+from covey.errors import CoveyError, Malformed, TooLarge, not_run
+
 from . import suspension
 from .connections import Connections
 from .directory import Directory

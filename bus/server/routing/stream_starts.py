@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from covey.bus.messages import Envelope, Kind
+from covey.bus.peers.endpoints import Connection, LocalClient, Output, broker_message
+from covey.bus.streams import START_SUFFIX, STARTED, is_stream
 
-from ...messages import Envelope, Kind
-from ...peers.endpoints import Connection, LocalClient, Output, broker_message
-from ...streams import START_SUFFIX, STARTED, is_stream
 from .latencies import Latencies
 from .pending import PendingRequests
 

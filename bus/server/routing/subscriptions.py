@@ -18,10 +18,8 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
-
-from ....errors import CoveyError, Malformed, UnknownNode, UsageError, WrongCluster
-from ... import codec
-from ...messages import (
+from covey.bus import codec
+from covey.bus.messages import (
     MAX_NAME_LENGTH,
     MAX_SUBSCRIPTIONS,
     SUBSCRIBE,
@@ -36,7 +34,7 @@ from ...messages import (
     Subscribed,
     Tally,
 )
-from ...peers.endpoints import (
+from covey.bus.peers.endpoints import (
     Connection,
     Endpoint,
     InboundPeer,
@@ -46,10 +44,12 @@ from ...peers.endpoints import (
     broker_message,
     count_malformed,
 )
-from ...peers.session import PEER_TIMEOUT_SECONDS
-from ...transport.traffic import service_of
-from ..events.fanout import MAX_PEER_SUBSCRIPTIONS, Fanout, check_topic, make_acceptance
-from ..grants import Grants
+from covey.bus.peers.session import PEER_TIMEOUT_SECONDS
+from covey.bus.server.events.fanout import MAX_PEER_SUBSCRIPTIONS, Fanout, check_topic, make_acceptance
+from covey.bus.server.grants import Grants
+from covey.bus.transport.traffic import service_of
+from covey.errors import CoveyError, Malformed, UnknownNode, UsageError, WrongCluster
+
 from .directory import Directory
 
 PAUSE_MARGIN_SECONDS = 0.001

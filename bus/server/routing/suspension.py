@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections import Counter
 
-from ....errors import ConnectionLost
-from ...messages import SUBSCRIBE, Envelope, Hello, Kind, NodeInfo, suspension_error
-from ...peers.endpoints import LocalClient, Output
-from ..events.retained import RetainedEvents
+from covey.bus.messages import SUBSCRIBE, Envelope, Hello, Kind, NodeInfo, suspension_error
+from covey.bus.peers.endpoints import LocalClient, Output
+from covey.bus.server.events.retained import RetainedEvents
+from covey.errors import ConnectionLost
+
 from .exchange import Exchange
 from .failures import Failures
 

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ....errors import Cancelled, not_run
-from ...peers.endpoints import InboundPeer, LocalClient, Output
-from ...peers.inbound import InboundLinks
-from ...peers.outbound import Links
+from covey.bus.peers.endpoints import InboundPeer, LocalClient, Output
+from covey.bus.peers.inbound import InboundLinks
+from covey.bus.peers.outbound import Links
+from covey.errors import Cancelled, not_run
+
 from .exchange import Exchange
 
 

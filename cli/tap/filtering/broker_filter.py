@@ -14,13 +14,14 @@ from fnmatch import fnmatchcase
 from functools import partial, reduce
 from typing import NamedTuple
 
-from ....bus.capture.tap import FIELDS
-from ....config.expressions.expression import Binary, Items, Literal, Name, Node, Unary, format_expression, parse
-from ....config.expressions.predicate import compile_predicate
-from ....config.utilities.routine import COMPONENTS
-from ....errors import BadExpression
-from ..model.jobs import JOB_TOPICS
-from ..model.processes import Processes
+from covey.bus.capture.tap import FIELDS
+from covey.cli.tap.model.jobs import JOB_TOPICS
+from covey.cli.tap.model.processes import Processes
+from covey.config.expressions.expression import Binary, Items, Literal, Name, Node, Unary, format_expression, parse
+from covey.config.expressions.predicate import compile_predicate
+from covey.config.utilities.routine import COMPONENTS
+from covey.errors import BadExpression
+
 from .criteria import ADDRESS_FIELDS, NameTest
 from .filters import fields_of
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from ....bus.capture.tap import FIELDS
-from ....config.expressions.expression import (
+from covey.bus.capture.tap import FIELDS
+from covey.config.expressions.expression import (
     Binary,
     Call,
     Items,
@@ -19,10 +19,10 @@ from ....config.expressions.expression import (
     parse,
     quote,
 )
-from ....config.expressions.predicate import FieldType, Predicate, compile_predicate
-from ....config.utilities.routine import BUILT_IN
-from ....config.utilities.suggestions import closest_match
-from ....errors import BadExpression
+from covey.config.expressions.predicate import FieldType, Predicate, compile_predicate
+from covey.config.utilities.routine import BUILT_IN
+from covey.config.utilities.suggestions import closest_match
+from covey.errors import BadExpression
 
 BODY = "body"
 OUTCOME = "outcome"

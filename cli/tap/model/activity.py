@@ -12,8 +12,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from ....bus.capture.record import Record
-from ....bus.streams import is_stream
+from covey.bus.capture.record import Record
+from covey.bus.streams import is_stream
+
 from .calls import GRACE_SECONDS, Call, Calls
 from .entries import Entry, Unanswered
 from .jobs import EXCHANGE, Jobs, JobStep

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
+from covey.bus.capture.record import Record
+from covey.bus.messages import FIRST_RECEIPT_ID
 from msgspec.structs import replace
 
-from ....bus.capture.record import Record
-from ....bus.messages import FIRST_RECEIPT_ID
 from .processes import is_from_broker, service_of
 from .recent import Recent
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from ....bus.capture.record import Record
-from ....config.utilities.node_names import NodeFormatter
-from ....config.utilities.timestamps import format_time
-from ....config.utilities.trace_ids import short_trace_id
+from covey.bus.capture.record import Record
+from covey.config.utilities.node_names import NodeFormatter
+from covey.config.utilities.timestamps import format_time
+from covey.config.utilities.trace_ids import short_trace_id
+
 from .calls import Call, reports_failed_event
 from .jobs import JobStep, find_time
 from .routine import is_expected

@@ -6,8 +6,9 @@ handling one of its calls, events or jobs. If only one program on its node can b
 
 from __future__ import annotations
 
-from ....bus.capture.record import Record
-from ....config.utilities.routine import BUILT_IN
+from covey.bus.capture.record import Record
+from covey.config.utilities.routine import BUILT_IN
+
 from .calls import Calls
 from .jobs import EXCHANGE, Jobs
 from .processes import Processes, service_of

@@ -12,11 +12,11 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import msgspec
+from covey.bus.capture.record import Record
+from covey.bus.codec import decode_body
+from covey.components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published, job_trace_id
+from covey.errors import Malformed, NotFound
 
-from ....bus.capture.record import Record
-from ....bus.codec import decode_body
-from ....components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published, job_trace_id
-from ....errors import Malformed, NotFound
 from .calls import Call
 from .recent import Recent
 

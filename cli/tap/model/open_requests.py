@@ -8,7 +8,7 @@ from .processes import Processes
 from .recent import Recent
 
 if TYPE_CHECKING:
-    from ....bus.capture.record import Record
+    from covey.bus.capture.record import Record
 
 
 def request_key(record: Record) -> tuple[int, str, int]:

@@ -9,17 +9,18 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from ....config.expressions.expression import quote
-from ....config.utilities.control_characters import one_line
-from ....config.utilities.display_units import format_quantity
-from ....config.utilities.node_names import NodeFormatter, node_in_address
-from ....errors import Malformed
-from ...core.output import binary_field, format_cell, to_plain
+from covey.cli.core.output import binary_field, format_cell, to_plain
+from covey.config.expressions.expression import quote
+from covey.config.utilities.control_characters import one_line
+from covey.config.utilities.display_units import format_quantity
+from covey.config.utilities.node_names import NodeFormatter, node_in_address
+from covey.errors import Malformed
+
 from .open_requests import request_key
 from .recent import Recent
 
 if TYPE_CHECKING:
-    from ....bus.capture.record import Record
+    from covey.bus.capture.record import Record
 
 _RESOURCE_TOPICS = ("resources.", "controller.")
 """Topics on which fields such as `class` and `values` refer to resources."""
@@ -214,7 +215,7 @@ class _Formatter:
 
 def decode_payload(record: Record) -> Any:
     """Return the body of a message as it is shown; raises Malformed or RecursionError."""
-    from ....bus import codec
+    from covey.bus import codec
 
     return _decode_nested(codec.decode_body(bytes(record.body or b""), record.compressed))
 
@@ -255,7 +256,7 @@ def _format_value(value: Any, description: Mapping[str, Any] | None) -> str:
 
 def _decode_nested(body: Any) -> Any:
     """Decode a nested encoded message: either the whole body or its `body` field."""
-    from ....bus import codec
+    from covey.bus import codec
 
     packed = body.get("body") if isinstance(body, dict) else body
     if not isinstance(packed, bytes):

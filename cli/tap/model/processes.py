@@ -10,12 +10,13 @@ import re
 from fnmatch import filter as filter_names
 from typing import TYPE_CHECKING
 
-from ....config.utilities.routine import BUILT_IN, COMPONENTS, JOB_TRACE_PREFIX, POLL_PREFIX
+from covey.config.utilities.routine import BUILT_IN, COMPONENTS, JOB_TRACE_PREFIX, POLL_PREFIX
+
 from .recent import Recent
 
 if TYPE_CHECKING:
-    from ....bus.capture.record import Record
-    from ....bus.server.interface import BrokerStatus, ClientStatus
+    from covey.bus.capture.record import Record
+    from covey.bus.server.interface import BrokerStatus, ClientStatus
 
 MAX_SERVICES = 100
 """Services that are remembered for one process."""

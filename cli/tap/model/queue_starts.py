@@ -6,9 +6,10 @@ the service is still missing later, that is a fault.
 
 from __future__ import annotations
 
-from ....components.client.queue_start import START_WAIT_SECONDS
-from ....components.interfaces.queue import SERVICE
-from ....errors import NoService
+from covey.components.client.queue_start import START_WAIT_SECONDS
+from covey.components.interfaces.queue import SERVICE
+from covey.errors import NoService
+
 from .calls import Call
 
 

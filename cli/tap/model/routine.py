@@ -6,12 +6,11 @@ import sys
 from typing import TYPE_CHECKING
 
 import click
-
-from ....config.utilities.routine import is_expected_error, is_long_poll
+from covey.config.utilities.routine import is_expected_error, is_long_poll
 
 if TYPE_CHECKING:
-    from ....bus.capture.record import Record
-    from ...core.output import Stream
+    from covey.bus.capture.record import Record
+    from covey.cli.core.output import Stream
 
 long_polls_option = click.option(
     "--long-polls", is_flag=True, help="Include covey's own methods that wait for changes, such as registry.watch."
@@ -26,7 +25,7 @@ routine_option = click.option(
 
 def is_open_ended(topic: str) -> bool:
     """Whether the duration of a topic's calls says nothing about speed, as for long polls and streams."""
-    from ....bus.streams import is_stream  # It imports msgspec, which `--help` must not wait for.
+    from covey.bus.streams import is_stream  # It imports msgspec, which `--help` must not wait for.
 
     return is_long_poll(topic) or is_stream(topic)
 

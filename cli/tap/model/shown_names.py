@@ -6,9 +6,10 @@ id in four characters. Whatever a line shows must select that line, so a filter 
 
 from __future__ import annotations
 
-from ....bus.capture.record import Record
-from ....config.utilities.node_names import NodeFormatter
-from ....config.utilities.trace_ids import short_trace_id
+from covey.bus.capture.record import Record
+from covey.config.utilities.node_names import NodeFormatter
+from covey.config.utilities.trace_ids import short_trace_id
+
 from .processes import Processes
 
 

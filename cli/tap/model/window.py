@@ -11,9 +11,8 @@ from datetime import time as TimeOfDay
 from typing import Any
 
 import click
-
-from ....config.fields.quantity_text import parse_seconds
-from ...core.options import Converter
+from covey.cli.core.options import Converter
+from covey.config.fields.quantity_text import parse_seconds
 
 SHOWN_PRECISION_SECONDS = 0.001
 """Lines show milliseconds, and `--until` includes the line whose time it is given."""

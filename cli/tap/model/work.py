@@ -11,12 +11,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ....bus.capture.record import Record
-from ....bus.capture.trace_selector import w3c_trace_id
-from ....components.interfaces.queue import SERVICE
-from ....config.expressions.expression import quote
-from ....config.utilities.routine import JOB_TRACE_PREFIX, POLL_PREFIX
-from ....config.utilities.trace_ids import is_short_trace_id, short_trace_id
+from covey.bus.capture.record import Record
+from covey.bus.capture.trace_selector import w3c_trace_id
+from covey.components.interfaces.queue import SERVICE
+from covey.config.expressions.expression import quote
+from covey.config.utilities.routine import JOB_TRACE_PREFIX, POLL_PREFIX
+from covey.config.utilities.trace_ids import is_short_trace_id, short_trace_id
+
 from .calls import Call, Calls
 from .jobs import JOB_TOPICS, Jobs, JobStep
 from .routine import is_routine

@@ -6,11 +6,11 @@ import operator
 import time
 from dataclasses import dataclass, field
 
+from covey.bus.capture.record import Record, TapCounters
+from covey.bus.server.interface import TapBatch
+from covey.errors import CoveyError
 from msgspec.structs import astuple, replace
 
-from ....bus.capture.record import Record, TapCounters
-from ....bus.server.interface import TapBatch
-from ....errors import CoveyError
 from .selection import Selection
 
 

@@ -8,13 +8,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from ....components.client.operations.node_numbers import node_number
-from ....config.utilities.node_names import NodeFormatter
-from ....errors import CoveyError
-from ...core.session import Session
+from covey.cli.core.session import Session
+from covey.components.client.operations.node_numbers import node_number
+from covey.config.utilities.node_names import NodeFormatter
+from covey.errors import CoveyError
 
 if TYPE_CHECKING:
-    from ....bus.server.interface import BrokerMethods, BrokerStatus, LatencyHistogram, Side, SubscriptionList
+    from covey.bus.server.interface import BrokerMethods, BrokerStatus, LatencyHistogram, Side, SubscriptionList
 
 T = TypeVar("T")
 
@@ -128,7 +128,7 @@ class Brokers:
 
 def subtract_histograms(after: Histograms, before: Histograms) -> Histograms:
     """Return what a broker has counted between two readings."""
-    from ....bus.server.interface import LatencyHistogram
+    from covey.bus.server.interface import LatencyHistogram
 
     gained = {}
     for topic in after:

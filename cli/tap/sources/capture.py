@@ -10,14 +10,15 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from ....bus.server.interface import BrokerMethods, TapAttached, TapBatch
-from ....components.client.operations.node_numbers import node_number
-from ....components.client.operations.waiting import polling
-from ....errors import CoveyError, Denied, NotFound
-from ...core.output import print_error
-from ...core.session import OUTAGES, Session
-from ..views.summary import format_count
-from ..views.view import Gap, View, fetch_status
+from covey.bus.server.interface import BrokerMethods, TapAttached, TapBatch
+from covey.cli.core.output import print_error
+from covey.cli.core.session import OUTAGES, Session
+from covey.cli.tap.views.summary import format_count
+from covey.cli.tap.views.view import Gap, View, fetch_status
+from covey.components.client.operations.node_numbers import node_number
+from covey.components.client.operations.waiting import polling
+from covey.errors import CoveyError, Denied, NotFound
+
 from .broker_tap import BrokerTap
 from .brokers import fetch_names
 from .selection import LIVE_HOLD_SECONDS, Selection

@@ -13,15 +13,15 @@ from typing import Any, BinaryIO, cast
 
 import click
 import msgspec
+from covey.bus.capture.capture_file import GAP_TOPIC, RecordedMessage, Segments, read
+from covey.bus.capture.record import CapturedMessage, Record, TapCounters
+from covey.cli.core.file_arguments import input_name
+from covey.cli.core.output import print_note, print_warning
+from covey.cli.tap.model.open_requests import OpenRequests
+from covey.cli.tap.model.window import Window
+from covey.cli.tap.views.view import CallAll, Gap, View
+from covey.errors import CoveyError, InvalidFile, NotFound, Refused
 
-from ....bus.capture.capture_file import GAP_TOPIC, RecordedMessage, Segments, read
-from ....bus.capture.record import CapturedMessage, Record, TapCounters
-from ....errors import CoveyError, InvalidFile, NotFound, Refused
-from ...core.file_arguments import input_name
-from ...core.output import print_note, print_warning
-from ..model.open_requests import OpenRequests
-from ..model.window import Window
-from ..views.view import CallAll, Gap, View
 from .selection import RecordedTap
 
 

@@ -14,21 +14,21 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
 import msgspec
+from covey.bus.capture.capture_file import STATE_TOPIC
+from covey.bus.capture.record import Record
+from covey.bus.codec import decode_body, unpack_body
+from covey.bus.messages import NodeInfo
+from covey.bus.server.broker import Broker, BrokerSettings
+from covey.bus.server.broker_service import run_broker
+from covey.cli.core.output import print_note
+from covey.cli.core.session import Session
+from covey.cli.tap.views.summary import format_count, join_words
+from covey.cli.tap.views.view import View
+from covey.components.client.operations.node_numbers import node_number
+from covey.config.utilities.node_names import format_node
+from covey.config.utilities.routine import BUILT_IN
+from covey.errors import InvalidFile, NotFound, Refused
 
-from ....bus.capture.capture_file import STATE_TOPIC
-from ....bus.capture.record import Record
-from ....bus.codec import decode_body, unpack_body
-from ....bus.messages import NodeInfo
-from ....bus.server.broker import Broker, BrokerSettings
-from ....bus.server.broker_service import run_broker
-from ....components.client.operations.node_numbers import node_number
-from ....config.utilities.node_names import format_node
-from ....config.utilities.routine import BUILT_IN
-from ....errors import InvalidFile, NotFound, Refused
-from ...core.output import print_note
-from ...core.session import Session
-from ..views.summary import format_count, join_words
-from ..views.view import View
 from .recordings import read_messages
 from .selection import RecordedTap
 

@@ -12,21 +12,20 @@ from collections.abc import Mapping
 from typing import Any
 
 import msgspec
-
-from ....bus.capture.record import CapturedMessage, Record
-from ....bus.capture.tap import MAX_AWAITED_REQUESTS, Matcher, TapOptions, is_sampled_out
-from ....config.expressions.expression import parse
-from ....config.utilities.routine import JOB_TRACE_PREFIX
-from ..filtering.broker_filter import BrokerFilter
-from ..filtering.criteria import Criteria
-from ..filtering.filters import fields_of, reads_payload
-from ..model.handlers import Handlers
-from ..model.jobs import EXCHANGE
-from ..model.open_requests import OpenRequests, request_key
-from ..model.recent import Recent
-from ..model.shown_names import ShownNames
-from ..views.summary import Summary
-from ..views.view import View
+from covey.bus.capture.record import CapturedMessage, Record
+from covey.bus.capture.tap import MAX_AWAITED_REQUESTS, Matcher, TapOptions, is_sampled_out
+from covey.cli.tap.filtering.broker_filter import BrokerFilter
+from covey.cli.tap.filtering.criteria import Criteria
+from covey.cli.tap.filtering.filters import fields_of, reads_payload
+from covey.cli.tap.model.handlers import Handlers
+from covey.cli.tap.model.jobs import EXCHANGE
+from covey.cli.tap.model.open_requests import OpenRequests, request_key
+from covey.cli.tap.model.recent import Recent
+from covey.cli.tap.model.shown_names import ShownNames
+from covey.cli.tap.views.summary import Summary
+from covey.cli.tap.views.view import View
+from covey.config.expressions.expression import parse
+from covey.config.utilities.routine import JOB_TRACE_PREFIX
 
 LIVE_HOLD_SECONDS = 1.0
 """How long a live tap holds messages. It fetches the broker's status meanwhile."""

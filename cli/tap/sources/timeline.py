@@ -11,8 +11,7 @@ import itertools
 from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
-
-from ....bus.capture.record import Record
+from covey.bus.capture.record import Record
 
 
 class Timeline:

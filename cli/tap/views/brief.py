@@ -5,15 +5,15 @@ from __future__ import annotations
 from functools import cached_property
 from typing import Any
 
+from covey.bus.capture.flight_recorder import MAX_STORED_BODY_BYTES
+from covey.bus.capture.record import Record
+from covey.cli.tap.filtering.criteria import Criteria
+from covey.cli.tap.model.activity import Activity
+from covey.cli.tap.model.entries import Entry
+from covey.cli.tap.model.jobs import JOB_TOPICS
+from covey.cli.tap.model.shown_names import ShownNames
 from msgspec.structs import replace
 
-from ....bus.capture.flight_recorder import MAX_STORED_BODY_BYTES
-from ....bus.capture.record import Record
-from ..filtering.criteria import Criteria
-from ..model.activity import Activity
-from ..model.entries import Entry
-from ..model.jobs import JOB_TOPICS
-from ..model.shown_names import ShownNames
 from .brief_lines import BriefLines
 from .view import Gap, View
 

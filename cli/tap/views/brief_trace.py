@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from ....bus.capture.record import Record
-from ..model.calls import Call
-from ..model.entries import Entry
-from ..model.handlers import Handlers
-from ..model.routine import is_routine
+from covey.bus.capture.record import Record
+from covey.cli.tap.model.calls import Call
+from covey.cli.tap.model.entries import Entry
+from covey.cli.tap.model.handlers import Handlers
+from covey.cli.tap.model.routine import is_routine
+
 from .brief_lines import BriefLines
 from .trace import Span, TraceView, walk_spans
 

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from covey.config.utilities.control_characters import one_line
+from covey.config.utilities.display_units import format_latency
 from rich.cells import cell_len
-
-from ....config.utilities.control_characters import one_line
-from ....config.utilities.display_units import format_latency
 
 GAP = "  "
 USUAL_WIDTH = 80

@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from ....bus.capture.record import Record
-from ....bus.streams import is_stream
-from ....config.utilities.control_characters import one_line
-from ..model.calls import Call
-from ..model.open_requests import latency_ms, request_key
+from covey.bus.capture.record import Record
+from covey.bus.streams import is_stream
+from covey.cli.tap.model.calls import Call
+from covey.cli.tap.model.open_requests import latency_ms, request_key
+from covey.config.utilities.control_characters import one_line
+
 from .view import View, format_ending, format_message, format_route, format_sighting, payload_fields
 
 Outcome = Literal["reply", "error", "none", "awaited", "unseen"]

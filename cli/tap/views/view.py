@@ -11,22 +11,23 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from ....config.utilities.control_characters import one_line
-from ....config.utilities.display_units import format_duration
-from ....config.utilities.node_names import NodeFormatter
-from ....config.utilities.timestamps import format_time
-from ....errors import CoveyError
-from ...core.output import Stream, print_note, to_json, truncate
-from ..model.open_requests import OpenRequests, latency_ms
-from ..model.payload import Payloads
-from ..model.processes import Processes
-from ..model.routine import is_expected, is_routine
-from ..model.window import Window
+from covey.cli.core.output import Stream, print_note, to_json, truncate
+from covey.cli.tap.model.open_requests import OpenRequests, latency_ms
+from covey.cli.tap.model.payload import Payloads
+from covey.cli.tap.model.processes import Processes
+from covey.cli.tap.model.routine import is_expected, is_routine
+from covey.cli.tap.model.window import Window
+from covey.config.utilities.control_characters import one_line
+from covey.config.utilities.display_units import format_duration
+from covey.config.utilities.node_names import NodeFormatter
+from covey.config.utilities.timestamps import format_time
+from covey.errors import CoveyError
+
 from .summary import Summary
 
 if TYPE_CHECKING:
-    from ....bus.capture.record import CapturedMessage, Record, RecordedPeriods, TapCounters
-    from ....bus.server.interface import BrokerMethods, BrokerStatus
+    from covey.bus.capture.record import CapturedMessage, Record, RecordedPeriods, TapCounters
+    from covey.bus.server.interface import BrokerMethods, BrokerStatus
 
 T = TypeVar("T")
 
@@ -159,8 +160,8 @@ class View:
 
     def load_metadata(self, message: CapturedMessage) -> None:
         """Load the nodes' names and the class descriptions from a recording's segment header."""
-        from ....bus.capture.capture_file import STATE_TOPIC
-        from ....bus.codec import decode_body
+        from covey.bus.capture.capture_file import STATE_TOPIC
+        from covey.bus.codec import decode_body
 
         if message.envelope.topic != STATE_TOPIC:
             return

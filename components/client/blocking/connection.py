@@ -19,23 +19,24 @@ from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, NamedTuple, ParamSpec, Self, TypeVar
 
-from ....bus.messages import NodeInfo
-from ....bus.rpc.calls.batching import OneWay
-from ....bus.rpc.client import DEFAULT_TIMEOUT_SECONDS
-from ....bus.rpc.header_context import housekeeping
-from ....bus.rpc.middleware import Middleware
-from ....bus.rpc.one_way import prepare_publish, prepare_send
-from ....bus.rpc.services.exit_signal import draining_workers_on_exit_blocking
-from ....bus.rpc.services.forked_children import before_child_exits
-from ....bus.rpc.services.handler_threads import HandlerThreads
-from ....bus.rpc.services.service import Offloaded, Service, Sharing, check_concurrency
-from ....bus.rpc.streams.reader import Stream
-from ....bus.rpc.typed.interface import BlockingCaller
-from ....config.fields.quantity_text import DurationLike
-from ....errors import ConnectionLost, CoveyError, Denied, Overloaded
-from ..connection import Connection, check_hosted_node, make_connection
-from ..registry.api import Registry
-from ..resources import Resources
+from covey.bus.messages import NodeInfo
+from covey.bus.rpc.calls.batching import OneWay
+from covey.bus.rpc.client import DEFAULT_TIMEOUT_SECONDS
+from covey.bus.rpc.header_context import housekeeping
+from covey.bus.rpc.middleware import Middleware
+from covey.bus.rpc.one_way import prepare_publish, prepare_send
+from covey.bus.rpc.services.exit_signal import draining_workers_on_exit_blocking
+from covey.bus.rpc.services.forked_children import before_child_exits
+from covey.bus.rpc.services.handler_threads import HandlerThreads
+from covey.bus.rpc.services.service import Offloaded, Service, Sharing, check_concurrency
+from covey.bus.rpc.streams.reader import Stream
+from covey.bus.rpc.typed.interface import BlockingCaller
+from covey.components.client.connection import Connection, check_hosted_node, make_connection
+from covey.components.client.registry.api import Registry
+from covey.components.client.resources import Resources
+from covey.config.fields.quantity_text import DurationLike
+from covey.errors import ConnectionLost, CoveyError, Denied, Overloaded
+
 from .direct_calls import DirectCalls
 from .iterators import SyncGroup, SyncGroupEvents, SyncSubscription
 from .locks import SyncLease, SyncLock

@@ -18,23 +18,23 @@ from types import coroutine as awaitable_generator
 from typing import Any, TypeVar, cast
 
 import zmq
+from covey.bus import codec
+from covey.bus.messages import MAX_TIMEOUT_SECONDS, Kind
+from covey.bus.rpc.calls.batching import encode_single
+from covey.bus.rpc.calls.pending_calls import lost_call_error, read_response
+from covey.bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
+from covey.bus.rpc.one_way import can_prepare
+from covey.bus.rpc.readiness import SHORTEST_ATTEMPT_SECONDS, is_refusal
+from covey.bus.rpc.services.execution import thread_execution
+from covey.bus.transport import call_socket
+from covey.bus.transport.call_socket import CallSocket
+from covey.bus.transport.ipc import IpcConnection
+from covey.components.client.connection import Connection
+from covey.components.client.queues.api import Queue
+from covey.components.client.registry.api import Registry
+from covey.config.fields.quantity_text import DurationLike, to_seconds
+from covey.errors import CoveyError
 
-from ....bus import codec
-from ....bus.messages import MAX_TIMEOUT_SECONDS, Kind
-from ....bus.rpc.calls.batching import encode_single
-from ....bus.rpc.calls.pending_calls import lost_call_error, read_response
-from ....bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
-from ....bus.rpc.one_way import can_prepare
-from ....bus.rpc.readiness import SHORTEST_ATTEMPT_SECONDS, is_refusal
-from ....bus.rpc.services.execution import thread_execution
-from ....bus.transport import call_socket
-from ....bus.transport.call_socket import CallSocket
-from ....bus.transport.ipc import IpcConnection
-from ....config.fields.quantity_text import DurationLike, to_seconds
-from ....errors import CoveyError
-from ..connection import Connection
-from ..queues.api import Queue
-from ..registry.api import Registry
 from .loop_thread import LoopThread, threads_are_greenlets
 
 T = TypeVar("T")

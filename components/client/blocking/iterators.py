@@ -7,11 +7,12 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, Self, TypeVar
 
-from ....bus.rpc.events.subscription import Event, Subscription, take_arrived
-from ....bus.rpc.services.handler_threads import HandlerThreads
-from ....errors import ConnectionLost
-from ...interfaces.groups import GroupMember
-from ..groups import Group, GroupEvent, GroupEvents, GroupProposal
+from covey.bus.rpc.events.subscription import Event, Subscription, take_arrived
+from covey.bus.rpc.services.handler_threads import HandlerThreads
+from covey.components.client.groups import Group, GroupEvent, GroupEvents, GroupProposal
+from covey.components.interfaces.groups import GroupMember
+from covey.errors import ConnectionLost
+
 from .loop_thread import LoopThread, SyncIterator
 from .methods import Forwarded, SyncForm, make_blocking
 

@@ -11,9 +11,10 @@ import threading
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Self
 
-from ....config.fields.quantity_text import DurationLike, to_seconds
-from ....errors import ConnectionLost
-from ..locks.client import Held, Lease, Lock
+from covey.components.client.locks.client import Held, Lease, Lock
+from covey.config.fields.quantity_text import DurationLike, to_seconds
+from covey.errors import ConnectionLost
+
 from .loop_thread import LoopThread, threads_are_greenlets
 from .methods import Forwarded, SyncForm, make_blocking
 

@@ -26,10 +26,11 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, con
 from functools import partial
 from typing import Any, Generic, Protocol, Self, TypeVar
 
-from ....bus.rpc.client import inherited_error
-from ....bus.rpc.services.execution import thread_execution, with_thread_deadline
-from ....config.fields.quantity_text import DurationLike, to_seconds
-from ....errors import ConnectionLost, Timeout, UsageError, not_run
+from covey.bus.rpc.client import inherited_error
+from covey.bus.rpc.services.execution import thread_execution, with_thread_deadline
+from covey.config.fields.quantity_text import DurationLike, to_seconds
+from covey.errors import ConnectionLost, Timeout, UsageError, not_run
+
 from .jobs import CallJob, Job, TaskJob, resolve
 
 log = logging.getLogger(__name__)

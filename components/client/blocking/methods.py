@@ -10,8 +10,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, overload
 
-from ....bus.rpc.typed.interface import BlockingCaller
-from ..connection import Connection
+from covey.bus.rpc.typed.interface import BlockingCaller
+from covey.components.client.connection import Connection
+
 from .loop_thread import ClosableIterator, LoopThread, SyncIterator
 
 T = TypeVar("T")

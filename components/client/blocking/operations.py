@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from ..operations.cluster import Cluster
-from ..operations.nodes import Nodes
+from covey.components.client.operations.cluster import Cluster
+from covey.components.client.operations.nodes import Nodes
+
 from .methods import SyncPart, make_blocking
 
 

@@ -7,12 +7,13 @@ from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from typing import Any
 
-from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS
-from ....bus.rpc.services.execution import thread_execution
-from ....config.fields.quantity_text import DurationLike
-from ..connection import Connection
-from ..queues.api import OMITTED_ATTEMPTS, Job, Queue
-from ..queues.producer import logging_loss
+from covey.bus.rpc.client import DEFAULT_DRAIN_SECONDS
+from covey.bus.rpc.services.execution import thread_execution
+from covey.components.client.connection import Connection
+from covey.components.client.queues.api import OMITTED_ATTEMPTS, Job, Queue
+from covey.components.client.queues.producer import logging_loss
+from covey.config.fields.quantity_text import DurationLike
+
 from .methods import CurrentConnection, SyncPart, make_blocking
 from .working import working
 

@@ -21,10 +21,11 @@ import time
 from collections import deque
 from contextlib import suppress
 
-from ....bus.rpc.calls.batching import OneWay
-from ....bus.rpc.one_way import can_prepare, send_prepared
-from ....errors import ConnectionLost
-from ..connection import Connection
+from covey.bus.rpc.calls.batching import OneWay
+from covey.bus.rpc.one_way import can_prepare, send_prepared
+from covey.components.client.connection import Connection
+from covey.errors import ConnectionLost
+
 from .loop_thread import CLOSED_MESSAGE, LoopThread
 
 log = logging.getLogger(__name__)

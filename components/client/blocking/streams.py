@@ -6,7 +6,8 @@ from collections import deque
 from contextlib import ExitStack
 from typing import Self, TypeVar
 
-from ....bus.rpc.streams.reader import BaseStream, Stream, wait_for_items
+from covey.bus.rpc.streams.reader import BaseStream, Stream, wait_for_items
+
 from .loop_thread import LoopThread
 
 T = TypeVar("T")

@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
 
-from ....bus.rpc.services.exit_signal import draining_workers_on_exit_blocking
-from ....errors import ConnectionLost
+from covey.bus.rpc.services.exit_signal import draining_workers_on_exit_blocking
+from covey.errors import ConnectionLost
+
 from .loop_thread import LoopThread
 
 

@@ -13,15 +13,16 @@ from math import inf
 from types import TracebackType
 from typing import Any, Self
 
-from ....bus.lease_clock import lease_clock
-from ....bus.rpc.client import Client
-from ....bus.rpc.header_context import context_without_headers, housekeeping
-from ....bus.rpc.services.execution import run_cleanup, wait_within_deadline
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....bus.rpc.timing.wakeups import Timer
-from ....errors import BadArguments, CoveyError, LeaseLost, LockLost, NoVerb, UsageError
-from ...interfaces.registry import RegistryMethods, call_registry
-from ..registry.listing import read_prefix
+from covey.bus.lease_clock import lease_clock
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.header_context import context_without_headers, housekeeping
+from covey.bus.rpc.services.execution import run_cleanup, wait_within_deadline
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.rpc.timing.wakeups import Timer
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.registry import RegistryMethods, call_registry
+from covey.errors import BadArguments, CoveyError, LeaseLost, LockLost, NoVerb, UsageError
+
 from .lease_machine import (
     FIRST_RETRY_SECONDS,
     RESEND_SECONDS,

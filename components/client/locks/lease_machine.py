@@ -10,11 +10,10 @@ from math import inf
 from typing import Any, ClassVar, Literal
 
 import msgspec
-
-from .... import errors
-from ....errors import BadArguments, CoveyError, LeaseNotFound, LeasesUnavailable
-from ...interfaces.registry import LeaseResult, ListResult, WatchResult, WriteResult
-from ...interfaces.registry_keys import check_lease_id, check_ttl
+from covey import errors
+from covey.components.interfaces.registry import LeaseResult, ListResult, WatchResult, WriteResult
+from covey.components.interfaces.registry_keys import check_lease_id, check_ttl
+from covey.errors import BadArguments, CoveyError, LeaseNotFound, LeasesUnavailable
 
 MAX_CLOCK_DRIFT = 0.01
 """The difference between the clock rates of two hosts that the default margin allows for."""

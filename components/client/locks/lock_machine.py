@@ -10,10 +10,11 @@ from dataclasses import asdict
 from math import inf
 from typing import Any
 
-from ....errors import Compacted, CoveyError, LockBusy, ReadOnly, TooLarge
-from ...interfaces.hold import HELD
-from ...interfaces.registry import ListResult, WatchResult
-from ...interfaces.registry_keys import pack_value
+from covey.components.interfaces.hold import HELD
+from covey.components.interfaces.registry import ListResult, WatchResult
+from covey.components.interfaces.registry_keys import pack_value
+from covey.errors import Compacted, CoveyError, LockBusy, ReadOnly, TooLarge
+
 from .lease_machine import Call, Enqueue, Grant, LeaseMachine, ListQueue, Outcome, Renew, WatchKeys
 from .queue import MAX_LOCK_VALUE_BYTES, LockHolder, contenders, holders, lock_prefix
 

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote
 
-from ....errors import BadArguments
-from ...interfaces.registry import RegistryEntry
-from ...interfaces.registry_keys import LOCKS_PREFIX
+from covey.components.interfaces.registry import RegistryEntry
+from covey.components.interfaces.registry_keys import LOCKS_PREFIX
+from covey.errors import BadArguments
 
 MAX_NAME_BYTES = 256
 MAX_LOCK_VALUE_BYTES = 4096

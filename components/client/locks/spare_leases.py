@@ -10,9 +10,9 @@ from collections.abc import Callable, Coroutine
 from math import inf
 from typing import Any, NamedTuple
 
-from ....bus.lease_clock import lease_clock
-from ....bus.rpc.driver import Background
-from ....bus.rpc.header_context import context_without_headers
+from covey.bus.lease_clock import lease_clock
+from covey.bus.rpc.driver import Background
+from covey.bus.rpc.header_context import context_without_headers
 
 BURST_LOCKS, BURST_GAP_SECONDS = 10, 0.1
 """A burst begins after this many locks without such a gap between them. A spare lease is kept for one gap."""

@@ -6,13 +6,13 @@ import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from covey.bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
+from covey.bus.threads import run_detached
+from covey.components.interfaces.cluster_file import Applied, Question
+from covey.config.loading.yaml_text import MAX_TEXT_BYTES, decode_text
+from covey.errors import InvalidFile, UsageError
 from msgspec.structs import replace
 
-from ....bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
-from ....bus.threads import run_detached
-from ....config.loading.yaml_text import MAX_TEXT_BYTES, decode_text
-from ....errors import InvalidFile, UsageError
-from ...interfaces.cluster_file import Applied, Question
 from . import removals
 from .logged import operating, refuse_unconfirmed, require_booleans
 from .operation import Operation

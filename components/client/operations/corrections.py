@@ -13,13 +13,14 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
-from ....config.utilities.control_characters import one_line
-from ....errors import CoveyError, Failed, NoQuorum
-from ...interfaces.cluster_file import NodeChange
-from ...interfaces.declarations import DECLARATIONS_PREFIX, RESOURCES_SECTION, controller_of
-from ...interfaces.health import NodeStatus
-from ...interfaces.resources import DeclaredDifference
-from ..registry.listing import read_prefix
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.cluster_file import NodeChange
+from covey.components.interfaces.declarations import DECLARATIONS_PREFIX, RESOURCES_SECTION, controller_of
+from covey.components.interfaces.health import NodeStatus
+from covey.components.interfaces.resources import DeclaredDifference
+from covey.config.utilities.control_characters import one_line
+from covey.errors import CoveyError, Failed, NoQuorum
+
 from .operation import Operation
 from .waiting import poll_until, with_transient_timeout
 

@@ -12,13 +12,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Literal
 
-from ....errors import CoveyError, Denied, Failed, NoService, Refused, UnknownNode, WrongCluster
+from covey.errors import CoveyError, Denied, Failed, NoService, Refused, UnknownNode, WrongCluster
+
 from .operation import Operation
 
 if TYPE_CHECKING:
-    from ...interfaces.cluster_file import Effect
-    from ...interfaces.health import ClusterStatus, NodeStatus
-    from ...interfaces.maintenance import MaintenanceMethods
+    from covey.components.interfaces.cluster_file import Effect
+    from covey.components.interfaces.health import ClusterStatus, NodeStatus
+    from covey.components.interfaces.maintenance import MaintenanceMethods
 
 Loss = Literal["node", "server", "services", "standby"]
 """What an operation takes from a node: everything, its registry server, its part in failover, or only its services."""
@@ -116,7 +117,7 @@ async def warn_of_pending_fencings(operation: Operation) -> None:
     """
     import asyncio
 
-    from ...interfaces.maintenance import call_maintenance
+    from covey.components.interfaces.maintenance import call_maintenance
 
     timeout, pending = min(PENDING_TIMEOUT_SECONDS, operation.remaining_seconds / 3), dict[str, str]()
 
@@ -149,7 +150,7 @@ def _refuse_or_warn(operation: Operation, hazards: Sequence[str], if_safe: IfSaf
 
 
 async def _has_failover_services(operation: Operation, timeout: float) -> bool:
-    from ...interfaces.failover import SERVICES
+    from covey.components.interfaces.failover import SERVICES
 
     return bool((await operation.registry(timeout=timeout).ls(prefix=SERVICES, limit=1, consistency="stale")).items)
 
@@ -238,7 +239,7 @@ async def predict_labels(operation: Operation, labels: dict[str, str]) -> tuple[
 
 async def _wait_out_election(operation: Operation, node: int | None) -> ClusterStatus | None:
     """Return a node's status once it has the quorum, or None if it is idle, does not respond or stays without one."""
-    from ....config.utilities.polling import Poll
+    from covey.config.utilities.polling import Poll
 
     with suppress(CoveyError):
         async for _ in Poll(0.2, timeout=min(ELECTION_SECONDS, operation.remaining_seconds / 3)):
@@ -300,7 +301,7 @@ async def _ask_failover(
     operation: Operation, others: Sequence[int], predict: Callable[[MaintenanceMethods], Awaitable[list[Effect]]]
 ) -> tuple[list[str], list[Effect]]:
     """Return the hazards and all effects that this node predicts, or else one of the `others`."""
-    from ...interfaces.maintenance import call_maintenance
+    from covey.components.interfaces.maintenance import call_maintenance
 
     timeout = min(PREDICT_TIMEOUT_SECONDS, operation.remaining_seconds / 3)
     try:

@@ -7,8 +7,9 @@ import math
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
-from ....bus.rpc.client import Client
-from ....errors import CoveyError, Refused, UsageError
+from covey.bus.rpc.client import Client
+from covey.errors import CoveyError, Refused, UsageError
+
 from .operation import Operation
 
 log = logging.getLogger("covey.operations")

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ....config.utilities.suggestions import closest_match
-from ....errors import Ambiguous, NotDefined, NotFound
+from covey.config.utilities.suggestions import closest_match
+from covey.errors import Ambiguous, NotDefined, NotFound
+
 from .operation import NOT_IN_CLUSTER_HINT, Operation
 
 if TYPE_CHECKING:
-    from ...interfaces.health import NodeStatus
+    from covey.components.interfaces.health import NodeStatus
 
 
 async def node_number(operation: Operation, name_or_number: str | None) -> int:

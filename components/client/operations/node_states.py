@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from ....errors import CoveyError, NotFound, NotOnline, from_wire
-from ...interfaces.nodes import NodeDefinition, NodeDetails, NodeState, UndefinedNode
+from covey.components.interfaces.nodes import NodeDefinition, NodeDetails, NodeState, UndefinedNode
+from covey.errors import CoveyError, NotFound, NotOnline, from_wire
+
 from .hazards import IfSafe, guarding, warn_of_pending_fencings
 from .node_numbers import node_number
 from .operation import Operation

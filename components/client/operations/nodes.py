@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from ....bus.rpc.client import Client
-from ...interfaces.nodes import NodeDetails, NodeState, UndefinedNode
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.nodes import NodeDetails, NodeState, UndefinedNode
+
 from .hazards import let_force_accept
 from .logged import LoggedOperation, marking_errors_may_have_run, operating, refuse_unconfirmed, require_booleans
 from .node_numbers import node_number

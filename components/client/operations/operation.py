@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Unpack
 
-from ....errors import (
+from covey.errors import (
     CoveyError,
     KeyChanged,
     LocalDamaged,
@@ -26,14 +26,14 @@ from ....errors import (
 if TYPE_CHECKING:
     from asyncio import Timeout as Timer
 
-    from ....bus.rpc.client import Client
-    from ....bus.rpc.typed.interface import CallOptions
-    from ....bus.server.interface import BrokerMethods
-    from ...interfaces.dcm import DcmMethods
-    from ...interfaces.groups import GroupsMethods
-    from ...interfaces.liveness import LivenessMethods
-    from ...interfaces.registry import RegistryMethods
-    from ...interfaces.resources import ResourcesMethods
+    from covey.bus.rpc.client import Client
+    from covey.bus.rpc.typed.interface import CallOptions
+    from covey.bus.server.interface import BrokerMethods
+    from covey.components.interfaces.dcm import DcmMethods
+    from covey.components.interfaces.groups import GroupsMethods
+    from covey.components.interfaces.liveness import LivenessMethods
+    from covey.components.interfaces.registry import RegistryMethods
+    from covey.components.interfaces.resources import ResourcesMethods
 
 
 NOT_IN_CLUSTER_HINT = (
@@ -134,7 +134,7 @@ class Operation(ABC):
 
         None is the local node. An explicit timeout stays as it is.
         """
-        from ..stop_extensions import follow_stop_extensions
+        from covey.components.client.stop_extensions import follow_stop_extensions
 
         if self.timer is None or self._has_explicit_timeout:
             yield
@@ -149,34 +149,34 @@ class Operation(ABC):
     # These import their interfaces on first use, so that `--help` loads none and a command only those that it calls.
 
     def broker(self, **options: Unpack[CallOptions]) -> BrokerMethods:
-        from ....bus.server.interface import call_broker
+        from covey.bus.server.interface import call_broker
 
         return call_broker(self, **options)
 
     def dcm(self, **options: Unpack[CallOptions]) -> DcmMethods:
-        from ...interfaces.dcm import call_dcm
+        from covey.components.interfaces.dcm import call_dcm
 
         return call_dcm(self, **options)
 
     def groups(self, **options: Unpack[CallOptions]) -> GroupsMethods:
         """Return the methods of Group Services."""
-        from ...interfaces.groups import call_groups
+        from covey.components.interfaces.groups import call_groups
 
         return call_groups(self, **options)
 
     def liveness(self, **options: Unpack[CallOptions]) -> LivenessMethods:
-        from ...interfaces.liveness import call_liveness
+        from covey.components.interfaces.liveness import call_liveness
 
         return call_liveness(self, **options)
 
     def registry(self, **options: Unpack[CallOptions]) -> RegistryMethods:
-        from ...interfaces.registry import call_registry
+        from covey.components.interfaces.registry import call_registry
 
         return call_registry(self, **options)
 
     def resources(self, **options: Unpack[CallOptions]) -> ResourcesMethods:
         """Return the methods of the Resource Manager."""
-        from ...interfaces.resources import call_resources
+        from covey.components.interfaces.resources import call_resources
 
         return call_resources(self, **options)
 
@@ -211,7 +211,7 @@ class Operation(ABC):
 
     async def raise_identity_failure(self) -> None:
         """Raise the identity check failure that keeps this node out of its cluster, if there is one."""
-        from ...interfaces.dcm import call_dcm
+        from covey.components.interfaces.dcm import call_dcm
 
         try:
             verdict = await call_dcm(self.bus, timeout=IDENTITY_CHECK_TIMEOUT_SECONDS).node_verdict()
@@ -222,7 +222,7 @@ class Operation(ABC):
 
     async def _raise_if_in_other_cluster(self, error: Unreachable) -> None:
         """Raise the error with a better explanation, if the node that cannot be reached is in another cluster."""
-        from ...interfaces.dcm import call_dcm
+        from covey.components.interfaces.dcm import call_dcm
 
         if "node" not in error.details:
             return

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 import msgspec
+from covey.components.interfaces.cluster_file import Applied, Change, ChangeSummary, RolledBack, VersionSummary
+from covey.components.interfaces.rollouts import RolloutStatus
+from covey.config.utilities.suggestions import format_some
+from covey.errors import Failed
 
-from ....config.utilities.suggestions import format_some
-from ....errors import Failed
-from ...interfaces.cluster_file import Applied, Change, ChangeSummary, RolledBack, VersionSummary
-from ...interfaces.rollouts import RolloutStatus
 from .operation import Operation
 
 

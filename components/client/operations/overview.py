@@ -10,13 +10,13 @@ import asyncio
 from collections.abc import Awaitable
 from typing import Any, TypeVar
 
+from covey.bus.rpc.typed.results import Result, Time
+from covey.components.interfaces.health import ClusterStatus
+from covey.components.interfaces.hold import HOLD_KEY, Hold
+from covey.components.interfaces.rollouts import RolloutStatus
+from covey.errors import CoveyError, NoService, NotOnline, NoVerb
 from msgspec.structs import asdict
 
-from ....bus.rpc.typed.results import Result, Time
-from ....errors import CoveyError, NoService, NotOnline, NoVerb
-from ...interfaces.health import ClusterStatus
-from ...interfaces.hold import HOLD_KEY, Hold
-from ...interfaces.rollouts import RolloutStatus
 from .operation import Operation
 
 T = TypeVar("T")
@@ -148,7 +148,7 @@ async def _rollout(operation: Operation, status: ClusterStatus) -> RolloutStatus
 async def _services(operation: Operation, status: ClusterStatus) -> list[ServiceSummary]:
     """List the failover services. The component has no process while none is defined, and is not started for this."""
     _require_quorum(status)
-    from ...interfaces.failover import SERVICES, query_failover
+    from covey.components.interfaces.failover import SERVICES, query_failover
 
     try:
         services = await query_failover(operation).ls()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ....config.utilities.suggestions import format_some
-from ...interfaces.cluster_file import Applied, Change, ChangeSummary, RolledBack
+from covey.components.interfaces.cluster_file import Applied, Change, ChangeSummary, RolledBack
+from covey.config.utilities.suggestions import format_some
 
 ACTION_SIGNS = {"create": "+", "update": "~", "delete": "-"}
 

@@ -11,15 +11,15 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
+from covey.components.interfaces.cluster_file import Applied, NodeChange, RolledBack
+from covey.components.interfaces.declarations import controller_of
+from covey.components.interfaces.fates import Cause
+from covey.components.interfaces.resources import NOT_REMOVED, REMOVING, DeclaredStatus
+from covey.config.utilities.polling import Poll
+from covey.config.utilities.suggestions import format_some
+from covey.errors import CoveyError, Failed, Refused
 from msgspec.structs import replace
 
-from ....config.utilities.polling import Poll
-from ....config.utilities.suggestions import format_some
-from ....errors import CoveyError, Failed, Refused
-from ...interfaces.cluster_file import Applied, NodeChange, RolledBack
-from ...interfaces.declarations import controller_of
-from ...interfaces.fates import Cause
-from ...interfaces.resources import NOT_REMOVED, REMOVING, DeclaredStatus
 from .node_numbers import number_by_name
 from .operation import Operation
 from .settings_change import SettingsChange

@@ -10,15 +10,16 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TypeVar
 
-from ....bus.rpc.typed.results import Result
-from ....errors import CoveyError, NoService, Refused, RestartPostponed, Timeout
-from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import SERVICES
-from ...interfaces.health import ClusterStatus
-from ...interfaces.maintenance import call_maintenance
-from ...interfaces.registry import call_registry
-from ..locks.client import Lock, read_holders
-from ..locks.queue import lock_prefix
+from covey.bus.rpc.typed.results import Result
+from covey.components.client.locks.client import Lock, read_holders
+from covey.components.client.locks.queue import lock_prefix
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.failover import SERVICES
+from covey.components.interfaces.health import ClusterStatus
+from covey.components.interfaces.maintenance import call_maintenance
+from covey.components.interfaces.registry import call_registry
+from covey.errors import CoveyError, NoService, Refused, RestartPostponed, Timeout
+
 from . import restart_safety as safety
 from .hazards import IDLE_STATES, PREDICT_TIMEOUT_SECONDS, predict_lost_quorum
 from .operation import Operation

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from ....errors import ConnectionLost, CoveyError, Denied, NoService, Refused, ServiceDied, Timeout, Unreachable
-from ...interfaces.dcm import call_dcm
+from covey.components.interfaces.dcm import call_dcm
+from covey.errors import ConnectionLost, CoveyError, Denied, NoService, Refused, ServiceDied, Timeout, Unreachable
+
 from .operation import Operation
 from .restart import CALL_TIMEOUT_SECONDS, FORCE_EFFECT, NO_RETURN_HINT, Restart, Restarted, postpone
 from .waiting import POLL_INTERVAL_SECONDS

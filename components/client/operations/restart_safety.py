@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ....errors import Refused
-from ...interfaces.health import ClusterStatus
+from covey.components.interfaces.health import ClusterStatus
+from covey.errors import Refused
 
 
 def check_online(status: ClusterStatus, subject: str) -> None:

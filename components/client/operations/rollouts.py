@@ -8,15 +8,15 @@ from contextlib import suppress
 from typing import TypeVar
 
 import msgspec
+from covey.components.interfaces.cluster_file import Applied, RolledBack
+from covey.components.interfaces.health import ClusterStatus, NodeStatus
+from covey.components.interfaces.hold import HELD, HOLD_KEY, Resumed
+from covey.components.interfaces.rollouts import RolloutNode, RolloutStatus
+from covey.config.utilities.control_characters import one_line
+from covey.config.utilities.suggestions import format_some
+from covey.errors import CoveyError, Failed, NoQuorum
 from msgspec.structs import replace
 
-from ....config.utilities.control_characters import one_line
-from ....config.utilities.suggestions import format_some
-from ....errors import CoveyError, Failed, NoQuorum
-from ...interfaces.cluster_file import Applied, RolledBack
-from ...interfaces.health import ClusterStatus, NodeStatus
-from ...interfaces.hold import HELD, HOLD_KEY, Resumed
-from ...interfaces.rollouts import RolloutNode, RolloutStatus
 from .corrections import wait_for_corrections, wait_for_dependants
 from .operation import TIMEOUT_HINT, Operation
 from .outcome import list_changed_since, list_removed, require_carried_out

@@ -7,10 +7,11 @@ import math
 from collections.abc import Collection
 from contextlib import suppress
 
-from ....config.utilities.control_characters import one_line
-from ....errors import CoveyError, Failed, NoService
-from ...interfaces.cluster_file import Applied
-from ...interfaces.failover import Service, StartOutcome, query_failover
+from covey.components.interfaces.cluster_file import Applied
+from covey.components.interfaces.failover import Service, StartOutcome, query_failover
+from covey.config.utilities.control_characters import one_line
+from covey.errors import CoveyError, Failed, NoService
+
 from .operation import Operation
 from .waiting import poll_until, with_transient_timeout
 

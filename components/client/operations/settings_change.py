@@ -7,9 +7,16 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 import msgspec
+from covey.components.interfaces.cluster_file import (
+    Applied,
+    Conditions,
+    Question,
+    RolledBack,
+    VersionDiff,
+    list_irreversible,
+)
+from covey.errors import Refused
 
-from ....errors import Refused
-from ...interfaces.cluster_file import Applied, Conditions, Question, RolledBack, VersionDiff, list_irreversible
 from .hazards import check_safety, describe_effects
 from .operation import Operation
 from .overview import has_halted_steps

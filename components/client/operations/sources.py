@@ -10,12 +10,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from ....bus.threads import run_detached
-from ....controllers.schema.classes import STRUCTURED, ClassDescription
-from ....controllers.schema.content import MAX_CONTENT_BYTES, MAX_STAGED_BYTES, content_reference
-from ....errors import ResourceNotFound, TooLarge
-from ...interfaces.cluster_file import ContentSource
-from ...interfaces.declarations import (
+from covey.bus.threads import run_detached
+from covey.components.interfaces.cluster_file import ContentSource
+from covey.components.interfaces.declarations import (
     PRIVATE_KEY_PATTERN,
     RESOURCES_SECTION,
     TOO_LARGE,
@@ -23,6 +20,10 @@ from ...interfaces.declarations import (
     attribute_type,
     list_places,
 )
+from covey.controllers.schema.classes import STRUCTURED, ClassDescription
+from covey.controllers.schema.content import MAX_CONTENT_BYTES, MAX_STAGED_BYTES, content_reference
+from covey.errors import ResourceNotFound, TooLarge
+
 from .operation import Operation
 
 CONTENTS_PER_REQUEST = 16
@@ -96,8 +97,8 @@ def _read_entries(text: str) -> dict[str, Any]:
         r"\bsource\b|\\", text
     ):  # An escape sequence could spell the word.
         return {}
-    from ....config.loading.findings import Source
-    from ....config.loading.yaml_tree import CLUSTER_FILE_LIMITS, child_of, parse, plain
+    from covey.config.loading.findings import Source
+    from covey.config.loading.yaml_tree import CLUSTER_FILE_LIMITS, child_of, parse, plain
 
     section = child_of(parse(text.encode(), Source(""), None, CLUSTER_FILE_LIMITS)[0], RESOURCES_SECTION)
     entries = section and plain(section)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ....bus.rpc.client import Client
-from ...interfaces.registry_keys import RESTART_LOCK
-from ..locks.client import Lock, Renewal, describe_contender
-from ..locks.lock_machine import LockMachine
+from covey.bus.rpc.client import Client
+from covey.components.client.locks.client import Lock, Renewal, describe_contender
+from covey.components.client.locks.lock_machine import LockMachine
+from covey.components.interfaces.registry_keys import RESTART_LOCK
 
 LOCK_NAME = RESTART_LOCK
 

@@ -7,12 +7,13 @@ from contextlib import contextmanager
 from itertools import count
 from typing import TYPE_CHECKING, TypeVar
 
-from ....config.utilities.routine import POLL_PREFIX
-from ....errors import ConnectionLost, CoveyError, NoDaemon, NoQuorum, NoService, NotOnline, ServiceDied, Timeout
+from covey.config.utilities.routine import POLL_PREFIX
+from covey.errors import ConnectionLost, CoveyError, NoDaemon, NoQuorum, NoService, NotOnline, ServiceDied, Timeout
+
 from .operation import Operation
 
 if TYPE_CHECKING:
-    from ....bus.rpc.client import Client
+    from covey.bus.rpc.client import Client
 
 T = TypeVar("T")
 
@@ -39,7 +40,7 @@ def polling(bus: Client) -> Iterator[None]:
 
     Unless they fail, they are hidden in `covey tap`, `covey top` and the console. Jobs are never routine.
     """
-    from ....bus.rpc.services.service import current_cause
+    from covey.bus.rpc.services.service import current_cause
 
     token = current_cause.set(f"{POLL_PREFIX}{bus.name}@{bus.node.number}#{next(_poll_numbers)}")
     try:

@@ -14,29 +14,16 @@ from functools import cache, partial
 from typing import Any, TypeVar, cast
 
 import msgspec
-
-from ....bus import models
-from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS, Client, read_drain
-from ....bus.rpc.events.subscription import wildcard_hint
-from ....bus.rpc.header_context import explicit_headers
-from ....bus.rpc.middleware import Message
-from ....bus.rpc.services.service import check_concurrency
-from ....bus.rpc.timing.deadlines import clamp_wait
-from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
-from ....config.fields.quantity_text import DurationLike, to_seconds
-from ....errors import (
-    BadArguments,
-    JobFailed,
-    JobNotFound,
-    NoService,
-    Overloaded,
-    ResultDropped,
-    Timeout,
-    UsageError,
-    from_wire,
-    not_run,
-)
-from ...interfaces.queue import (
+from covey.bus import models
+from covey.bus.rpc.client import DEFAULT_DRAIN_SECONDS, Client, read_drain
+from covey.bus.rpc.events.subscription import wildcard_hint
+from covey.bus.rpc.header_context import explicit_headers
+from covey.bus.rpc.middleware import Message
+from covey.bus.rpc.services.service import check_concurrency
+from covey.bus.rpc.timing.deadlines import clamp_wait
+from covey.bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
+from covey.components.client.queue_start import are_queues_unused, start_queues
+from covey.components.interfaces.queue import (
     DEFAULT_ATTEMPTS,
     MAX_SECONDS,
     MAX_WAIT_SECONDS,
@@ -52,7 +39,20 @@ from ...interfaces.queue import (
     State,
     call_queue,
 )
-from ..queue_start import are_queues_unused, start_queues
+from covey.config.fields.quantity_text import DurationLike, to_seconds
+from covey.errors import (
+    BadArguments,
+    JobFailed,
+    JobNotFound,
+    NoService,
+    Overloaded,
+    ResultDropped,
+    Timeout,
+    UsageError,
+    from_wire,
+    not_run,
+)
+
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage
 from .handler import JobHandler
 from .ownership import reserve_queue

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from ....bus.rpc.client import Client
-from ....bus.rpc.header_context import housekeeping
-from ....bus.rpc.services.execution import remaining_seconds
-from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
-from ....errors import CoveyError, NoService
-from ..queue_start import start_queues
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.header_context import housekeeping
+from covey.bus.rpc.services.execution import remaining_seconds
+from covey.bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
+from covey.components.client.queue_start import start_queues
+from covey.errors import CoveyError, NoService
 
 T = TypeVar("T")
 

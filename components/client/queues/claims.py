@@ -11,13 +11,13 @@ from collections.abc import Callable
 from functools import partial
 
 import msgspec
+from covey.bus.rpc.header_context import FrozenHeaders
+from covey.bus.rpc.services.exit_signal import find_task_exit
+from covey.bus.rpc.timing.deadlines import STALL_SECONDS
+from covey.bus.rpc.timing.wakeups import Signal
+from covey.components.interfaces.queue import Assignment, Claim, HeldClaim, Outcome
+from covey.errors import Timeout
 
-from ....bus.rpc.header_context import FrozenHeaders
-from ....bus.rpc.services.exit_signal import find_task_exit
-from ....bus.rpc.timing.deadlines import STALL_SECONDS
-from ....bus.rpc.timing.wakeups import Signal
-from ....errors import Timeout
-from ...interfaces.queue import Assignment, Claim, HeldClaim, Outcome
 from .handler import Attempt, JobHandler
 from .job_function import RunningJob
 from .outcomes import failure_outcome, log_late_failure, read_outcome

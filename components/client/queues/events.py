@@ -8,13 +8,13 @@ from functools import partial
 from typing import Any
 
 import msgspec
+from covey.bus.headers import check_headers
+from covey.bus.rpc.header_context import HeaderBlock, explicit_headers
+from covey.bus.rpc.middleware import Message
+from covey.components.interfaces.queue import DURABLE_HEADER, MAX_VALUE_BYTES, SERVICE, NewEvent, call_queue
+from covey.config.fields.quantity_text import DurationLike
+from covey.errors import CoveyError, NoSubscriber, not_run
 
-from ....bus.headers import check_headers
-from ....bus.rpc.header_context import HeaderBlock, explicit_headers
-from ....bus.rpc.middleware import Message
-from ....config.fields.quantity_text import DurationLike
-from ....errors import CoveyError, NoSubscriber, not_run
-from ...interfaces.queue import DURABLE_HEADER, MAX_VALUE_BYTES, SERVICE, NewEvent, call_queue
 from .producer import Producer
 
 log = logging.getLogger(__name__)

@@ -8,19 +8,19 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from covey.bus.codec import encode_item
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.header_context import context_without_headers, current_headers
+from covey.bus.rpc.middleware import Message, Wrapping, select_middleware
+from covey.bus.rpc.services.execution import CANCELLED_DEADLINE, Execution, executions
+from covey.bus.rpc.services.exit_signal import is_from_signal
+from covey.bus.rpc.services.forked_children import await_ending_children
+from covey.bus.rpc.services.handler_threads import HandlerThreads, make_harmless
+from covey.bus.rpc.services.service import current_cause
+from covey.components.interfaces.queue import Assignment, job_trace_id
+from covey.controllers.api import progress
+from covey.errors import Timeout
 
-from ....bus.codec import encode_item
-from ....bus.rpc.client import Client
-from ....bus.rpc.header_context import context_without_headers, current_headers
-from ....bus.rpc.middleware import Message, Wrapping, select_middleware
-from ....bus.rpc.services.execution import CANCELLED_DEADLINE, Execution, executions
-from ....bus.rpc.services.exit_signal import is_from_signal
-from ....bus.rpc.services.forked_children import await_ending_children
-from ....bus.rpc.services.handler_threads import HandlerThreads, make_harmless
-from ....bus.rpc.services.service import current_cause
-from ....controllers.api import progress
-from ....errors import Timeout
-from ...interfaces.queue import Assignment, job_trace_id
 from .job_function import JobFunction, RunningJob
 from .results import encode_result
 from .stages import Stage

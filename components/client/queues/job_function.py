@@ -8,10 +8,9 @@ from functools import partial
 from typing import Any
 
 import msgspec
-
-from ....bus.rpc.header_context import NO_HEADERS
-from ....errors import UsageError
-from ..handler_signature import BodyDecoder, HandlerSignature
+from covey.bus.rpc.header_context import NO_HEADERS
+from covey.components.client.handler_signature import BodyDecoder, HandlerSignature
+from covey.errors import UsageError
 
 
 class RunningJob(msgspec.Struct, frozen=True):

@@ -13,15 +13,15 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
+from covey.bus.rpc.services.handler_errors import CANCELLED
+from covey.bus.rpc.timing.deadlines import clamp_wait
+from covey.bus.secret_values import secret_headers
+from covey.bus.stacks import skip_callers
+from covey.components.interfaces.queue import MAX_SECONDS, MAX_TRACEBACK_CHARACTERS, Claim, JobError, Outcome
+from covey.config.fields.quantity_text import to_seconds
+from covey.config.utilities.known_secrets import scrub
+from covey.errors import BadArguments, CoveyError, Failed, InternalError, Retry, UsageError
 
-from ....bus.rpc.services.handler_errors import CANCELLED
-from ....bus.rpc.timing.deadlines import clamp_wait
-from ....bus.secret_values import secret_headers
-from ....bus.stacks import skip_callers
-from ....config.fields.quantity_text import to_seconds
-from ....config.utilities.known_secrets import scrub
-from ....errors import BadArguments, CoveyError, Failed, InternalError, Retry, UsageError
-from ...interfaces.queue import MAX_SECONDS, MAX_TRACEBACK_CHARACTERS, Claim, JobError, Outcome
 from .job_function import RunningJob
 
 log = logging.getLogger(__name__)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 
-from ....bus.rpc.client import Client
-from ....errors import Refused
-from ...interfaces.queue import JobDefaults, call_queue
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.queue import JobDefaults, call_queue
+from covey.errors import Refused
+
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
 from .worker import START_SECONDS
 

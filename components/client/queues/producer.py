@@ -14,20 +14,28 @@ from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 import msgspec
+from covey.bus.lease_clock import lease_clock
+from covey.bus.rpc.client import Client, encode_body
+from covey.bus.rpc.header_context import housekeeping, skips_middleware
+from covey.bus.rpc.middleware import Message, Wrapping, select_middleware
+from covey.bus.rpc.services.execution import executions
+from covey.bus.rpc.services.service import current_cause
+from covey.bus.rpc.timing.retry_delay import OUTAGES
+from covey.bus.secret_values import secret_headers
+from covey.components.interfaces.job_bodies import MAX_BODY_BYTES, check_size, check_value, compress, name_new_ability
+from covey.components.interfaces.queue import (
+    MAX_SECONDS,
+    MAX_VALUE_BYTES,
+    NO_BODY,
+    SERVICE,
+    NewEvent,
+    NewJob,
+    call_queue,
+)
+from covey.components.interfaces.registry import call_registry
+from covey.config.fields.quantity_text import DurationLike, to_seconds
+from covey.errors import CoveyError, NoVerb, Refused, UsageError, not_run
 
-from ....bus.lease_clock import lease_clock
-from ....bus.rpc.client import Client, encode_body
-from ....bus.rpc.header_context import housekeeping, skips_middleware
-from ....bus.rpc.middleware import Message, Wrapping, select_middleware
-from ....bus.rpc.services.execution import executions
-from ....bus.rpc.services.service import current_cause
-from ....bus.rpc.timing.retry_delay import OUTAGES
-from ....bus.secret_values import secret_headers
-from ....config.fields.quantity_text import DurationLike, to_seconds
-from ....errors import CoveyError, NoVerb, Refused, UsageError, not_run
-from ...interfaces.job_bodies import MAX_BODY_BYTES, check_size, check_value, compress, name_new_ability
-from ...interfaces.queue import MAX_SECONDS, MAX_VALUE_BYTES, NO_BODY, SERVICE, NewEvent, NewJob, call_queue
-from ...interfaces.registry import call_registry
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
 
 log = logging.getLogger(__name__)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import msgspec
-
-from ....bus.codec import encode_with_secrets
-from ....errors import Failed, TooLarge
-from ...interfaces.queue import MAX_VALUE_BYTES
+from covey.bus.codec import encode_with_secrets
+from covey.components.interfaces.queue import MAX_VALUE_BYTES
+from covey.errors import Failed, TooLarge
 
 NESTING_MARGIN = b"\x91" * 100
 """MessagePack's headers for 100 nested lists.

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Literal, get_args
 
-from ....errors import UsageError
+from covey.errors import UsageError
 
 Stage = Literal["prefetched", "running", "unrepeatable"]
 

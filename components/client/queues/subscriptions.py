@@ -12,12 +12,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from weakref import WeakKeyDictionary
 
-from ....bus.rpc.client import Client
-from ....bus.rpc.header_context import housekeeping
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....errors import CoveyError, UsageError
-from ...interfaces.queue import RENEW_SECONDS, call_queue
-from ..operations.waiting import polling
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.header_context import housekeeping
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.components.client.operations.waiting import polling
+from covey.components.interfaces.queue import RENEW_SECONDS, call_queue
+from covey.errors import CoveyError, UsageError
+
 from .calls import CALL_TIMEOUT_SECONDS, RETRY_SECONDS, repeat_in_outage, start_component_if_missing
 from .producer import PUT_SECONDS
 

@@ -22,19 +22,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 
-from msgspec.structs import replace
-
-from ....bus.codec import encode_item
-from ....bus.lease_clock import lease_clock
-from ....bus.rpc.client import Client
-from ....bus.rpc.header_context import housekeeping
-from ....bus.rpc.services.exit_signal import draining_before_exit, draining_workers_on_exit
-from ....bus.rpc.services.running_workers import running_worker
-from ....bus.rpc.services.service import current_cause
-from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
-from ....bus.rpc.timing.wakeups import Signal
-from ....errors import CoveyError, Denied, Refused, Timeout
-from ...interfaces.queue import (
+from covey.bus.codec import encode_item
+from covey.bus.lease_clock import lease_clock
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.header_context import housekeeping
+from covey.bus.rpc.services.exit_signal import draining_before_exit, draining_workers_on_exit
+from covey.bus.rpc.services.running_workers import running_worker
+from covey.bus.rpc.services.service import current_cause
+from covey.bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
+from covey.bus.rpc.timing.wakeups import Signal
+from covey.components.client.operations.waiting import polling
+from covey.components.interfaces.queue import (
     LEASE_SECONDS,
     MAX_WAIT_SECONDS,
     RECORDED_BATCH_BYTES,
@@ -46,7 +44,9 @@ from ...interfaces.queue import (
     Outcome,
     call_queue,
 )
-from ..operations.waiting import polling
+from covey.errors import CoveyError, Denied, Refused, Timeout
+from msgspec.structs import replace
+
 from .calls import CALL_TIMEOUT_SECONDS, RETRY_SECONDS, repeat_in_outage, start_component_if_missing
 from .claims import STOP_SECONDS, Claims
 from .handler import JobHandler

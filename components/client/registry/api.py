@@ -6,13 +6,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
+from covey.bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.components.interfaces.hold import HOLD_KEY
+from covey.components.interfaces.registry import Consistency, RegistryEntry, WriteResult, call_registry
+from covey.config.fields.quantity_text import DurationLike, to_seconds
+from covey.errors import CompareFailed, UsageError
 
-from ....bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....config.fields.quantity_text import DurationLike, to_seconds
-from ....errors import CompareFailed, UsageError
-from ...interfaces.hold import HOLD_KEY
-from ...interfaces.registry import Consistency, RegistryEntry, WriteResult, call_registry
 from .prefix_deletion import PrefixDeletion, delete_prefix
 from .watch import RegistryWatch, read_listing, to_prefix
 

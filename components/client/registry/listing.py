@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ....bus.rpc.typed.interface import Caller
-from ...interfaces.registry import Consistency, Prefix, RegistryEntry, call_registry
+from covey.bus.rpc.typed.interface import Caller
+from covey.components.interfaces.registry import Consistency, Prefix, RegistryEntry, call_registry
 
 PAGE_SIZE = 2000
 """Keys per page: about a megabyte."""

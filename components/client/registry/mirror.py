@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 from typing import Any, Generic, TypeVar
 
-from ....errors import Malformed
+from covey.errors import Malformed
+
 from .watch import RegistryBatch, RegistryChange
 
 log = logging.getLogger(__name__)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import msgspec
+from covey.components.interfaces.registry import Comparison, Operation, RegistryEntry, RegistryMethods
+from covey.components.interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix
+from covey.errors import BadArguments, CoveyError, ReservedKey
 
-from ....errors import BadArguments, CoveyError, ReservedKey
-from ...interfaces.registry import Comparison, Operation, RegistryEntry, RegistryMethods
-from ...interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix
 from .watch import PAGE_KEYS
 
 BATCH_KEYS = 100

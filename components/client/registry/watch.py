@@ -10,13 +10,12 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Literal, TypeVar
 
 import msgspec
-
-from ....bus import models
-from ....bus.rpc.calls.long_polls import PollingIterator
-from ....bus.rpc.client import Client
-from ....bus.rpc.timing.retry_delay import RetryDelay, jittered
-from ....errors import Compacted, CoveyError, Denied, Timeout, UsageError, WrongCluster
-from ...interfaces.registry import Consistency, Prefix, RegistryEntry, RegistryMethods, call_registry
+from covey.bus import models
+from covey.bus.rpc.calls.long_polls import PollingIterator
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.timing.retry_delay import RetryDelay, jittered
+from covey.components.interfaces.registry import Consistency, Prefix, RegistryEntry, RegistryMethods, call_registry
+from covey.errors import Compacted, CoveyError, Denied, Timeout, UsageError, WrongCluster
 
 log = logging.getLogger(__name__)
 

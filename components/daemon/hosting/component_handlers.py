@@ -5,20 +5,20 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.component_context import FunctionState, Local
+from covey.bus.rpc.services.service import Request, verb
+from covey.bus.rpc.timing.deadlines import clamp_wait
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.node import lifecycle_events
+from covey.components.dcm.node.crash_points import reach_step
+from covey.components.dcm.plugins import dependencies
+from covey.components.dcm.plugins.status import PluginList, PluginReport
+from covey.components.interfaces.plugins import ComponentOverview, ExplainedPlugin, PluginRow, StartedControllers
+from covey.components.interfaces.withheld import WITHHELD, may_see_data
+from covey.errors import BadArguments, NotFound
+from covey.plugins.discovery import CORE
 
-from ....bus.messages import Role
-from ....bus.rpc.component_context import FunctionState, Local
-from ....bus.rpc.services.service import Request, verb
-from ....bus.rpc.timing.deadlines import clamp_wait
-from ....errors import BadArguments, NotFound
-from ....plugins.discovery import CORE
-from ...dcm.lifecycle.rpc_context import RpcContext
-from ...dcm.node import lifecycle_events
-from ...dcm.node.crash_points import reach_step
-from ...dcm.plugins import dependencies
-from ...dcm.plugins.status import PluginList, PluginReport
-from ...interfaces.plugins import ComponentOverview, ExplainedPlugin, PluginRow, StartedControllers
-from ...interfaces.withheld import WITHHELD, may_see_data
 from .host import ComponentHost
 from .runner import Assignment
 

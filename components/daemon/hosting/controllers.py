@@ -6,21 +6,20 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import Any
 
+from covey.bus.rpc.calls.fan_out import call_each, without_errors
+from covey.components.dcm.lifecycle.driver import Daemon
+from covey.components.dcm.node import lifecycle_events
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.plugins.inspector import call_in_new_process
+from covey.components.dcm.plugins.installed_classes import InstalledClasses, read_installed_classes
+from covey.components.dcm.plugins.status import BUILTIN_PROCESS, PluginList
+from covey.components.dcm.settings import CONTROLLER_STATUS_TIMEOUT_SECONDS, DRAIN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS
+from covey.components.interfaces.plugins import ControllerAction
+from covey.components.interfaces.resources import call_resources
+from covey.config.utilities.suggestions import format_some
+from covey.controllers.runtime.interface import ControllerMethods, RunningOperation, call_controller
+from covey.errors import Busy, CoveyError, PluginError
 from msgspec.structs import asdict
-
-from ....bus.rpc.calls.fan_out import call_each, without_errors
-from ....config.utilities.suggestions import format_some
-from ....controllers.runtime.interface import ControllerMethods, RunningOperation, call_controller
-from ....errors import Busy, CoveyError, PluginError
-from ...dcm.lifecycle.driver import Daemon
-from ...dcm.node import lifecycle_events
-from ...dcm.node.state import LocalNode
-from ...dcm.plugins.inspector import call_in_new_process
-from ...dcm.plugins.installed_classes import InstalledClasses, read_installed_classes
-from ...dcm.plugins.status import BUILTIN_PROCESS, PluginList
-from ...dcm.settings import CONTROLLER_STATUS_TIMEOUT_SECONDS, DRAIN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS
-from ...interfaces.plugins import ControllerAction
-from ...interfaces.resources import call_resources
 
 CONTROLLER_TOPIC = "dcm.controller"
 """Event `{name, process, blocked, removed}`, published when a controller may start or must not run any more."""

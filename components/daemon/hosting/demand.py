@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ....bus.rpc.client import Client
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ...client.registry.watch import RegistryWatch
-from ...dcm.plugins.declaration import Declaration
-from ...dcm.settings import LONG_POLL_SECONDS, READ_TIMEOUT_SECONDS, WATCH_BACKOFF_SECONDS
-from ...interfaces.registry import call_registry
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.components.client.registry.watch import RegistryWatch
+from covey.components.dcm.plugins.declaration import Declaration
+from covey.components.dcm.settings import LONG_POLL_SECONDS, READ_TIMEOUT_SECONDS, WATCH_BACKOFF_SECONDS
+from covey.components.interfaces.registry import call_registry
 
 Prefixes = tuple[str, ...]
 

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import logging
 
-from .... import __version__
-from ....bus.messages import Role
-from ....bus.rpc.services.service import verb
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....errors import CoveyError
-from ...client.features import advertise_features
-from ...dcm.lifecycle.rpc_context import RpcContext
-from ...dcm.settings import WATCH_BACKOFF_SECONDS
-from ...interfaces.cluster_file import Contributions
+from covey import __version__
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import verb
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.components.client.features import advertise_features
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.settings import WATCH_BACKOFF_SECONDS
+from covey.components.interfaces.cluster_file import Contributions
+from covey.errors import CoveyError
+
 from .host import ComponentHost
 
 log = logging.getLogger(__name__)

@@ -9,21 +9,22 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
 
-from ....bus.rpc.driver import Background
-from ....bus.rpc.timing.wakeups import Signal, Timer
-from ....errors import CoveyError, NotFound
-from ....plugins import debugger
-from ....plugins.discovery import Candidate
-from ....plugins.hookspecs import Component
-from ...dcm.lifecycle.driver import JOINED_STATES, Daemon
-from ...dcm.node import lifecycle_events
-from ...dcm.node.state import LocalNode
-from ...dcm.plugins import dependencies
-from ...dcm.plugins.declaration import Declaration, Inspection, contributions_of
-from ...dcm.plugins.inspector import ThreadInspector, inspect_in_new_process
-from ...dcm.plugins.loading import InspectionRequest, shipped_components
-from ...dcm.plugins.status import PluginList, PluginReport
-from ...interfaces.cluster_file import Contributions
+from covey.bus.rpc.driver import Background
+from covey.bus.rpc.timing.wakeups import Signal, Timer
+from covey.components.dcm.lifecycle.driver import JOINED_STATES, Daemon
+from covey.components.dcm.node import lifecycle_events
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.plugins import dependencies
+from covey.components.dcm.plugins.declaration import Declaration, Inspection, contributions_of
+from covey.components.dcm.plugins.inspector import ThreadInspector, inspect_in_new_process
+from covey.components.dcm.plugins.loading import InspectionRequest, shipped_components
+from covey.components.dcm.plugins.status import PluginList, PluginReport
+from covey.components.interfaces.cluster_file import Contributions
+from covey.errors import CoveyError, NotFound
+from covey.plugins import debugger
+from covey.plugins.discovery import Candidate
+from covey.plugins.hookspecs import Component
+
 from .demand import Prefixes, find_key, group_prefixes, wait_for_key
 from .leadership import HAND_OVER_TIMEOUT_SECONDS, LeadershipRelease
 from .machine import Effect, Failure, HostMachine, Inspect, PluginSettings, Start, Stop

@@ -9,10 +9,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from ....bus.rpc.client import Client
-from ....bus.rpc.timing.wakeups import Signal
-from ....errors import CoveyError
-from ...interfaces.registry import HAND_OVER_SECONDS, call_registry
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.timing.wakeups import Signal
+from covey.components.interfaces.registry import HAND_OVER_SECONDS, call_registry
+from covey.errors import CoveyError
 
 log = logging.getLogger(__name__)
 

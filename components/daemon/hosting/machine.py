@@ -16,18 +16,17 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 import msgspec
-
-from ....bus.backoff import backoff
-from ....plugins.hookspecs import Component
-from ...dcm.plugins.declaration import (
+from covey.bus.backoff import backoff
+from covey.components.dcm.plugins.declaration import (
     YIELDING_SECTIONS,
     Declaration,
     Inspection,
     unmet_dependencies,
     without_yielded_sections,
 )
-from ...dcm.settings import CRASH_WINDOW_SECONDS, PLUGIN_BACKOFF_SECONDS
-from ...interfaces.queue import SERVICE as QUEUE_SERVICE
+from covey.components.dcm.settings import CRASH_WINDOW_SECONDS, PLUGIN_BACKOFF_SECONDS
+from covey.components.interfaces.queue import SERVICE as QUEUE_SERVICE
+from covey.plugins.hookspecs import Component
 
 Phase = Literal["new", "inspecting", "idle", "starting", "running", "stopping"]
 State = Literal["found", "running", "blocked", "failed", "incompatible"]

@@ -12,15 +12,15 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TypeVar
 
-from ....bus.rpc.component_context import ComponentContext
-from ....bus.rpc.middleware import Manager, Message, Middleware
-from ....bus.threads import run_detached, thread_policy
-from ....errors import CoveyError, PluginError
-from ....plugins import debugger, log_handlers
-from ....plugins.manager import PluginManager
-from ....plugins.middleware import InstalledMiddleware, resolve_middleware
-from ...dcm.plugins.inspector import call_in_new_process
-from ...sections.plan import SERVICE as SECTION_SERVICE
+from covey.bus.rpc.component_context import ComponentContext
+from covey.bus.rpc.middleware import Manager, Message, Middleware
+from covey.bus.threads import run_detached, thread_policy
+from covey.components.dcm.plugins.inspector import call_in_new_process
+from covey.components.sections.plan import SERVICE as SECTION_SERVICE
+from covey.errors import CoveyError, PluginError
+from covey.plugins import debugger, log_handlers
+from covey.plugins.manager import PluginManager
+from covey.plugins.middleware import InstalledMiddleware, resolve_middleware
 
 T = TypeVar("T")
 

@@ -9,18 +9,18 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.dcm.definitions import BlockRecord
+from covey.components.dcm.lifecycle.driver import JOINED_STATES
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.plugins.status import COMPONENTS, PluginList
+from covey.components.dcm.settings import CONTROLLER_STATUS_TIMEOUT_SECONDS, PLUGIN_RESTART_WAIT_SECONDS
+from covey.components.interfaces.plugins import LogLevel, PluginRow, RestartedPlugin, UnblockedPlugin
+from covey.errors import NoService, NotFound, NotOnline, Refused, UsageError
+from covey.plugins.log_handlers import Level
 from msgspec.structs import asdict, replace
 
-from ....bus.messages import Role
-from ....bus.rpc.services.service import Request, verb
-from ....errors import NoService, NotFound, NotOnline, Refused, UsageError
-from ....plugins.log_handlers import Level
-from ...dcm.definitions import BlockRecord
-from ...dcm.lifecycle.driver import JOINED_STATES
-from ...dcm.lifecycle.rpc_context import RpcContext
-from ...dcm.plugins.status import COMPONENTS, PluginList
-from ...dcm.settings import CONTROLLER_STATUS_TIMEOUT_SECONDS, PLUGIN_RESTART_WAIT_SECONDS
-from ...interfaces.plugins import LogLevel, PluginRow, RestartedPlugin, UnblockedPlugin
 from .controllers import ControllerProcesses
 from .host import ComponentHost
 

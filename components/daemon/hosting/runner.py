@@ -8,19 +8,20 @@ from contextlib import suppress
 from pkgutil import resolve_name
 from typing import Any, Protocol
 
-from ....bus.rpc import component_context
-from ....bus.rpc.client import connect
-from ....bus.rpc.typed.interface import Interface
-from ....bus.rpc.typed.results import Result
-from ....bus.threads import run_on_daemon_thread
-from ....errors import CoveyError, PluginError
-from ....plugins import log_handlers
-from ....plugins.tracebacks import find_plugin_root, format_failure, format_traceback_tail
-from ...client.code_watch import CodeWatch
-from ...client.connection import Connection
-from ...client.context import ComponentContext
-from ...dcm.plugins.declaration import Declaration
-from ...dcm.plugins.loading import load_options_model, parse_options
+from covey.bus.rpc import component_context
+from covey.bus.rpc.client import connect
+from covey.bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.results import Result
+from covey.bus.threads import run_on_daemon_thread
+from covey.components.client.code_watch import CodeWatch
+from covey.components.client.connection import Connection
+from covey.components.client.context import ComponentContext
+from covey.components.dcm.plugins.declaration import Declaration
+from covey.components.dcm.plugins.loading import load_options_model, parse_options
+from covey.errors import CoveyError, PluginError
+from covey.plugins import log_handlers
+from covey.plugins.tracebacks import find_plugin_root, format_failure, format_traceback_tail
+
 from .middleware import attach_middleware, is_component_work
 from .thread_pool import THREAD_COUNT, ComponentPool
 

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from concurrent import futures
 from pathlib import Path
 
-from ....bus.stacks import format_location, lines_of_thread
-from ....config.utilities.thread_reserve import PoolWithReserve
-from ....controllers.commands.orphans import kill_descendants_of_thread
-from ....errors import PluginError
+from covey.bus.stacks import format_location, lines_of_thread
+from covey.config.utilities.thread_reserve import PoolWithReserve
+from covey.controllers.commands.orphans import kill_descendants_of_thread
+from covey.errors import PluginError
 
 log = logging.getLogger(__name__)
 

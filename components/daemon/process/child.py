@@ -22,35 +22,36 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from ....bus import loop
-from ....bus.rpc.client import Client, connect, opened
-from ....bus.rpc.component_context import ComponentContext, Local
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....bus.server.broker import BrokerSettings
-from ....bus.server.broker_service import run_broker
-from ....bus.transport.credentials_check import check_peer_credentials
-from ....bus.transport.keys import load_keys
-from ....config.host.host_addresses import usable_addresses
-from ....config.host.prctl import die_with_parent, set_process_name
-from ....config.utilities.known_secrets import scrub
-from ....config.utilities.thread_reserve import PoolWithReserve
-from ....controllers.commands.orphans import kill_descendants_at_exit
-from ....errors import CoveyError
-from ....plugins import log_handlers
-from ....plugins.discovery import CORE, rescan
-from ....plugins.manager import PluginManager
-from ...client.connection import Connection
-from ...dcm.join_token import TOKEN_PATTERN
-from ...dcm.lifecycle.component_runs import POLL_GRACE_SECONDS, POLL_SECONDS
-from ...dcm.lifecycle.crash_records import LOOP_RECOVERY_SECONDS, read_recent_crashes
-from ...dcm.node.config_file import roles_by_uid
-from ...dcm.settings import JOIN_TOPICS, STOP_TIMEOUT_SECONDS
-from ...dcm.storage.layout import ClusterLayout
-from ...dcm.storage.node_log import LogFile
-from ...interfaces.dcm import call_dcm
-from ...liveness.messages import PROBE_KEY_TOPIC
-from ..hosting.middleware import attach_middleware, is_controller_work
-from ..hosting.runner import run_plugin
+from covey.bus import loop
+from covey.bus.rpc.client import Client, connect, opened
+from covey.bus.rpc.component_context import ComponentContext, Local
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.server.broker import BrokerSettings
+from covey.bus.server.broker_service import run_broker
+from covey.bus.transport.credentials_check import check_peer_credentials
+from covey.bus.transport.keys import load_keys
+from covey.components.client.connection import Connection
+from covey.components.daemon.hosting.middleware import attach_middleware, is_controller_work
+from covey.components.daemon.hosting.runner import run_plugin
+from covey.components.dcm.join_token import TOKEN_PATTERN
+from covey.components.dcm.lifecycle.component_runs import POLL_GRACE_SECONDS, POLL_SECONDS
+from covey.components.dcm.lifecycle.crash_records import LOOP_RECOVERY_SECONDS, read_recent_crashes
+from covey.components.dcm.node.config_file import roles_by_uid
+from covey.components.dcm.settings import JOIN_TOPICS, STOP_TIMEOUT_SECONDS
+from covey.components.dcm.storage.layout import ClusterLayout
+from covey.components.dcm.storage.node_log import LogFile
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.liveness.messages import PROBE_KEY_TOPIC
+from covey.config.host.host_addresses import usable_addresses
+from covey.config.host.prctl import die_with_parent, set_process_name
+from covey.config.utilities.known_secrets import scrub
+from covey.config.utilities.thread_reserve import PoolWithReserve
+from covey.controllers.commands.orphans import kill_descendants_at_exit
+from covey.errors import CoveyError
+from covey.plugins import log_handlers
+from covey.plugins.discovery import CORE, rescan
+from covey.plugins.manager import PluginManager
+
 from . import printed_output
 from .console import ConsoleLog
 from .queued_log import QueuedLog
@@ -202,7 +203,8 @@ def broker_main(config: Any, plugins: PluginManager, ready_socket: socket.socket
 
 def dcm_main(config: Any, plugins: PluginManager, link: socket.socket, running: list[str], restarted: bool) -> None:
     """Run the DCM, which requests processes from the supervisor over `link`."""
-    from .. import dcm_service
+    from covey.components.daemon import dcm_service
+
     from .control_channel import ForkSpawner
 
     async def main() -> None:
@@ -291,7 +293,7 @@ async def _run_controllers(context: ComponentContext, plugins: PluginManager, na
     If `name` is "", run the built-in controllers, which get no middleware.
     `alone` means that this process runs nothing else.
     """
-    from ....controllers.runtime.runner import run_controllers
+    from covey.controllers.runtime.runner import run_controllers
 
     recent_crashes = 0
     if name:

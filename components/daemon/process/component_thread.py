@@ -8,9 +8,9 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any
 
-from ....bus import loop
-from ....bus.threads import run_on_daemon_thread
-from ....errors import PluginError
+from covey.bus import loop
+from covey.bus.threads import run_on_daemon_thread
+from covey.errors import PluginError
 
 
 class ComponentThreads:

@@ -16,9 +16,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from typing import NoReturn
 
-from ....config.host.prctl import set_process_name
-from ....plugins import journal, log_handlers
-from ...dcm.storage.node_log import MAX_TEXT_LENGTH, ScrubbingFormatter, encode_record
+from covey.components.dcm.storage.node_log import MAX_TEXT_LENGTH, ScrubbingFormatter, encode_record
+from covey.config.host.prctl import set_process_name
+from covey.plugins import journal, log_handlers
 
 STDERR_DESCRIPTOR = 2
 

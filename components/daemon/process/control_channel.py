@@ -13,8 +13,8 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from typing import Any
 
-from ...dcm.node.config_file import reloadable_settings
-from ...dcm.node.spawner import Exit
+from covey.components.dcm.node.config_file import reloadable_settings
+from covey.components.dcm.node.spawner import Exit
 
 
 def write_line(link: socket.socket, line: dict[str, Any]) -> None:

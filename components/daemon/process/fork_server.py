@@ -21,8 +21,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from ....config.host.prctl import die_with_parent
-from ....controllers.commands.pidfd import pidfd_open
+from covey.config.host.prctl import die_with_parent
+from covey.controllers.commands.pidfd import pidfd_open
 
 _MAX_REQUEST_BYTES = 1 << 17  # for the command line and the environment
 
@@ -241,7 +241,8 @@ def _main() -> None:
     for name in (module, *prepared):
         import_module(name)
     if children == "nodes":
-        from ....plugins.manager import PluginManager
+        from covey.plugins.manager import PluginManager
+
         from .supervisor import preload_shared
 
         preload_shared(PluginManager(), {})

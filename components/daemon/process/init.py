@@ -12,8 +12,9 @@ import sys
 import time
 from contextlib import suppress
 
-from ....config.host.prctl import set_process_name
-from ....config.utilities.hangup import sighup_reloads
+from covey.config.host.prctl import set_process_name
+from covey.config.utilities.hangup import sighup_reloads
+
 from .signal_state import ignore_signal
 
 FORWARDED_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT})

@@ -9,20 +9,21 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any
 
-from ....bus.loop import run
-from ....bus.rpc.client import connect
-from ....bus.rpc.timing.wakeups import wait_for_event
-from ....bus.server.broker_service import run_broker
-from ....config.host.priority import drop_priority
-from ....config.utilities.hangup import sighup_reloads
-from ....config.utilities.thread_reserve import PoolWithReserve
-from ....controllers.commands.orphans import kill_descendants_at_exit
-from ....errors import CoveyError
-from ....plugins import log_handlers
-from ....plugins.discovery import CORE
-from ....plugins.manager import PluginManager
-from ...dcm.node.spawner import Exit
-from ...dcm.storage.layout import Layout
+from covey.bus.loop import run
+from covey.bus.rpc.client import connect
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.bus.server.broker_service import run_broker
+from covey.components.dcm.node.spawner import Exit
+from covey.components.dcm.storage.layout import Layout
+from covey.config.host.priority import drop_priority
+from covey.config.utilities.hangup import sighup_reloads
+from covey.config.utilities.thread_reserve import PoolWithReserve
+from covey.controllers.commands.orphans import kill_descendants_at_exit
+from covey.errors import CoveyError
+from covey.plugins import log_handlers
+from covey.plugins.discovery import CORE
+from covey.plugins.manager import PluginManager
+
 from . import printed_output, systemd_notify
 from .child import (
     TERMINATION_SIGNALS,
@@ -124,7 +125,7 @@ async def run_node(
     `listening` receives the in-process bus endpoint. Setting `reload` reloads the node file. With `threads`, each
     plugin component has its own event loop, which a virtual clock does not control.
     """
-    from .. import dcm_service
+    from covey.components.daemon import dcm_service
 
     plugins = PluginManager()
     plugins.load("covey.components", CORE)

@@ -12,9 +12,10 @@ import os
 import sys
 from pathlib import Path
 
-from ....config.host.prctl import die_with_parent
-from ....plugins import log_handlers
-from ....plugins.manager import PluginManager
+from covey.config.host.prctl import die_with_parent
+from covey.plugins import log_handlers
+from covey.plugins.manager import PluginManager
+
 from . import child, console
 
 

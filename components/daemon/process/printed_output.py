@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Any, TextIO
 
-from ....config.utilities.known_secrets import scrub
-from ....plugins import log_handlers
+from covey.config.utilities.known_secrets import scrub
+from covey.plugins import log_handlers
 
 MAX_LINE_BYTES = 1024 * 1024
 """Bytes of an unfinished line after which it is logged anyway."""

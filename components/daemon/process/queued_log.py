@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from ....plugins.log_handlers import encode_or_explain
+from covey.plugins.log_handlers import encode_or_explain
 
 MAX_QUEUED_BYTES = 4 * 1024 * 1024
 """Further lines are dropped and counted until the destination accepts some."""

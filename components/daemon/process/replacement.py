@@ -11,8 +11,9 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
-from ....config.utilities.hangup import sighup_reloads
-from ....config.utilities.install_hints import covey_command
+from covey.config.utilities.hangup import sighup_reloads
+from covey.config.utilities.install_hints import covey_command
+
 from . import console
 
 

@@ -10,14 +10,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from ....config.node import NodeConfig
-from ....config.utilities.file_modes import is_repairable_key
-from ....errors import AlreadyRunning, CoveyError
-from ...dcm.storage.layout import Layout
-from ...dcm.storage.lock import StateLock
-from ...dcm.storage.store import make_directory
-from ...interfaces.conditions import SENT_ALERTS_DIRECTORY
-from ...interfaces.failover import GUARD_DIRECTORY
+from covey.components.dcm.storage.layout import Layout
+from covey.components.dcm.storage.lock import StateLock
+from covey.components.dcm.storage.store import make_directory
+from covey.components.interfaces.conditions import SENT_ALERTS_DIRECTORY
+from covey.components.interfaces.failover import GUARD_DIRECTORY
+from covey.config.node import NodeConfig
+from covey.config.utilities.file_modes import is_repairable_key
+from covey.errors import AlreadyRunning, CoveyError
 
 log = logging.getLogger(__name__)
 

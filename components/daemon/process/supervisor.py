@@ -26,23 +26,23 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import msgspec
+from covey.bus.rpc.component_context import Local
+from covey.components.dcm.identity.node_key import ensure_key
+from covey.components.dcm.node.config_file import reloadable_settings, with_reloaded_settings
+from covey.components.dcm.node.scheduling import StarvationMonitor
+from covey.components.dcm.storage.layout import Layout
+from covey.components.groups.messages import GroupsMessage
+from covey.components.liveness.messages import LivenessMessage
+from covey.config.host.priority import drop_priority
+from covey.config.utilities.hangup import sighup_reloads
+from covey.controllers.commands.pidfd import pidfd_open
+from covey.controllers.runtime.runner import preload
+from covey.controllers.schema.classes import ClassDescription
+from covey.errors import CoveyError
+from covey.plugins import log_handlers, management
+from covey.plugins.discovery import CORE
+from covey.plugins.manager import PluginManager
 
-from ....bus.rpc.component_context import Local
-from ....config.host.priority import drop_priority
-from ....config.utilities.hangup import sighup_reloads
-from ....controllers.commands.pidfd import pidfd_open
-from ....controllers.runtime.runner import preload
-from ....controllers.schema.classes import ClassDescription
-from ....errors import CoveyError
-from ....plugins import log_handlers, management
-from ....plugins.discovery import CORE
-from ....plugins.manager import PluginManager
-from ...dcm.identity.node_key import ensure_key
-from ...dcm.node.config_file import reloadable_settings, with_reloaded_settings
-from ...dcm.node.scheduling import StarvationMonitor
-from ...dcm.storage.layout import Layout
-from ...groups.messages import GroupsMessage
-from ...liveness.messages import LivenessMessage
 from . import child, new_interpreter, systemd_notify
 from .child import TERMINATION_SIGNALS
 from .control_channel import read_lines, write_line

@@ -17,21 +17,21 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
+from covey.bus import wall_clock
+from covey.bus.lease_clock import inject_lease_clock, lease_clock
+from covey.bus.rpc.client import opened
+from covey.bus.virtual_clock import VirtualClockLoop
+from covey.components.client.connection import Connection, hosted_nodes
+from covey.components.client.locks.queue import lock_prefix
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.registry import call_registry
+from covey.components.interfaces.resources import ACTOR_LOCKS, ActorStatus, call_resources
+from covey.config.fields.quantities import validate_duration
+from covey.config.loading.error_messages import suggestion_hint
+from covey.config.node import NodeConfig
+from covey.errors import CoveyError, Timeout, UsageError
+from covey.plugins.manager import PluginManager
 
-from ....bus import wall_clock
-from ....bus.lease_clock import inject_lease_clock, lease_clock
-from ....bus.rpc.client import opened
-from ....bus.virtual_clock import VirtualClockLoop
-from ....config.fields.quantities import validate_duration
-from ....config.loading.error_messages import suggestion_hint
-from ....config.node import NodeConfig
-from ....errors import CoveyError, Timeout, UsageError
-from ....plugins.manager import PluginManager
-from ...client.connection import Connection, hosted_nodes
-from ...client.locks.queue import lock_prefix
-from ...interfaces.dcm import call_dcm
-from ...interfaces.registry import call_registry
-from ...interfaces.resources import ACTOR_LOCKS, ActorStatus, call_resources
 from .inline import run_node
 
 T = TypeVar("T")

@@ -7,8 +7,7 @@ import re
 from collections.abc import Sequence
 
 import msgspec
-
-from ....config.cluster import Server
+from covey.config.cluster import Server
 
 _LOCALHOST = re.compile(r"(^|\.)(ip6-loopback|(ip6-)?localhost[46]?)(\.|$)")
 

@@ -9,16 +9,17 @@ import asyncio
 import random
 from collections.abc import Iterable
 
-from ....bus.rpc.timing.retry_delay import jittered
-from ....config.cluster import ClusterSection, Server, parse_server
-from ..network.resolver import lookup_host
-from ..node.state import LocalNode
-from ..settings import (
+from covey.bus.rpc.timing.retry_delay import jittered
+from covey.components.dcm.network.resolver import lookup_host
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.settings import (
     ANNOUNCE_INTERVAL_SECONDS,
     ANNOUNCE_LOOKUP_INTERVAL_SECONDS,
     ANNOUNCING_CLIENTS,
     MAX_HELLO_ADDRESSES,
 )
+from covey.config.cluster import ClusterSection, Server, parse_server
+
 from . import messages
 from .datagrams import HelloListener
 from .local_state import LocalState

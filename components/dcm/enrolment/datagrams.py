@@ -10,11 +10,11 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
+from covey.bus.codec import DECODE_ERRORS
+from covey.bus.transport.trust import RateLimit, rate_limit_key
+from covey.components.dcm.join_token import NONCE_BYTES
+from covey.components.dcm.settings import HELLO_RATE_LIMIT, HELLO_RESEND_SECONDS, HELLO_TIMEOUT_SECONDS, MAX_HELLO_BYTES
 
-from ....bus.codec import DECODE_ERRORS
-from ....bus.transport.trust import RateLimit, rate_limit_key
-from ..join_token import NONCE_BYTES
-from ..settings import HELLO_RATE_LIMIT, HELLO_RESEND_SECONDS, HELLO_TIMEOUT_SECONDS, MAX_HELLO_BYTES
 from .messages import Announcement, Greeting, Hello, Rejection, Status, make_hello, verify_greeting
 
 log = logging.getLogger(__name__)

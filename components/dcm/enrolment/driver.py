@@ -11,20 +11,26 @@ import os
 import random
 from collections import deque
 
-from ....bus.rpc.timing.wakeups import wait_for_event
-from ....config.cluster import ClusterSection, Server
-from ....config.utilities.host_port import endpoint
-from ....errors import CoveyError, IdentityUnreadable, SecretFileError
-from ...interfaces.dcm import call_dcm
-from ...interfaces.registry import call_registry
-from ..endpoints import join_endpoint
-from ..join_token import NONCE_BYTES
-from ..lifecycle.rpc_context import RpcContext
-from ..membership.bootstrap import bootstrap
-from ..membership.define_driver import DefineDriver
-from ..node.crash_points import reach_step
-from ..node.state import new_id
-from ..settings import ENROL_IDLE_SECONDS, ENROL_TIMEOUT_SECONDS, MAX_GREETED_HOSTS, SERVER_CHANGE_TIMEOUT_SECONDS
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.components.dcm.endpoints import join_endpoint
+from covey.components.dcm.join_token import NONCE_BYTES
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.membership.bootstrap import bootstrap
+from covey.components.dcm.membership.define_driver import DefineDriver
+from covey.components.dcm.node.crash_points import reach_step
+from covey.components.dcm.node.state import new_id
+from covey.components.dcm.settings import (
+    ENROL_IDLE_SECONDS,
+    ENROL_TIMEOUT_SECONDS,
+    MAX_GREETED_HOSTS,
+    SERVER_CHANGE_TIMEOUT_SECONDS,
+)
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.registry import call_registry
+from covey.config.cluster import ClusterSection, Server
+from covey.config.utilities.host_port import endpoint
+from covey.errors import CoveyError, IdentityUnreadable, SecretFileError
+
 from . import machine, messages
 from .announcer import Announcer
 from .datagrams import HelloListener

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import msgspec
+from covey.components.dcm.settings import ANNOUNCEMENT_TTL_SECONDS, MAX_HEARD_MEMBERS
+from covey.config.cluster import Server
 
-from ....config.cluster import Server
-from ..settings import ANNOUNCEMENT_TTL_SECONDS, MAX_HEARD_MEMBERS
 from .messages import Status
 
 

@@ -7,17 +7,17 @@ import socket
 from contextlib import suppress
 
 import msgspec
+from covey.components.client.registry.listing import read_prefix
+from covey.components.dcm.lifecycle.driver import Daemon
+from covey.components.dcm.membership.exclusions import EXCLUDED_PREFIX
+from covey.components.dcm.network.resolver import lookup_host
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.storage.store import read_document, remove_file, write_document
+from covey.config.cluster import ClusterSection, Server
+from covey.config.cluster_secret import read_secrets
+from covey.config.utilities.host_port import endpoint
+from covey.errors import LocalDamaged, SecretFileError
 
-from ....config.cluster import ClusterSection, Server
-from ....config.cluster_secret import read_secrets
-from ....config.utilities.host_port import endpoint
-from ....errors import LocalDamaged, SecretFileError
-from ...client.registry.listing import read_prefix
-from ..lifecycle.driver import Daemon
-from ..membership.exclusions import EXCLUDED_PREFIX
-from ..network.resolver import lookup_host
-from ..node.state import LocalNode
-from ..storage.store import read_document, remove_file, write_document
 from .addressing import LocalHost
 from .machine import LocalSnapshot
 

@@ -23,10 +23,15 @@ from collections import deque
 from collections.abc import Sequence
 
 import msgspec
+from covey.bus.backoff import backoff
+from covey.components.dcm.settings import (
+    ENROL_BACKOFF_SECONDS,
+    ENROL_IDLE_SECONDS,
+    ENROL_REFUSED_BACKOFF_SECONDS,
+    HELLO_RESEND_SECONDS,
+)
+from covey.errors import Busy, CoveyError
 
-from ....bus.backoff import backoff
-from ....errors import Busy, CoveyError
-from ..settings import ENROL_BACKOFF_SECONDS, ENROL_IDLE_SECONDS, ENROL_REFUSED_BACKOFF_SECONDS, HELLO_RESEND_SECONDS
 from .messages import INACTIVE_MEMBER, Status
 
 MAX_RECENT_REASONS = 16

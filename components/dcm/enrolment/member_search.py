@@ -12,14 +12,15 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from ....config.cluster import Server
-from ....config.utilities.host_port import endpoint
-from ....errors import CoveyError
-from ..endpoints import join_endpoint, join_endpoints
-from ..lifecycle.driver import Daemon
-from ..network.resolver import lookup_host
-from ..node.state import LocalNode
-from ..settings import MAX_HELLO_ADDRESSES
+from covey.components.dcm.endpoints import join_endpoint, join_endpoints
+from covey.components.dcm.lifecycle.driver import Daemon
+from covey.components.dcm.network.resolver import lookup_host
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.settings import MAX_HELLO_ADDRESSES
+from covey.config.cluster import Server
+from covey.config.utilities.host_port import endpoint
+from covey.errors import CoveyError
+
 from .datagrams import Contact, contact_server
 from .local_state import LocalState
 

@@ -14,9 +14,8 @@ from collections.abc import Sequence
 from typing import Annotated, Literal
 
 import msgspec
-
-from ....config.cluster_secret import MAX_SECRETS
-from ..join_token import ID_BYTES, NONCE_BYTES, SECRET_BYTES, Token
+from covey.components.dcm.join_token import ID_BYTES, NONCE_BYTES, SECRET_BYTES, Token
+from covey.config.cluster_secret import MAX_SECRETS
 
 MAX_ENDPOINTS = 16
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 import msgspec
+from covey.components.dcm.definitions import NodeDefinition
+from covey.config.utilities.host_port import host_of
+from covey.errors import AlreadyDefined, Busy, Excluded, IdentityClone
 
-from ....config.utilities.host_port import host_of
-from ....errors import AlreadyDefined, Busy, Excluded, IdentityClone
-from ..definitions import NodeDefinition
 from .messages import Application
 
 

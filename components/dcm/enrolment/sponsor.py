@@ -9,33 +9,33 @@ import asyncio
 from contextlib import suppress
 
 import msgspec
-
-from ....bus.codec import DECODE_ERRORS
-from ....bus.messages import Role
-from ....bus.rpc.services.service import Request, verb
-from ....config.cluster import ClusterSection
-from ....config.utilities.host_port import endpoint
-from ....errors import BadArguments, Busy, CoveyError, EnrolmentRefused, Excluded, NotFound, Refused, SecretFileError
-from ...client.registry.listing import read_prefix
-from ...interfaces.nodes import FORMER_NAMES_PREFIX, ReadmittedNode
-from ...interfaces.registry import Operation, call_registry
-from ..definitions import NodeDefinition
-from ..join_token import Token
-from ..lifecycle.rpc_context import RpcContext
-from ..lifecycle.watcher import Watcher
-from ..membership import exclusions, replacement
-from ..membership.define_driver import DefineDriver
-from ..membership.define_validation import DefineRequest as Wanted
-from ..membership.excluded_hosts import ExcludedHost, find_exclusion, record_excluded_host
-from ..network.resolver import lookup_host
-from ..node.cluster_queries import is_reachable, online_members, read_global, read_value
-from ..node.crash_points import reach_step
-from ..node_transactions import escape_key_part
-from ..settings import (
+from covey.bus.codec import DECODE_ERRORS
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.client.registry.listing import read_prefix
+from covey.components.dcm.definitions import NodeDefinition
+from covey.components.dcm.join_token import Token
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.lifecycle.watcher import Watcher
+from covey.components.dcm.membership import exclusions, replacement
+from covey.components.dcm.membership.define_driver import DefineDriver
+from covey.components.dcm.membership.define_validation import DefineRequest as Wanted
+from covey.components.dcm.membership.excluded_hosts import ExcludedHost, find_exclusion, record_excluded_host
+from covey.components.dcm.network.resolver import lookup_host
+from covey.components.dcm.node.cluster_queries import is_reachable, online_members, read_global, read_value
+from covey.components.dcm.node.crash_points import reach_step
+from covey.components.dcm.node_transactions import escape_key_part
+from covey.components.dcm.settings import (
     MAX_CONCURRENT_ENROLMENTS,
     SERVER_CHANGE_TIMEOUT_SECONDS,
     WRITE_TIMEOUT_SECONDS,
 )
+from covey.components.interfaces.nodes import FORMER_NAMES_PREFIX, ReadmittedNode
+from covey.components.interfaces.registry import Operation, call_registry
+from covey.config.cluster import ClusterSection
+from covey.config.utilities.host_port import endpoint
+from covey.errors import BadArguments, Busy, CoveyError, EnrolmentRefused, Excluded, NotFound, Refused, SecretFileError
+
 from . import messages, policy
 from .local_state import LocalState
 from .messages import Application, Intent

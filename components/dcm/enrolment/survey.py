@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from ....bus.threads import run_detached
-from ....config.cluster import ClusterSection, Server
-from ....config.host.host_addresses import interface_ips
-from ....errors import CoveyError
-from ...registry.administration import stored_clusters, uses_etcd
-from ..membership.stored_clusters import advice, describe, was_served_by
-from ..network.resolver import lookup_host
-from ..node.state import LocalNode
-from ..settings import BOOTSTRAP_LISTEN_SECONDS, HELLO_GRACE_SECONDS, MAX_HELLO_ADDRESSES
+from covey.bus.threads import run_detached
+from covey.components.dcm.membership.stored_clusters import advice, describe, was_served_by
+from covey.components.dcm.network.resolver import lookup_host
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.settings import BOOTSTRAP_LISTEN_SECONDS, HELLO_GRACE_SECONDS, MAX_HELLO_ADDRESSES
+from covey.components.registry.administration import stored_clusters, uses_etcd
+from covey.config.cluster import ClusterSection, Server
+from covey.config.host.host_addresses import interface_ips
+from covey.errors import CoveyError
+
 from .datagrams import Contact, HelloListener, contact_server
 from .heard import HeardMembers
 from .local_state import LocalState

@@ -9,9 +9,8 @@ from __future__ import annotations
 from typing import Literal
 
 import msgspec
-
-from ...interfaces.nodes import Verdict, VerdictAction
-from ..definitions import NodeDefinition, Replacement
+from covey.components.dcm.definitions import NodeDefinition, Replacement
+from covey.components.interfaces.nodes import Verdict, VerdictAction
 
 
 class StoredIdentity(msgspec.Struct, frozen=True):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from ....bus.transport.keys import make_keys
-from ....errors import KeyMissing
-from ..storage.layout import Layout
-from ..storage.store import Store
+from covey.bus.transport.keys import make_keys
+from covey.components.dcm.storage.layout import Layout
+from covey.components.dcm.storage.store import Store
+from covey.errors import KeyMissing
 
 
 def ensure_key(config: Any) -> None:

@@ -8,13 +8,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ....config.fields.names import id_problem
-from ....controllers.commands.subprocesses import run_command
-from ....errors import Failed, IdentityUnreadable, InvalidFile
-from ....plugins.hookspecs import IdentitySource, hookimpl
-from ....plugins.manager import PluginManager
-from ..storage.layout import Layout
-from ..storage.store import make_directory, read_document, write_document
+from covey.components.dcm.storage.layout import Layout
+from covey.components.dcm.storage.store import make_directory, read_document, write_document
+from covey.config.fields.names import id_problem
+from covey.controllers.commands.subprocesses import run_command
+from covey.errors import Failed, IdentityUnreadable, InvalidFile
+from covey.plugins.hookspecs import IdentitySource, hookimpl
+from covey.plugins.manager import PluginManager
 
 COMMAND_TIMEOUT_SECONDS = 5.0
 _MACHINE_ID_PATHS = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))

@@ -6,12 +6,12 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 
-from ....bus.server.interface import call_broker
-from ....bus.threads import run_detached
-from ....config.host.adapter_selection import Selection, is_fixed
-from ....config.host.host_addresses import non_loopback
-from ....errors import CoveyError
-from ..node.state import LocalNode
+from covey.bus.server.interface import call_broker
+from covey.bus.threads import run_detached
+from covey.components.dcm.node.state import LocalNode
+from covey.config.host.adapter_selection import Selection, is_fixed
+from covey.config.host.host_addresses import non_loopback
+from covey.errors import CoveyError
 
 log = logging.getLogger(__name__)
 

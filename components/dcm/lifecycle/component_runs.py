@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 
-from ....bus.rpc.timing.wakeups import Signal
-from ....errors import CoveyError
-from ..node.spawner import Spawner
+from covey.bus.rpc.timing.wakeups import Signal
+from covey.components.dcm.node.spawner import Spawner
+from covey.errors import CoveyError
+
 from .stop_extensions import StopExtensions
 
 POLL_SECONDS = 20.0

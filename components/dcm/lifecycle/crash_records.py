@@ -12,14 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-
-from ....bus import wall_clock
-from ....bus.capture.capture_file import Segments
-from ....bus.rpc.client import Client
-from ....bus.server.interface import call_broker
-from ....errors import CoveyError
-from ..settings import CRASH_RECORDING_SECONDS, MAX_CRASH_RECORDINGS, MAX_CRASH_RECORDS
-from ..storage.store import read_document, write_document
+from covey.bus import wall_clock
+from covey.bus.capture.capture_file import Segments
+from covey.bus.rpc.client import Client
+from covey.bus.server.interface import call_broker
+from covey.components.dcm.settings import CRASH_RECORDING_SECONDS, MAX_CRASH_RECORDINGS, MAX_CRASH_RECORDS
+from covey.components.dcm.storage.store import read_document, write_document
+from covey.errors import CoveyError
 
 log = logging.getLogger(__name__)
 

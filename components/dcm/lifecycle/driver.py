@@ -17,25 +17,17 @@ from functools import partial
 from typing import Any
 
 import msgspec
-
-from ....bus import wall_clock
-from ....bus.rpc.driver import Background, Driver
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....bus.rpc.timing.wakeups import Signal
-from ....errors import CompareFailed, CoveyError, LocalDamaged, NotDefined, Overloaded, Stranded, Timeout, WrongCluster
-from ....plugins import debugger
-from ...interfaces.liveness import call_liveness
-from ...interfaces.nodes import DefinitionStatus, Verdict
-from ...interfaces.registry import call_registry
-from ...interfaces.resources import call_resources
-from ...liveness.departures import Departure, Kind, record_departure
-from ..definitions import NodeDefinition, NodeTable, Replacement, Replica
-from ..endpoints import join_endpoints, other_join_endpoints
-from ..identity.join_check import CloneEvidence, id_taken_reason, stored_identity
-from ..machine import START_STEPS, NodeMachine
-from ..messages import Resolve
-from ..node import lifecycle_events
-from ..node.cluster_queries import (
+from covey.bus import wall_clock
+from covey.bus.rpc.driver import Background, Driver
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.rpc.timing.wakeups import Signal
+from covey.components.dcm.definitions import NodeDefinition, NodeTable, Replacement, Replica
+from covey.components.dcm.endpoints import join_endpoints, other_join_endpoints
+from covey.components.dcm.identity.join_check import CloneEvidence, id_taken_reason, stored_identity
+from covey.components.dcm.machine import START_STEPS, NodeMachine
+from covey.components.dcm.messages import Resolve
+from covey.components.dcm.node import lifecycle_events
+from covey.components.dcm.node.cluster_queries import (
     GlobalConfig,
     find_running_clone,
     query_define_outcome,
@@ -44,13 +36,13 @@ from ..node.cluster_queries import (
     read_value,
     run_transaction,
 )
-from ..node.crash_points import reach_step
-from ..node.defined_name import ignored_name_warning
-from ..node.spawner import Spawner
-from ..node.state import LocalNode, new_id
-from ..node_transactions import decision_key, definition_state, modify
-from ..plugins.hosted import HostedComponents
-from ..settings import (
+from covey.components.dcm.node.crash_points import reach_step
+from covey.components.dcm.node.defined_name import ignored_name_warning
+from covey.components.dcm.node.spawner import Spawner
+from covey.components.dcm.node.state import LocalNode, new_id
+from covey.components.dcm.node_transactions import decision_key, definition_state, modify
+from covey.components.dcm.plugins.hosted import HostedComponents
+from covey.components.dcm.settings import (
     ANNOUNCE_TIMEOUT_SECONDS,
     DISCOVERY_TIMEOUT_SECONDS,
     DISK_RETRY_SECONDS,
@@ -64,8 +56,25 @@ from ..settings import (
     STATUS_TIMEOUT_SECONDS,
     STOP_TIMEOUT_SECONDS,
 )
-from ..storage.quarantine import quarantine
-from ..storage.store import read_document, write_document
+from covey.components.dcm.storage.quarantine import quarantine
+from covey.components.dcm.storage.store import read_document, write_document
+from covey.components.interfaces.liveness import call_liveness
+from covey.components.interfaces.nodes import DefinitionStatus, Verdict
+from covey.components.interfaces.registry import call_registry
+from covey.components.interfaces.resources import call_resources
+from covey.components.liveness.departures import Departure, Kind, record_departure
+from covey.errors import (
+    CompareFailed,
+    CoveyError,
+    LocalDamaged,
+    NotDefined,
+    Overloaded,
+    Stranded,
+    Timeout,
+    WrongCluster,
+)
+from covey.plugins import debugger
+
 from . import crash_records
 from .component_runs import ComponentRuns
 from .guard_stop import stop_guard

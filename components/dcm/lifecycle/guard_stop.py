@@ -16,8 +16,9 @@ import signal
 from contextlib import closing
 from pathlib import Path
 
-from ....config.host.guard_process import read_guard_pid
-from ...interfaces.failover import GUARD_DIRECTORY, GUARD_SOCKET, started_services
+from covey.components.interfaces.failover import GUARD_DIRECTORY, GUARD_SOCKET, started_services
+from covey.config.host.guard_process import read_guard_pid
+
 from .stop_extensions import StopExtensions
 
 log = logging.getLogger(__name__)

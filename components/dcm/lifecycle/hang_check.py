@@ -7,12 +7,12 @@ import logging
 import os
 from collections.abc import Callable
 
-from ....bus.rpc.client import Client
-from ....bus.rpc.typed.interface import ping
-from ....bus.server.interface import call_broker
-from ....errors import CoveyError, Timeout
-from ..node.scheduling import StarvationMonitor
-from ..settings import HANG_PING_TIMEOUT_SECONDS, MAX_MISSED_PINGS
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.typed.interface import ping
+from covey.bus.server.interface import call_broker
+from covey.components.dcm.node.scheduling import StarvationMonitor
+from covey.components.dcm.settings import HANG_PING_TIMEOUT_SECONDS, MAX_MISSED_PINGS
+from covey.errors import CoveyError, Timeout
 
 log = logging.getLogger(__name__)
 

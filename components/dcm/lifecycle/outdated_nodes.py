@@ -14,17 +14,18 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from ....bus.messages import PEER_TOPIC
-from ....bus.rpc.calls.fan_out import call_each
-from ....config.capabilities import NEWEST_FEATURE_OF_0_9, OLDEST_PEER_RELEASE, UPGRADE_HINT, is_outdated
-from ....config.utilities.polling import Poll
-from ....errors import CoveyError, NoService, NoVerb
-from ...client.features import read_advertised_features
-from ...interfaces.dcm import call_dcm
-from ..node import lifecycle_events
-from ..node.cluster_queries import online_members
-from ..node.state import LocalNode
-from ..settings import PEER_TIMEOUT_SECONDS
+from covey.bus.messages import PEER_TOPIC
+from covey.bus.rpc.calls.fan_out import call_each
+from covey.components.client.features import read_advertised_features
+from covey.components.dcm.node import lifecycle_events
+from covey.components.dcm.node.cluster_queries import online_members
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.settings import PEER_TIMEOUT_SECONDS
+from covey.components.interfaces.dcm import call_dcm
+from covey.config.capabilities import NEWEST_FEATURE_OF_0_9, OLDEST_PEER_RELEASE, UPGRADE_HINT, is_outdated
+from covey.config.utilities.polling import Poll
+from covey.errors import CoveyError, NoService, NoVerb
+
 from .driver import Daemon
 
 log = logging.getLogger(__name__)

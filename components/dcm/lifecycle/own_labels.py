@@ -7,10 +7,10 @@ file, and after a restore of the registry. So a join stores the labels before an
 
 from __future__ import annotations
 
-from ....errors import CompareFailed, NotDefined
-from ..node.cluster_queries import GlobalConfig, read_global, run_transaction
-from ..node.state import LocalNode
-from ..node_transactions import modify
+from covey.components.dcm.node.cluster_queries import GlobalConfig, read_global, run_transaction
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.node_transactions import modify
+from covey.errors import CompareFailed, NotDefined
 
 
 async def store_labels(local_node: LocalNode, config: GlobalConfig) -> GlobalConfig:

@@ -14,19 +14,14 @@ from functools import partial
 from typing import Any, Protocol, get_args
 
 import msgspec
-
-from ....bus.messages import Role
-from ....bus.rpc.driver import Background
-from ....bus.rpc.services.service import Request, verb
-from ....bus.rpc.timing.retry_delay import jittered
-from ....bus.rpc.timing.wakeups import wait_for_event
-from ....bus.rpc.typed.interface import Interface
-from ....config.host.adapter_selection import Selection
-from ....config.utilities.host_port import endpoint
-from ....errors import CoveyError, Denied, IdentityClone, Malformed, Unreachable
-from ...interfaces.registry import call_registry
-from ..definitions import NodeDefinition
-from ..network.relocation import (
+from covey.bus.messages import Role
+from covey.bus.rpc.driver import Background
+from covey.bus.rpc.services.service import Request, verb
+from covey.bus.rpc.timing.retry_delay import jittered
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.bus.rpc.typed.interface import Interface
+from covey.components.dcm.definitions import NodeDefinition
+from covey.components.dcm.network.relocation import (
     LOCATION_TTL_SECONDS,
     Location,
     LocationResponse,
@@ -36,12 +31,17 @@ from ..network.relocation import (
     plan_relocation,
     wanted_addresses,
 )
-from ..network.resolver import lookup_host
-from ..network.validation import parse_node_address
-from ..node import lifecycle_events
-from ..node.cluster_queries import find_running_clone, online_members, read_global, run_transaction
-from ..node.state import LocalNode
-from ..settings import PEER_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS
+from covey.components.dcm.network.resolver import lookup_host
+from covey.components.dcm.network.validation import parse_node_address
+from covey.components.dcm.node import lifecycle_events
+from covey.components.dcm.node.cluster_queries import find_running_clone, online_members, read_global, run_transaction
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.settings import PEER_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS
+from covey.components.interfaces.registry import call_registry
+from covey.config.host.adapter_selection import Selection
+from covey.config.utilities.host_port import endpoint
+from covey.errors import CoveyError, Denied, IdentityClone, Malformed, Unreachable
+
 from .driver import JOINED_STATES, Daemon
 from .watcher import Watcher
 

@@ -7,16 +7,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
-from ....bus.messages import Role
-from ....bus.rpc.services.service import Request
-from ....errors import Ambiguous, Busy, CoveyError, Denied, NodeOnline, NotFound, NotOnline, Unreachable, WrongCluster
-from ...interfaces.dcm import call_dcm
-from ...interfaces.nodes import NodeMethods, NodeState
-from ..definitions import NodeDefinition
-from ..endpoints import join_endpoints
-from ..node.lifecycle_events import IDLE_STATES
-from ..node.state import LocalNode
-from ..settings import CONTROL_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request
+from covey.components.dcm.definitions import NodeDefinition
+from covey.components.dcm.endpoints import join_endpoints
+from covey.components.dcm.node.lifecycle_events import IDLE_STATES
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.settings import CONTROL_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.nodes import NodeMethods, NodeState
+from covey.errors import Ambiguous, Busy, CoveyError, Denied, NodeOnline, NotFound, NotOnline, Unreachable, WrongCluster
+
 from .driver import Daemon
 from .stop_extensions import call_through_stop
 

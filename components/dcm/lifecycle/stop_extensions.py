@@ -10,11 +10,11 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
-from ....bus.rpc.client import Client
-from ....errors import Timeout
-from ...client.stop_extensions import follow_stop_extensions, postpone_limit
-from ...interfaces.dcm import call_dcm
-from ...interfaces.nodes import NodeMethods, NodeState
+from covey.bus.rpc.client import Client
+from covey.components.client.stop_extensions import follow_stop_extensions, postpone_limit
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.nodes import NodeMethods, NodeState
+from covey.errors import Timeout
 
 
 class StopExtensions:

@@ -9,18 +9,21 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from ....bus.messages import TAPPED_TOPIC
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....bus.rpc.timing.wakeups import wait_for_event
-from ....errors import CoveyError
-from ...client.registry.watch import RegistryBatch, RegistryWatch
-from ...groups.messages import VOTED_TOPIC
-from ...liveness.messages import VIEW_TOPIC
-from ..node import lifecycle_events
-from ..node.cluster_queries import GLOBAL_PREFIXES, GlobalConfig, GlobalMirror, read_global, read_mirror
-from ..node.crash_points import reach_step
-from ..node.state import LocalNode, new_id
-from ..settings import (
+from covey.bus.messages import TAPPED_TOPIC
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.components.client.registry.watch import RegistryBatch, RegistryWatch
+from covey.components.dcm.node import lifecycle_events
+from covey.components.dcm.node.cluster_queries import (
+    GLOBAL_PREFIXES,
+    GlobalConfig,
+    GlobalMirror,
+    read_global,
+    read_mirror,
+)
+from covey.components.dcm.node.crash_points import reach_step
+from covey.components.dcm.node.state import LocalNode, new_id
+from covey.components.dcm.settings import (
     BROKER_RETRY_SECONDS,
     CUT_OFF_QUERY_BACKOFF_SECONDS,
     DISK_RETRY_SECONDS,
@@ -28,6 +31,10 @@ from ..settings import (
     SLOW_START_SECONDS,
     WATCH_BACKOFF_SECONDS,
 )
+from covey.components.groups.messages import VOTED_TOPIC
+from covey.components.liveness.messages import VIEW_TOPIC
+from covey.errors import CoveyError
+
 from .driver import JOINED_STATES, Daemon
 from .own_labels import store_labels
 

@@ -10,9 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 import msgspec
-
-from ..definitions import IssuedToken
-from ..join_token import (
+from covey.components.dcm.definitions import IssuedToken
+from covey.components.dcm.join_token import (
     NONCE_BYTES,
     SECRET_BYTES,
     RejectionReason,
@@ -21,8 +20,8 @@ from ..join_token import (
     rejection_reason,
     verify_proof,
 )
-from ..messages import Admitted, Knock, Prepare
-from ..settings import MAX_HANDSHAKES
+from covey.components.dcm.messages import Admitted, Knock, Prepare
+from covey.components.dcm.settings import MAX_HANDSHAKES
 
 DUMMY_SECRET = bytes(SECRET_BYTES)
 

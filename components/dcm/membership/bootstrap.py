@@ -4,14 +4,23 @@ from __future__ import annotations
 
 import asyncio
 
-from ....errors import AlreadyDefined, IdentityUnreadable, NodeOnline
-from ...registry.administration import create, stored_clusters
-from ..definitions import ClusterDefinition, Clusters, NodeDefinition, NodeTable, Replica, ServerList, to_builtins
-from ..lifecycle.driver import Daemon
-from ..node import lifecycle_events
-from ..node.lifecycle_events import IDLE_STATES
-from ..node.state import LocalNode, new_id
-from ..node_transactions import first_node_items
+from covey.components.dcm.definitions import (
+    ClusterDefinition,
+    Clusters,
+    NodeDefinition,
+    NodeTable,
+    Replica,
+    ServerList,
+    to_builtins,
+)
+from covey.components.dcm.lifecycle.driver import Daemon
+from covey.components.dcm.node import lifecycle_events
+from covey.components.dcm.node.lifecycle_events import IDLE_STATES
+from covey.components.dcm.node.state import LocalNode, new_id
+from covey.components.dcm.node_transactions import first_node_items
+from covey.components.registry.administration import create, stored_clusters
+from covey.errors import AlreadyDefined, IdentityUnreadable, NodeOnline
+
 from .stored_clusters import advice, describe, was_served_by
 
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.driver import Background
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.dcm.definitions import check_name_not_id
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.move.hand_over import require_no_started_service
+from covey.components.dcm.node.lifecycle_events import IDLE_STATES
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.nodes import DefinedCluster, ErrorSummary, ListedCluster, NodeOutcome, UndefinedCluster
+from covey.errors import Busy, CoveyError, Failed, NotFound, NotOnline, Refused
 
-from ....bus.messages import Role
-from ....bus.rpc.driver import Background
-from ....bus.rpc.services.service import Request, verb
-from ....errors import Busy, CoveyError, Failed, NotFound, NotOnline, Refused
-from ...interfaces.dcm import call_dcm
-from ...interfaces.nodes import DefinedCluster, ErrorSummary, ListedCluster, NodeOutcome, UndefinedCluster
-from ..definitions import check_name_not_id
-from ..lifecycle.rpc_context import RpcContext
-from ..move.hand_over import require_no_started_service
-from ..node.lifecycle_events import IDLE_STATES
 from .bootstrap import bootstrap
 from .shutdown import Shutdown
 from .stopped_cluster import StoppedCluster, is_stopped

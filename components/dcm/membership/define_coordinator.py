@@ -16,15 +16,22 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 import msgspec
-
-from ....bus.machine import ImpossibleTransition, Message
-from ....errors import CompareFailed, CoveyError, Refused, Timeout, TokenRefused, from_wire
-from ...interfaces.health import Finding
-from ..definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica
-from ..join_token import Transcript, make_proof, verify_proof
-from ..messages import Abort, Aborted, Admitted, Commit, Committed, Declined, Knock, Prepare, Prepared
-from ..node_transactions import NodeEntry
-from ..settings import (
+from covey.bus.machine import ImpossibleTransition, Message
+from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica
+from covey.components.dcm.join_token import Transcript, make_proof, verify_proof
+from covey.components.dcm.messages import (
+    Abort,
+    Aborted,
+    Admitted,
+    Commit,
+    Committed,
+    Declined,
+    Knock,
+    Prepare,
+    Prepared,
+)
+from covey.components.dcm.node_transactions import NodeEntry
+from covey.components.dcm.settings import (
     DEFINE_PHASE_TIMEOUT_SECONDS,
     DEFINE_PROBE_RETRY_SECONDS,
     DEFINE_RESEND_SECONDS,
@@ -32,6 +39,9 @@ from ..settings import (
     MAX_COMMIT_BYTES,
     MAX_DEFINE_ATTEMPTS,
 )
+from covey.components.interfaces.health import Finding
+from covey.errors import CompareFailed, CoveyError, Refused, Timeout, TokenRefused, from_wire
+
 from .define_validation import Decision, DefineRequest, RegistryState, validate_define
 
 State = Literal["new", "knocking", "beginning", "preparing", "reading", "writing", "committing", "rolling_back", "done"]

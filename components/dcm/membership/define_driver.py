@@ -19,11 +19,32 @@ from functools import partial
 from typing import Any
 
 import msgspec
-
-from ....bus.rpc.driver import Background
-from ....bus.rpc.timing.wakeups import Timer
-from ....bus.transport.trust import Refusal, Refusals
-from ....errors import (
+from covey.bus.rpc.driver import Background
+from covey.bus.rpc.timing.wakeups import Timer
+from covey.bus.transport.trust import Refusal, Refusals
+from covey.components.dcm import node_transactions
+from covey.components.dcm.compare_and_swap import compare_and_swap
+from covey.components.dcm.definitions import Clusters, IssuedToken, NodeDefinition, PendingDefine
+from covey.components.dcm.endpoints import join_endpoint, join_endpoints, other_join_endpoints
+from covey.components.dcm.join_token import NONCE_BYTES, Token
+from covey.components.dcm.lifecycle.driver import Daemon
+from covey.components.dcm.messages import Prepared, Resolve
+from covey.components.dcm.node.cluster_queries import (
+    decode_define_message,
+    online_members,
+    query_define_outcome,
+    read_global,
+    read_value,
+    run_transaction,
+    send_define_message,
+)
+from covey.components.dcm.node.crash_points import reach_step
+from covey.components.dcm.node.lifecycle_events import IDLE_STATES
+from covey.components.dcm.node.state import LocalNode, new_id
+from covey.components.dcm.settings import MAX_RESOLVERS
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.registry_keys import SERVERS_KEY
+from covey.errors import (
     BadArguments,
     Busy,
     CompareFailed,
@@ -38,28 +59,7 @@ from ....errors import (
     UsageError,
     from_wire,
 )
-from ...interfaces.health import Finding
-from ...interfaces.registry_keys import SERVERS_KEY
-from .. import node_transactions
-from ..compare_and_swap import compare_and_swap
-from ..definitions import Clusters, IssuedToken, NodeDefinition, PendingDefine
-from ..endpoints import join_endpoint, join_endpoints, other_join_endpoints
-from ..join_token import NONCE_BYTES, Token
-from ..lifecycle.driver import Daemon
-from ..messages import Prepared, Resolve
-from ..node.cluster_queries import (
-    decode_define_message,
-    online_members,
-    query_define_outcome,
-    read_global,
-    read_value,
-    run_transaction,
-    send_define_message,
-)
-from ..node.crash_points import reach_step
-from ..node.lifecycle_events import IDLE_STATES
-from ..node.state import LocalNode, new_id
-from ..settings import MAX_RESOLVERS
+
 from . import define_coordinator as coordinator
 from . import define_participant, exclusions, preflight, preflight_probes
 from .admission import AdmissionContext

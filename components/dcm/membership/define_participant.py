@@ -16,18 +16,18 @@ from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
 import msgspec
-
-from ....bus.backoff import backoff
-from ....bus.machine import Message
-from ..definitions import NodeDefinition, PendingDefine, Replica
-from ..messages import Abort, Aborted, Commit, Committed, Declined, Knock, Prepare, Prepared
-from ..settings import (
+from covey.bus.backoff import backoff
+from covey.bus.machine import Message
+from covey.components.dcm.definitions import NodeDefinition, PendingDefine, Replica
+from covey.components.dcm.messages import Abort, Aborted, Commit, Committed, Declined, Knock, Prepare, Prepared
+from covey.components.dcm.settings import (
     CONTENDED_IN_DOUBT_SECONDS,
     IN_DOUBT_SECONDS,
     MAX_CACHED_OUTCOMES,
     MAX_PENDING_DEFINES,
     OUTCOME_QUERY_BACKOFF_SECONDS,
 )
+
 from .admission import Admission, AdmissionContext, Refusal
 
 State = Literal["storing", "ready", "querying", "committing", "dropping"]

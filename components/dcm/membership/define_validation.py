@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import msgspec
+from covey.components.dcm.definitions import NodeDefinition, ServerList, check_name
+from covey.components.dcm.join_token import Token
+from covey.components.dcm.messages import Prepared
+from covey.components.dcm.node_transactions import NodeEntry
+from covey.components.interfaces.health import Finding
+from covey.errors import AlreadyDefined, IdentityClone, IdentityConflict, Refused, TokenRefused
 
-from ....errors import AlreadyDefined, IdentityClone, IdentityConflict, Refused, TokenRefused
-from ...interfaces.health import Finding
-from ..definitions import NodeDefinition, ServerList, check_name
-from ..join_token import Token
-from ..messages import Prepared
-from ..node_transactions import NodeEntry
 from .preflight import raise_on_errors
 
 

@@ -5,14 +5,14 @@ Only the holder of a definition's key learns its contents. A query about an unkn
 
 from __future__ import annotations
 
-from ....bus.rpc.client import Client
-from ....errors import Busy, Denied
-from ...interfaces.nodes import DefinitionStatus
-from .. import node_transactions
-from ..compare_and_swap import compare_and_swap
-from ..definitions import Replica
-from ..messages import Resolve, Resolved
-from ..node.cluster_queries import read_global, read_value
+from covey.bus.rpc.client import Client
+from covey.components.dcm import node_transactions
+from covey.components.dcm.compare_and_swap import compare_and_swap
+from covey.components.dcm.definitions import Replica
+from covey.components.dcm.messages import Resolve, Resolved
+from covey.components.dcm.node.cluster_queries import read_global, read_value
+from covey.components.interfaces.nodes import DefinitionStatus
+from covey.errors import Busy, Denied
 
 
 class DefinitionResolver:

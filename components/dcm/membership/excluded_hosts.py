@@ -11,20 +11,25 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 
 import msgspec
+from covey.bus.messages import REFUSED_TOPIC
+from covey.bus.rpc.client import Client
+from covey.bus.transport.trust import RateLimit
+from covey.components.client.registry.listing import read_prefix
+from covey.components.dcm.definitions import NodeDefinition
+from covey.components.dcm.node.cluster_queries import read_value
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.node_transactions import escape_key_part
+from covey.components.dcm.settings import (
+    PEER_TIMEOUT_SECONDS,
+    STATUS_QUERY_BACKOFF_SECONDS,
+    STATUS_TIMEOUT_SECONDS,
+    WRITE_TIMEOUT_SECONDS,
+)
+from covey.components.interfaces.nodes import HostClaim
+from covey.components.interfaces.registry import call_registry
+from covey.config.utilities.host_port import host_of
+from covey.errors import CoveyError
 
-from ....bus.messages import REFUSED_TOPIC
-from ....bus.rpc.client import Client
-from ....bus.transport.trust import RateLimit
-from ....config.utilities.host_port import host_of
-from ....errors import CoveyError
-from ...client.registry.listing import read_prefix
-from ...interfaces.nodes import HostClaim
-from ...interfaces.registry import call_registry
-from ..definitions import NodeDefinition
-from ..node.cluster_queries import read_value
-from ..node.state import LocalNode
-from ..node_transactions import escape_key_part
-from ..settings import PEER_TIMEOUT_SECONDS, STATUS_QUERY_BACKOFF_SECONDS, STATUS_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
 from .exclusions import exclusion_keys
 from .replacement import WAITING_TTL_SECONDS
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..definitions import NodeDefinition
-from ..node_transactions import NodeEntry, Transaction, escape_key_part, record_former_name, undefine
+from covey.components.dcm.definitions import NodeDefinition
+from covey.components.dcm.node_transactions import NodeEntry, Transaction, escape_key_part, record_former_name, undefine
 
 EXCLUDED_PREFIX = "/index/excluded/"
 

@@ -8,22 +8,21 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-
-from ....bus.messages import Role
-from ....bus.rpc.calls.fan_out import call_each
-from ....bus.rpc.services.service import Request, verb
-from ....errors import AlreadyDefined, NotFound, Refused, UsageError
-from ...interfaces.dcm import call_dcm
-from ..compare_and_swap import modify_definition
-from ..definitions import ClusterDefinition, NodeDefinition, check_name, check_name_not_id
-from ..endpoints import join_endpoint
-from ..lifecycle.rpc_context import RpcContext
-from ..lifecycle.watcher import Watcher
-from ..network.validation import parse_node_address
-from ..node.cluster_queries import GlobalConfig, read_global, read_value
-from ..node.name_uses import find_name_uses
-from ..node_transactions import Transaction, modify
-from ..settings import PEER_TIMEOUT_SECONDS
+from covey.bus.messages import Role
+from covey.bus.rpc.calls.fan_out import call_each
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.dcm.compare_and_swap import modify_definition
+from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, check_name, check_name_not_id
+from covey.components.dcm.endpoints import join_endpoint
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.lifecycle.watcher import Watcher
+from covey.components.dcm.network.validation import parse_node_address
+from covey.components.dcm.node.cluster_queries import GlobalConfig, read_global, read_value
+from covey.components.dcm.node.name_uses import find_name_uses
+from covey.components.dcm.node_transactions import Transaction, modify
+from covey.components.dcm.settings import PEER_TIMEOUT_SECONDS
+from covey.components.interfaces.dcm import call_dcm
+from covey.errors import AlreadyDefined, NotFound, Refused, UsageError
 
 CLUSTER_DEFINITION_KEY = "/cluster/definition"
 

@@ -10,10 +10,9 @@ import ipaddress
 from collections.abc import Callable, Collection, Iterable, Iterator
 
 import msgspec
-
-from ....config.capabilities import OLDEST_PEER_RELEASE, is_outdated
-from ....errors import Preflight
-from ...interfaces.health import Finding, NodeReport, ProbeResult, Severity
+from covey.components.interfaces.health import Finding, NodeReport, ProbeResult, Severity
+from covey.config.capabilities import OLDEST_PEER_RELEASE, is_outdated
+from covey.errors import Preflight
 
 CLOCK_SKEW_LIMITS_SECONDS = (2.0, 300.0)
 """Clock skew in seconds that is a warning (logs are hard to correlate) and an error (token expiry is unreliable)."""

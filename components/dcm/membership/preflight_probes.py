@@ -12,17 +12,16 @@ from collections.abc import Awaitable, Coroutine, Iterable
 from typing import Any
 
 import msgspec
-
-from .... import __version__
-from ....bus.messages import PROTOCOL
-from ....bus.rpc.client import Client
-from ....errors import ConnectionLost, CoveyError, Overloaded, Timeout, Unreachable
-from ...interfaces.dcm import call_dcm
-from ...interfaces.health import NodeReport, ProbeResult
-from ..definitions import NodeDefinition, PendingDefine
-from ..endpoints import join_endpoints
-from ..messages import Prepared
-from ..settings import PROBE_TIMEOUT_SECONDS
+from covey import __version__
+from covey.bus.messages import PROTOCOL
+from covey.bus.rpc.client import Client
+from covey.components.dcm.definitions import NodeDefinition, PendingDefine
+from covey.components.dcm.endpoints import join_endpoints
+from covey.components.dcm.messages import Prepared
+from covey.components.dcm.settings import PROBE_TIMEOUT_SECONDS
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.health import NodeReport, ProbeResult
+from covey.errors import ConnectionLost, CoveyError, Overloaded, Timeout, Unreachable
 
 NO_RESPONSE_ERRORS = (Unreachable, Timeout, ConnectionLost, Overloaded)
 """Errors that mean no response arrived."""

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-from ....bus.messages import Role
-from ....bus.rpc.services.service import Request, verb
-from ....config.utilities.polling import Poll
-from ....config.utilities.suggestions import format_some
-from ....errors import Ambiguous, CoveyError, NotFound, Refused, Timeout
-from ...interfaces.nodes import NodeUses, ReplacedNode
-from ...interfaces.registry import call_registry
-from ...sections.node_names import list_mentions
-from ..definitions import NodeDefinition, normalize_endpoint, require_node
-from ..join_token import parse_token
-from ..lifecycle.rpc_context import RpcContext
-from ..lifecycle.watcher import Watcher
-from ..network.resolver import resolve_endpoint
-from ..node.cluster_queries import online_members, read_global
-from ..node.defined_name import describe_name_transfer, is_namesake
-from ..node.name_uses import FailoverUses, index_settings, read_settings, read_settings_by_name
-from ..settings import ENROL_REFUSED_BACKOFF_SECONDS, SERVER_CHANGE_TIMEOUT_SECONDS
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.dcm.definitions import NodeDefinition, normalize_endpoint, require_node
+from covey.components.dcm.join_token import parse_token
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.lifecycle.watcher import Watcher
+from covey.components.dcm.network.resolver import resolve_endpoint
+from covey.components.dcm.node.cluster_queries import online_members, read_global
+from covey.components.dcm.node.defined_name import describe_name_transfer, is_namesake
+from covey.components.dcm.node.name_uses import FailoverUses, index_settings, read_settings, read_settings_by_name
+from covey.components.dcm.settings import ENROL_REFUSED_BACKOFF_SECONDS, SERVER_CHANGE_TIMEOUT_SECONDS
+from covey.components.interfaces.nodes import NodeUses, ReplacedNode
+from covey.components.interfaces.registry import call_registry
+from covey.components.sections.node_names import list_mentions
+from covey.config.utilities.polling import Poll
+from covey.config.utilities.suggestions import format_some
+from covey.errors import Ambiguous, CoveyError, NotFound, Refused, Timeout
+
 from . import replacement
 from .define_driver import DefineDriver
 from .define_validation import DefineRequest

@@ -15,17 +15,16 @@ Both records have leases, so neither outlasts its cause.
 from __future__ import annotations
 
 import msgspec
-
-from ....bus.rpc.client import Client
-from ....errors import NodeOnline, Refused
-from ...client.registry.listing import read_prefix
-from ...interfaces.failover import State
-from ...interfaces.registry import call_registry
-from ..definitions import NodeDefinition
-from ..node.cluster_queries import is_reachable, online_members, read_hold
-from ..node.name_uses import FailoverUses, read_settings_by_name
-from ..node_transactions import escape_key_part
-from ..settings import ENROL_REFUSED_BACKOFF_SECONDS, WRITE_TIMEOUT_SECONDS
+from covey.bus.rpc.client import Client
+from covey.components.client.registry.listing import read_prefix
+from covey.components.dcm.definitions import NodeDefinition
+from covey.components.dcm.node.cluster_queries import is_reachable, online_members, read_hold
+from covey.components.dcm.node.name_uses import FailoverUses, read_settings_by_name
+from covey.components.dcm.node_transactions import escape_key_part
+from covey.components.dcm.settings import ENROL_REFUSED_BACKOFF_SECONDS, WRITE_TIMEOUT_SECONDS
+from covey.components.interfaces.failover import State
+from covey.components.interfaces.registry import call_registry
+from covey.errors import NodeOnline, Refused
 
 WAITING_PREFIX = "/index/successor/waiting/"
 GRANTS_PREFIX = "/index/successor/granted/"

@@ -10,17 +10,16 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import msgspec
-
-from ....bus.messages import Role
-from ....bus.rpc.services.service import Request, verb
-from ....errors import BadArguments, CoveyError, NoQuorum, ReadOnly, Refused, Timeout
-from ...interfaces.dcm import call_dcm
-from ...interfaces.registry import RegistryMethods, ServersResult, call_registry
-from ...interfaces.registry_keys import QUOTA_KEY
-from ...registry.settings import GIB, MAX_QUOTA_BYTES, MIB, MIN_QUOTA_BYTES
-from ..definitions import Replica
-from ..lifecycle.rpc_context import RpcContext
-from ..settings import SERVER_CHANGE_TIMEOUT_SECONDS
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.dcm.definitions import Replica
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.settings import SERVER_CHANGE_TIMEOUT_SECONDS
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.registry import RegistryMethods, ServersResult, call_registry
+from covey.components.interfaces.registry_keys import QUOTA_KEY
+from covey.components.registry.settings import GIB, MAX_QUOTA_BYTES, MIB, MIN_QUOTA_BYTES
+from covey.errors import BadArguments, CoveyError, NoQuorum, ReadOnly, Refused, Timeout
 
 RETRY_DELAY_SECONDS, ATTEMPT_TIMEOUT_SECONDS = 0.5, 5.0
 """Seconds between attempts while waiting for a quorum, and the timeout of each."""

@@ -17,20 +17,24 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
+from covey.bus.rpc.driver import Background
+from covey.components.client.stop_extensions import follow_stop_extensions
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.settings import (
+    CONTROL_TIMEOUT_SECONDS,
+    PEER_TIMEOUT_SECONDS,
+    READ_TIMEOUT_SECONDS,
+    WRITE_TIMEOUT_SECONDS,
+)
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.failover import SERVICES, STATES, query_failover
+from covey.components.interfaces.health import ClusterStatus
+from covey.components.interfaces.nodes import ErrorSummary, NodeOutcome
+from covey.components.interfaces.registry import call_registry
+from covey.components.interfaces.shutdown import SHUTDOWN_KEY, Remainder
+from covey.config.utilities.polling import Poll
+from covey.errors import CoveyError, Failed, NoService
 from msgspec.structs import replace
-
-from ....bus.rpc.driver import Background
-from ....config.utilities.polling import Poll
-from ....errors import CoveyError, Failed, NoService
-from ...client.stop_extensions import follow_stop_extensions
-from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import SERVICES, STATES, query_failover
-from ...interfaces.health import ClusterStatus
-from ...interfaces.nodes import ErrorSummary, NodeOutcome
-from ...interfaces.registry import call_registry
-from ...interfaces.shutdown import SHUTDOWN_KEY, Remainder
-from ..lifecycle.rpc_context import RpcContext
-from ..settings import CONTROL_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
 
 log = logging.getLogger(__name__)
 

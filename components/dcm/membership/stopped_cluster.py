@@ -13,17 +13,17 @@ from collections.abc import Collection, Mapping
 from typing import Literal
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.move.hand_over import require_no_started_service
+from covey.components.dcm.node.lifecycle_events import IDLE_STATES
+from covey.components.dcm.settings import CONTROL_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.health import ClusterStatus, NodeStatus
+from covey.components.interfaces.nodes import ErrorSummary, UndefinedCluster, UndefinedMember
+from covey.errors import CoveyError, NodeOnline, WrongCluster
 
-from ....bus.messages import Role
-from ....bus.rpc.services.service import Request, verb
-from ....errors import CoveyError, NodeOnline, WrongCluster
-from ...interfaces.dcm import call_dcm
-from ...interfaces.health import ClusterStatus, NodeStatus
-from ...interfaces.nodes import ErrorSummary, UndefinedCluster, UndefinedMember
-from ..lifecycle.rpc_context import RpcContext
-from ..move.hand_over import require_no_started_service
-from ..node.lifecycle_events import IDLE_STATES
-from ..settings import CONTROL_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
 from .undefine import Undefiner, require_none_online
 
 Activity = Literal["active", "idle", "elsewhere", "silent"]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from ....config.utilities.host_port import endpoint
-from ....errors import NotFound, UsageError
-from ...registry.administration import StoredCluster
+from covey.components.registry.administration import StoredCluster
+from covey.config.utilities.host_port import endpoint
+from covey.errors import NotFound, UsageError
 
 
 def was_served_by(cluster: StoredCluster, id: str, key: str, endpoints: Collection[str]) -> bool:

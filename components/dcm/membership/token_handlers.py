@@ -10,13 +10,17 @@ import asyncio
 import logging
 from typing import Protocol
 
-from ....bus.messages import Role
-from ....bus.rpc.calls.fan_out import call_each, without_errors
-from ....bus.rpc.services.service import Request, verb
-from ....config.utilities.timestamps import format_time
-from ....errors import CoveyError, Denied, NodeOnline, Refused
-from ...interfaces.dcm import call_dcm
-from ...interfaces.nodes import (
+from covey.bus.messages import Role
+from covey.bus.rpc.calls.fan_out import call_each, without_errors
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.dcm.definitions import NodeDefinition
+from covey.components.dcm.endpoints import other_join_endpoints
+from covey.components.dcm.lifecycle.rpc_context import RpcContext, resolve_cluster
+from covey.components.dcm.node.cluster_queries import query_definition_status
+from covey.components.dcm.node.lifecycle_events import IDLE_STATES
+from covey.components.dcm.settings import PEER_TIMEOUT_SECONDS, TOKEN_LIFETIME_SECONDS
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.nodes import (
     CancelledTokens,
     DefinitionStatus,
     Erasure,
@@ -25,12 +29,9 @@ from ...interfaces.nodes import (
     PreparedNode,
     TokenList,
 )
-from ..definitions import NodeDefinition
-from ..endpoints import other_join_endpoints
-from ..lifecycle.rpc_context import RpcContext, resolve_cluster
-from ..node.cluster_queries import query_definition_status
-from ..node.lifecycle_events import IDLE_STATES
-from ..settings import PEER_TIMEOUT_SECONDS, TOKEN_LIFETIME_SECONDS
+from covey.config.utilities.timestamps import format_time
+from covey.errors import CoveyError, Denied, NodeOnline, Refused
+
 from .define_driver import DefineDriver
 from .excluded_hosts import StrandedHost, StrandedHostRecorder
 from .token_issuer import TokenIssuer

@@ -6,14 +6,13 @@ import secrets
 import time
 
 import msgspec
-
-from ....config.utilities.timestamps import format_time
-from ....errors import Busy, UsageError
-from ...interfaces.nodes import TokenStatus
-from ..definitions import Clusters, IssuedToken
-from ..join_token import ID_BYTES, SECRET_BYTES, Token, mark_used, rejection_reason
-from ..node.state import LocalNode
-from ..settings import MAX_STORED_TOKENS, MAX_VALID_TOKENS, TOKEN_LIFETIME_SECONDS
+from covey.components.dcm.definitions import Clusters, IssuedToken
+from covey.components.dcm.join_token import ID_BYTES, SECRET_BYTES, Token, mark_used, rejection_reason
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.settings import MAX_STORED_TOKENS, MAX_VALID_TOKENS, TOKEN_LIFETIME_SECONDS
+from covey.components.interfaces.nodes import TokenStatus
+from covey.config.utilities.timestamps import format_time
+from covey.errors import Busy, UsageError
 
 
 class TokenIssuer:

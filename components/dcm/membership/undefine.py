@@ -14,9 +14,31 @@ from contextlib import suppress
 from itertools import compress
 from typing import Protocol
 
-from ....bus.rpc.driver import Background
-from ....config.utilities.polling import Poll
-from ....errors import (
+from covey.bus.rpc.driver import Background
+from covey.components.client.registry.listing import read_prefix
+from covey.components.dcm.compare_and_swap import MAX_WRITE_ATTEMPTS, compare_and_swap, submit_transaction
+from covey.components.dcm.definitions import NodeDefinition, Replica, ServerList
+from covey.components.dcm.endpoints import join_endpoints, other_join_endpoints
+from covey.components.dcm.lifecycle.driver import Daemon
+from covey.components.dcm.lifecycle.stop_extensions import call_through_stop
+from covey.components.dcm.node import lifecycle_events
+from covey.components.dcm.node.cluster_queries import is_reachable, online_members, query_definition_status, read_global
+from covey.components.dcm.node.crash_points import reach_step
+from covey.components.dcm.node.lifecycle_events import IDLE_STATES
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.node_transactions import NodeEntry, Transaction, undefine
+from covey.components.dcm.settings import (
+    RESPONSE_GRACE_SECONDS,
+    SERVER_CHANGE_TIMEOUT_SECONDS,
+    UNDEFINE_LEAVE_TIMEOUT_SECONDS,
+)
+from covey.components.dcm.storage.quarantine import quarantine
+from covey.components.interfaces.conditions import SILENCES_PREFIX
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.nodes import DefinitionStatus, UndefinedCluster, UndefinedMember, UndefinedNode
+from covey.components.interfaces.registry import call_registry
+from covey.config.utilities.polling import Poll
+from covey.errors import (
     Busy,
     ConnectionLost,
     CoveyError,
@@ -27,28 +49,7 @@ from ....errors import (
     Refused,
     Unreachable,
 )
-from ...client.registry.listing import read_prefix
-from ...interfaces.conditions import SILENCES_PREFIX
-from ...interfaces.dcm import call_dcm
-from ...interfaces.nodes import DefinitionStatus, UndefinedCluster, UndefinedMember, UndefinedNode
-from ...interfaces.registry import call_registry
-from ..compare_and_swap import MAX_WRITE_ATTEMPTS, compare_and_swap, submit_transaction
-from ..definitions import NodeDefinition, Replica, ServerList
-from ..endpoints import join_endpoints, other_join_endpoints
-from ..lifecycle.driver import Daemon
-from ..lifecycle.stop_extensions import call_through_stop
-from ..node import lifecycle_events
-from ..node.cluster_queries import is_reachable, online_members, query_definition_status, read_global
-from ..node.crash_points import reach_step
-from ..node.lifecycle_events import IDLE_STATES
-from ..node.state import LocalNode
-from ..node_transactions import NodeEntry, Transaction, undefine
-from ..settings import (
-    RESPONSE_GRACE_SECONDS,
-    SERVER_CHANGE_TIMEOUT_SECONDS,
-    UNDEFINE_LEAVE_TIMEOUT_SECONDS,
-)
-from ..storage.quarantine import quarantine
+
 from .exclusions import undefine_and_exclude
 
 log = logging.getLogger(__name__)

@@ -7,14 +7,13 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, Literal
 
+from covey.config.fields.field_types import Days, Hours
+from covey.config.fields.strict_model import StrictModel
+from covey.config.fields.time_windows import is_in_window
+from covey.config.loading.error_messages import suggestion_hint
+from covey.config.loading.findings import Problem, quoted
+from covey.config.loading.loader import load
 from pydantic import Field
-
-from ....config.fields.field_types import Days, Hours
-from ....config.fields.strict_model import StrictModel
-from ....config.fields.time_windows import is_in_window
-from ....config.loading.error_messages import suggestion_hint
-from ....config.loading.findings import Problem, quoted
-from ....config.loading.loader import load
 
 Minimums = Annotated[dict[str, Annotated[int, Field(ge=0)]], Field(min_length=1)]
 

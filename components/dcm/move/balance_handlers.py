@@ -9,15 +9,15 @@ import asyncio
 from collections.abc import Callable
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.dcm.definitions import NodeDefinition, require_node
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.settings import PEER_TIMEOUT_SECONDS
+from covey.components.interfaces.maintenance import call_maintenance
+from covey.components.interfaces.nodes import MoveSummary, NodePlacement, Whereabouts
+from covey.errors import CoveyError, NoService, Refused
 
-from ....bus.messages import Role
-from ....bus.rpc.services.service import Request, verb
-from ....errors import CoveyError, NoService, Refused
-from ...interfaces.maintenance import call_maintenance
-from ...interfaces.nodes import MoveSummary, NodePlacement, Whereabouts
-from ..definitions import NodeDefinition, require_node
-from ..lifecycle.rpc_context import RpcContext
-from ..settings import PEER_TIMEOUT_SECONDS
 from .driver import Mover
 
 PREDICT_TIMEOUT_SECONDS = PEER_TIMEOUT_SECONDS - 1

@@ -11,10 +11,9 @@ from collections.abc import Collection, Mapping
 from typing import Annotated
 
 import msgspec
-
-from ....bus.rpc.typed.results import Number, one_of
-from ....errors import NotFound
-from ...interfaces.nodes import ErrorSummary, NodePlacement
+from covey.bus.rpc.typed.results import Number, one_of
+from covey.components.interfaces.nodes import ErrorSummary, NodePlacement
+from covey.errors import NotFound
 
 
 class Pool(msgspec.Struct, frozen=True):

@@ -6,21 +6,21 @@ import asyncio
 import logging
 
 import msgspec
+from covey.bus.rpc.driver import settle
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.components.dcm.definitions import Clusters
+from covey.components.dcm.endpoints import other_join_endpoints
+from covey.components.dcm.lifecycle.driver import JOINED_STATES, Daemon
+from covey.components.dcm.node import lifecycle_events
+from covey.components.dcm.node.cluster_queries import query_definition_status
+from covey.components.dcm.node.crash_points import reach_step
+from covey.components.dcm.node.lifecycle_events import IDLE_STATES
+from covey.components.dcm.node.state import LocalNode, new_id
+from covey.components.dcm.settings import STATUS_TIMEOUT_SECONDS
+from covey.components.interfaces.nodes import DefinitionStatus, ErrorSummary, MoveProgress, MoveStep, MoveSummary
+from covey.components.interfaces.registry import call_registry
+from covey.errors import Busy, CoveyError, NotDefined, Refused
 
-from ....bus.rpc.driver import settle
-from ....bus.rpc.timing.wakeups import wait_for_event
-from ....errors import Busy, CoveyError, NotDefined, Refused
-from ...interfaces.nodes import DefinitionStatus, ErrorSummary, MoveProgress, MoveStep, MoveSummary
-from ...interfaces.registry import call_registry
-from ..definitions import Clusters
-from ..endpoints import other_join_endpoints
-from ..lifecycle.driver import JOINED_STATES, Daemon
-from ..node import lifecycle_events
-from ..node.cluster_queries import query_definition_status
-from ..node.crash_points import reach_step
-from ..node.lifecycle_events import IDLE_STATES
-from ..node.state import LocalNode, new_id
-from ..settings import STATUS_TIMEOUT_SECONDS
 from .hand_over import HandOver
 from .procedure import Move, Report
 

@@ -12,11 +12,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TypeVar
 
-from ....errors import Busy, CoveyError, Refused
-from ...client.locks.client import read_holders
-from ...client.locks.queue import lock_prefix
-from ...client.registry.listing import read_prefix
-from ...interfaces.failover import (
+from covey.components.client.locks.client import read_holders
+from covey.components.client.locks.queue import lock_prefix
+from covey.components.client.registry.listing import read_prefix
+from covey.components.dcm.lifecycle.driver import Daemon
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.settings import STATUS_TIMEOUT_SECONDS
+from covey.components.interfaces.failover import (
     FENCING,
     GUARD_DIRECTORY,
     LOCKS,
@@ -27,10 +29,8 @@ from ...interfaces.failover import (
     has_guard,
     started_services,
 )
-from ...interfaces.resources import call_resources
-from ..lifecycle.driver import Daemon
-from ..node.state import LocalNode
-from ..settings import STATUS_TIMEOUT_SECONDS
+from covey.components.interfaces.resources import call_resources
+from covey.errors import Busy, CoveyError, Refused
 
 T = TypeVar("T")
 

@@ -15,10 +15,10 @@ from __future__ import annotations
 from collections import deque
 from typing import Literal, NamedTuple, Protocol
 
-from ....errors import MoveFailed
-from ..node.lifecycle_events import IDLE_STATES, MOVE_STEPS
-from ..node.lifecycle_events import State as NodeState
-from ..settings import MOVE_TIMEOUT_SECONDS, POINTER_RETRY_SECONDS
+from covey.components.dcm.node.lifecycle_events import IDLE_STATES, MOVE_STEPS
+from covey.components.dcm.node.lifecycle_events import State as NodeState
+from covey.components.dcm.settings import MOVE_TIMEOUT_SECONDS, POINTER_RETRY_SECONDS
+from covey.errors import MoveFailed
 
 State = Literal["idle", "checking", "pointing", "moving", "following", "reverting", "returning", "ending"]
 """A move is `pointing` while it writes the target pointer, `moving` while the node joins the target, and `following`

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...interfaces.cluster_file import Change
-from ...sections.plan import Plan
-from ..definitions import NetworkTable
+from covey.components.dcm.definitions import NetworkTable
+from covey.components.interfaces.cluster_file import Change
+from covey.components.sections.plan import Plan
+
 from .topology import DEFAULT_NETWORK
 
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 
-from ....bus.threads import run_detached
-from ....config.host.host_addresses import resolve_host
-from ....config.utilities.host_port import join_host_port, split_host_port
-from ....errors import NotFound
+from covey.bus.threads import run_detached
+from covey.config.host.host_addresses import resolve_host
+from covey.config.utilities.host_port import join_host_port, split_host_port
+from covey.errors import NotFound
 
 
 async def lookup_host(name: str) -> list[str]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 import msgspec
+from covey.bus.messages import Peer, SubnetRoute
+from covey.components.dcm.definitions import SubnetDefinition
+from covey.config.utilities.host_port import endpoint
 
-from ....bus.messages import Peer, SubnetRoute
-from ....config.utilities.host_port import endpoint
-from ..definitions import SubnetDefinition
 from .address_order import Candidate, order_candidates
 from .topology import DEFAULT_NETWORK, Networks
 

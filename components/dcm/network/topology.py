@@ -10,9 +10,10 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
-from ....bus.transport.prefix_table import Prefixes
-from ...interfaces.networks import Choice, Rejection
-from ..definitions import NetworkDefinition, NetworkTable, NodeDefinition, SubnetDefinition
+from covey.bus.transport.prefix_table import Prefixes
+from covey.components.dcm.definitions import NetworkDefinition, NetworkTable, NodeDefinition, SubnetDefinition
+from covey.components.interfaces.networks import Choice, Rejection
+
 from .address_order import Candidate, order_candidates
 
 DEFAULT_NETWORK = "default"

@@ -10,9 +10,8 @@ from typing import Any
 from urllib.parse import quote
 
 import msgspec
-
-from ..definitions import NetworkDefinition, NetworkTable, SubnetDefinition, to_builtins
-from ..node_transactions import Transaction
+from covey.components.dcm.definitions import NetworkDefinition, NetworkTable, SubnetDefinition, to_builtins
+from covey.components.dcm.node_transactions import Transaction
 
 NETWORKS_PREFIX = "/networks/"
 SUBNETS_PREFIX = "/subnets/"

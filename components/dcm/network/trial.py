@@ -11,9 +11,9 @@ from itertools import permutations
 from typing import NamedTuple
 
 import msgspec
+from covey.config.utilities.suggestions import format_some
+from covey.errors import Refused
 
-from ....config.utilities.suggestions import format_some
-from ....errors import Refused
 from .routes import source_address
 from .topology import CORE_SERVICES, Networks
 

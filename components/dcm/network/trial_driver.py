@@ -11,13 +11,14 @@ import os
 from collections.abc import Collection
 from contextlib import suppress
 
-from ....bus.peers.endpoints import with_source
-from ....bus.rpc.client import Client
-from ....bus.server.interface import call_broker
-from ....config.utilities.host_port import endpoint
-from ....errors import CoveyError, Refused
-from ...interfaces.dcm import call_dcm
-from ...interfaces.liveness import call_liveness
+from covey.bus.peers.endpoints import with_source
+from covey.bus.rpc.client import Client
+from covey.bus.server.interface import call_broker
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.liveness import call_liveness
+from covey.config.utilities.host_port import endpoint
+from covey.errors import CoveyError, Refused
+
 from .topology import Networks
 from .trial import Path, Report, Trial
 

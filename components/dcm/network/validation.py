@@ -10,12 +10,18 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
+from covey.components.dcm.definitions import (
+    NetworkDefinition,
+    NetworkTable,
+    NodeDefinition,
+    SubnetDefinition,
+    check_name_not_id,
+)
+from covey.config.fields.field_types import adapter_address
+from covey.config.utilities.suggestions import closest_match
+from covey.errors import AlreadyDefined, Ambiguous, NotFound, Refused, UsageError
 from pydantic_core import PydanticCustomError
 
-from ....config.fields.field_types import adapter_address
-from ....config.utilities.suggestions import closest_match
-from ....errors import AlreadyDefined, Ambiguous, NotFound, Refused, UsageError
-from ..definitions import NetworkDefinition, NetworkTable, NodeDefinition, SubnetDefinition, check_name_not_id
 from .topology import CORE_SERVICES, DEFAULT_NETWORK, Networks
 
 MAX_PRIORITY_OR_HOPS = 1_000_000

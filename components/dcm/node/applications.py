@@ -10,11 +10,10 @@ from collections import defaultdict
 from typing import Any
 
 import msgspec
-
-from ....bus.rpc.client import Client
-from ....bus.server.grants import Grant
-from ....bus.server.interface import call_broker
-from ....config.host.local_users import uids_of
+from covey.bus.rpc.client import Client
+from covey.bus.server.grants import Grant
+from covey.bus.server.interface import call_broker
+from covey.config.host.local_users import uids_of
 
 APPLICATIONS_PREFIX = "/cluster/applications/"
 """Part of the global configuration, so that each node reads it at its join and watches it."""

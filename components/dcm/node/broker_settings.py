@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ....bus.messages import NodeInfo, Peer
-from ....bus.rpc.client import Client
-from ....bus.server.interface import call_broker
-from ..network.routes import Routes
+from covey.bus.messages import NodeInfo, Peer
+from covey.bus.rpc.client import Client
+from covey.bus.server.interface import call_broker
+from covey.components.dcm.network.routes import Routes
+
 from .applications import LocalApplications
 from .config_file import roles_by_uid
 from .local_settings import LocalSettings

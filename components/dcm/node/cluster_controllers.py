@@ -12,14 +12,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from covey.components.dcm.storage.layout import Layout
+from covey.components.dcm.storage.store import Store, read_document, write_document
+from covey.config.fields.quantities import AS_WRITTEN
+from covey.config.node import ControllerSettings
+from covey.config.overrides import Keys, leaf_settings, merge_settings, overridden_settings
+from covey.errors import CoveyError
 from pydantic import ValidationError
-
-from ....config.fields.quantities import AS_WRITTEN
-from ....config.node import ControllerSettings
-from ....config.overrides import Keys, leaf_settings, merge_settings, overridden_settings
-from ....errors import CoveyError
-from ..storage.layout import Layout
-from ..storage.store import Store, read_document, write_document
 
 log = logging.getLogger(__name__)
 

@@ -9,28 +9,40 @@ from operator import attrgetter
 from typing import Any, Unpack
 
 import msgspec
+from covey.bus.codec import DECODE_ERRORS
+from covey.bus.machine import Message
+from covey.bus.rpc.calls.fan_out import call_each, without_errors
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.typed.interface import CallOptions, ping
+from covey.bus.transport.trust import MAX_REVOKED_KEYS
+from covey.components.client.registry.mirror import RegistryMirror
+from covey.components.client.registry.watch import RegistryBatch, read_listing
+from covey.components.dcm.definitions import (
+    ClusterDefinition,
+    NetworkTable,
+    NodeDefinition,
+    NodeTable,
+    Replica,
+    ServerList,
+)
+from covey.components.dcm.endpoints import is_join_port, peer_endpoints
+from covey.components.dcm.messages import DefineMessage, Resolve, Resolved
+from covey.components.dcm.network.transactions import NETWORKS_PREFIX, SUBNETS_PREFIX, parse_table
+from covey.components.dcm.node_transactions import REVOKED_PREFIX, NodeEntry, Transaction
+from covey.components.dcm.settings import (
+    PEER_TIMEOUT_SECONDS,
+    READ_TIMEOUT_SECONDS,
+    STATUS_TIMEOUT_SECONDS,
+    WRITE_TIMEOUT_SECONDS,
+)
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.hold import HOLD_KEY, Hold
+from covey.components.interfaces.liveness import ViewMember, call_liveness
+from covey.components.interfaces.nodes import MAX_CLAIMED_ENDPOINTS, DefinitionStatus, HostClaim
+from covey.components.interfaces.registry import Comparison, Operation, RegistryEntry, WriteResult, call_registry
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.errors import BadArguments, CoveyError, KeyNotFound, Malformed
 
-from ....bus.codec import DECODE_ERRORS
-from ....bus.machine import Message
-from ....bus.rpc.calls.fan_out import call_each, without_errors
-from ....bus.rpc.client import Client
-from ....bus.rpc.typed.interface import CallOptions, ping
-from ....bus.transport.trust import MAX_REVOKED_KEYS
-from ....errors import BadArguments, CoveyError, KeyNotFound, Malformed
-from ...client.registry.mirror import RegistryMirror
-from ...client.registry.watch import RegistryBatch, read_listing
-from ...interfaces.dcm import call_dcm
-from ...interfaces.hold import HOLD_KEY, Hold
-from ...interfaces.liveness import ViewMember, call_liveness
-from ...interfaces.nodes import MAX_CLAIMED_ENDPOINTS, DefinitionStatus, HostClaim
-from ...interfaces.registry import Comparison, Operation, RegistryEntry, WriteResult, call_registry
-from ...interfaces.registry_keys import NODES_PREFIX
-from ..definitions import ClusterDefinition, NetworkTable, NodeDefinition, NodeTable, Replica, ServerList
-from ..endpoints import is_join_port, peer_endpoints
-from ..messages import DefineMessage, Resolve, Resolved
-from ..network.transactions import NETWORKS_PREFIX, SUBNETS_PREFIX, parse_table
-from ..node_transactions import REVOKED_PREFIX, NodeEntry, Transaction
-from ..settings import PEER_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
 from .applications import APPLICATIONS_PREFIX, ApplicationEntries
 from .cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries
 from .state import parse_server_list

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from ....config.cluster import ClusterSection
-from ..definitions import Replica
+from covey.components.dcm.definitions import Replica
+from covey.config.cluster import ClusterSection
 
 ListedNodeFinder = Callable[[ClusterSection], Awaitable[list[int | None]]]
 """Returns the number of the node at each entry of `servers`."""

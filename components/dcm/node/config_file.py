@@ -11,20 +11,21 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ....bus.messages import Role
-from ....bus.transport.keys import key_file_problem
-from ....config.cluster import ClusterSection
-from ....config.fields.quantities import AS_WRITTEN
-from ....config.host.local_users import uids_of
-from ....config.loading.findings import Finding, render_findings
-from ....config.log import LogSection
-from ....config.node import AnyOptions, ComponentSettings, ControllerSettings, Roles, check_node, load_node
-from ....controllers.runtime.options import check_referenced_files, known_options
-from ....errors import InvalidFile, PluginError
-from ....plugins.discovery import CORE
-from ....plugins.manager import PluginManager
-from ..identity.sources import installed_sources
-from ..plugins.status import COMPONENTS, CONTROLLERS
+from covey.bus.messages import Role
+from covey.bus.transport.keys import key_file_problem
+from covey.components.dcm.identity.sources import installed_sources
+from covey.components.dcm.plugins.status import COMPONENTS, CONTROLLERS
+from covey.config.cluster import ClusterSection
+from covey.config.fields.quantities import AS_WRITTEN
+from covey.config.host.local_users import uids_of
+from covey.config.loading.findings import Finding, render_findings
+from covey.config.log import LogSection
+from covey.config.node import AnyOptions, ComponentSettings, ControllerSettings, Roles, check_node, load_node
+from covey.controllers.runtime.options import check_referenced_files, known_options
+from covey.errors import InvalidFile, PluginError
+from covey.plugins.discovery import CORE
+from covey.plugins.manager import PluginManager
+
 from .cluster_controllers import cached_controllers, own_entries
 
 log = logging.getLogger(__name__)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..definitions import NodeDefinition
+from covey.components.dcm.definitions import NodeDefinition
 
 
 def is_namesake(node: NodeDefinition, name: str) -> bool:

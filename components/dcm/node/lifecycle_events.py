@@ -9,11 +9,10 @@ from __future__ import annotations
 from typing import Literal
 
 import msgspec
-
-from ...interfaces.nodes import Verdict
-from ..definitions import Replacement
-from ..identity.join_check import NO_CLONE_EVIDENCE, CloneEvidence, StoredIdentity, check_identity
-from ..settings import DISCOVERY_WAIT_SECONDS
+from covey.components.dcm.definitions import Replacement
+from covey.components.dcm.identity.join_check import NO_CLONE_EVIDENCE, CloneEvidence, StoredIdentity, check_identity
+from covey.components.dcm.settings import DISCOVERY_WAIT_SECONDS
+from covey.components.interfaces.nodes import Verdict
 
 State = Literal["new", "undefined", "offline", "checking", "starting", "configuring", "online", "leaving", "failed"]
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from ....config.host.adapter_selection import Selection
-from ....config.host.host_addresses import scan_addresses
-from ....config.utilities.host_port import endpoint
-from ....errors import CoveyError
-from ....plugins.hookspecs import IdentitySource
-from ..definitions import Replica
-from ..identity.sources import read_original_id
+from covey.components.dcm.definitions import Replica
+from covey.components.dcm.identity.sources import read_original_id
+from covey.config.host.adapter_selection import Selection
+from covey.config.host.host_addresses import scan_addresses
+from covey.config.utilities.host_port import endpoint
+from covey.errors import CoveyError
+from covey.plugins.hookspecs import IdentitySource
 
 
 class LocalHost:

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
-
-from ..definitions import (
+from covey.components.dcm.definitions import (
     BlockRecord,
 )
+
 from .cluster_controllers import ControllerEntries, with_cluster_controllers
 from .config_file import flatten_settings
 

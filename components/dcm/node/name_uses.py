@@ -10,15 +10,15 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ....bus.rpc.client import Client
-from ....config.utilities.suggestions import format_some
-from ....plugins import management
-from ...client.locks.queue import holders
-from ...client.registry.listing import read_prefix
-from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import FENCING, LOCKS, STANDBY, STATES, State
-from ...interfaces.registry_keys import LOCKS_PREFIX
-from ...sections.node_names import list_mentions
+from covey.bus.rpc.client import Client
+from covey.components.client.locks.queue import holders
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.failover import FENCING, LOCKS, STANDBY, STATES, State
+from covey.components.interfaces.registry_keys import LOCKS_PREFIX
+from covey.components.sections.node_names import list_mentions
+from covey.config.utilities.suggestions import format_some
+from covey.plugins import management
 
 
 async def read_settings(bus: Client) -> Mapping[str, Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ..definitions import NodeDefinition
+from covey.components.dcm.definitions import NodeDefinition
 
 
 class NodeChanges:

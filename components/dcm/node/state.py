@@ -15,14 +15,11 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-
-from ....bus.messages import NodeInfo
-from ....bus.rpc.client import Client
-from ....bus.transport.keys import load_keys
-from ....errors import CoveyError, KeyChanged, LocalDamaged, NotDefined, from_wire
-from ....plugins.hookspecs import IdentitySource
-from ...client.trusted_clock import TrustedClock
-from ..definitions import (
+from covey.bus.messages import NodeInfo
+from covey.bus.rpc.client import Client
+from covey.bus.transport.keys import load_keys
+from covey.components.client.trusted_clock import TrustedClock
+from covey.components.dcm.definitions import (
     BlockRecord,
     ClusterDefinition,
     Clusters,
@@ -32,14 +29,17 @@ from ..definitions import (
     ServerList,
     to_builtins,
 )
-from ..network.relocation import Location, Locations
-from ..network.routes import Routes, compute_routes, unaffected_peers
-from ..network.topology import Networks, NodeAddress
-from ..settings import LARGE_TABLE_NODES
-from ..storage.audit_log import AuditLog
-from ..storage.boot_log import BootLog
-from ..storage.layout import ClusterLayout, Layout
-from ..storage.store import Store
+from covey.components.dcm.network.relocation import Location, Locations
+from covey.components.dcm.network.routes import Routes, compute_routes, unaffected_peers
+from covey.components.dcm.network.topology import Networks, NodeAddress
+from covey.components.dcm.settings import LARGE_TABLE_NODES
+from covey.components.dcm.storage.audit_log import AuditLog
+from covey.components.dcm.storage.boot_log import BootLog
+from covey.components.dcm.storage.layout import ClusterLayout, Layout
+from covey.components.dcm.storage.store import Store
+from covey.errors import CoveyError, KeyChanged, LocalDamaged, NotDefined, from_wire
+from covey.plugins.hookspecs import IdentitySource
+
 from .broker_settings import BrokerSettings
 from .cluster_controllers import ControllerEntries, read_copy, write_copy
 from .local_host import LocalHost

@@ -6,9 +6,8 @@ import graphlib
 from collections.abc import Iterable, Mapping
 
 import msgspec
-
-from ....plugins.hookspecs import Component
-from ...interfaces.cluster_file import Contributions
+from covey.components.interfaces.cluster_file import Contributions
+from covey.plugins.hookspecs import Component
 
 COMPONENTS_GROUP = "covey.components"
 

@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 import msgspec
-
-from ....errors import CycleError, NotFound
-from ....plugins.hookspecs import Component
+from covey.errors import CycleError, NotFound
+from covey.plugins.hookspecs import Component
 
 
 class DependencyGraphs(msgspec.Struct, frozen=True):

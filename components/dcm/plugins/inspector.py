@@ -16,14 +16,14 @@ from pkgutil import resolve_name
 from typing import TypeVar, get_type_hints
 
 import msgspec
+from covey.bus.threads import run_on_daemon_thread, thread_policy
+from covey.components.dcm.settings import INSPECT_TIMEOUT_SECONDS
+from covey.components.interfaces.cluster_file import Contributions
+from covey.config.host.prctl import die_with_parent
+from covey.config.host.priority import drop_priority
+from covey.errors import PluginError
+from covey.plugins.manager import PluginManager
 
-from ....bus.threads import run_on_daemon_thread, thread_policy
-from ....config.host.prctl import die_with_parent
-from ....config.host.priority import drop_priority
-from ....errors import PluginError
-from ....plugins.manager import PluginManager
-from ...interfaces.cluster_file import Contributions
-from ..settings import INSPECT_TIMEOUT_SECONDS
 from .declaration import COMPONENTS_GROUP, Inspection, contributions_of
 from .loading import InspectionRequest, inspect_plugin, shipped_components
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-
-from ....controllers.api.base import GROUP
-from ....controllers.runtime.binding import BoundController, bind
-from ....controllers.schema.classes import to_wire
-from ....plugins.manager import PluginManager
+from covey.controllers.api.base import GROUP
+from covey.controllers.runtime.binding import BoundController, bind
+from covey.controllers.schema.classes import to_wire
+from covey.plugins.manager import PluginManager
 
 
 class InstalledClasses(msgspec.Struct, frozen=True):

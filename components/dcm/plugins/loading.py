@@ -10,14 +10,14 @@ from pkgutil import resolve_name
 from typing import Any
 
 import msgspec
+from covey.components.dcm.settings import MAX_PLUGIN_STOP_SECONDS
+from covey.components.sections.plan import BUILT_IN_SECTIONS, FUNCTION
+from covey.errors import PluginError
+from covey.plugins.discovery import CORE, RESERVED, RESERVED_PREFIXES
+from covey.plugins.hookspecs import Component
+from covey.plugins.manager import PluginManager
+from covey.plugins.tracebacks import find_plugin_root, format_failure, format_traceback_tail
 
-from ....errors import PluginError
-from ....plugins.discovery import CORE, RESERVED, RESERVED_PREFIXES
-from ....plugins.hookspecs import Component
-from ....plugins.manager import PluginManager
-from ....plugins.tracebacks import find_plugin_root, format_failure, format_traceback_tail
-from ...sections.plan import BUILT_IN_SECTIONS, FUNCTION
-from ..settings import MAX_PLUGIN_STOP_SECONDS
 from .declaration import COMPONENTS_GROUP, Declaration, Inspection
 
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
@@ -123,7 +123,7 @@ def _validate_declaration(component: Component) -> Declaration:
 
 def public_section_paths(component: Component | Declaration) -> list[str]:
     """Return the public settings in the models of a component's own sections. This imports them."""
-    from ....config.fields.setting_marks import public_paths
+    from covey.config.fields.setting_marks import public_paths
 
     sections = [
         section for section in map(resolve_name, component.sections) if _is_own_section(component, section.name)
@@ -178,6 +178,6 @@ def parse_options(model: Any, options: Mapping[str, Any], directory: str) -> Any
         if options:
             raise PluginError("invalid options: the component has none, but the node file sets some", "remove them")
         return None
-    from ....controllers.runtime.options import validate_options
+    from covey.controllers.runtime.options import validate_options
 
     return validate_options(model, options, directory)

@@ -8,16 +8,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
-
-from ....config.loading.error_messages import suggestion_hint
-from ....config.utilities.suggestions import closest_match
-from ....controllers.runtime.options import has_work
-from ....errors import NotFound, Refused
-from ....plugins.discovery import CORE, Candidate
-from ....plugins.manager import PluginManager, PluginStatus
-from ....plugins.middleware import Offer
-from ...interfaces.plugins import ExplainedPlugin, PluginRow
-from ..definitions import BlockRecord
+from covey.components.dcm.definitions import BlockRecord
+from covey.components.interfaces.plugins import ExplainedPlugin, PluginRow
+from covey.config.loading.error_messages import suggestion_hint
+from covey.config.utilities.suggestions import closest_match
+from covey.controllers.runtime.options import has_work
+from covey.errors import NotFound, Refused
+from covey.plugins.discovery import CORE, Candidate
+from covey.plugins.manager import PluginManager, PluginStatus
+from covey.plugins.middleware import Offer
 
 COMPONENTS = "covey.components"
 CONTROLLERS = "covey.controllers"

@@ -12,11 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-
-from ....errors import Ambiguous, CoveyError, NotDefined, Refused
-from ...interfaces.hold import Hold
-from ...interfaces.registry_keys import unpack_value
-from ...registry.administration import (
+from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, ServerList
+from covey.components.dcm.node_transactions import node_key, parse_entry
+from covey.components.dcm.storage.layout import Layout
+from covey.components.dcm.storage.store import Store
+from covey.components.interfaces.hold import Hold
+from covey.components.interfaces.registry_keys import unpack_value
+from covey.components.registry.administration import (
     InspectedReplica,
     check_embedded,
     choose_replica,
@@ -26,10 +28,8 @@ from ...registry.administration import (
     next_generation,
     safeguard_store,
 )
-from ..definitions import ClusterDefinition, NodeDefinition, ServerList
-from ..node_transactions import node_key, parse_entry
-from ..storage.layout import Layout
-from ..storage.store import Store
+from covey.errors import Ambiguous, CoveyError, NotDefined, Refused
+
 from .stopped_node import StoppedNode
 
 

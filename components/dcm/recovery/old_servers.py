@@ -12,15 +12,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Literal, NamedTuple
 
-from ....config.cluster import Server
-from ....config.cluster_secret import read_secrets
-from ....errors import SecretFileError
-from ..definitions import NodeDefinition
-from ..enrolment.addressing import LocalHost
-from ..enrolment.datagrams import Contact, contact_server
-from ..enrolment.messages import INACTIVE_MEMBER
-from ..network.resolver import lookup_host
-from ..settings import MAX_HELLO_ADDRESSES
+from covey.components.dcm.definitions import NodeDefinition
+from covey.components.dcm.enrolment.addressing import LocalHost
+from covey.components.dcm.enrolment.datagrams import Contact, contact_server
+from covey.components.dcm.enrolment.messages import INACTIVE_MEMBER
+from covey.components.dcm.network.resolver import lookup_host
+from covey.components.dcm.settings import MAX_HELLO_ADDRESSES
+from covey.config.cluster import Server
+from covey.config.cluster_secret import read_secrets
+from covey.errors import SecretFileError
+
 from .restore_backup import HostIdentity, RestorePlan
 
 LOOKUP_TIMEOUT_SECONDS = 3.0

@@ -15,22 +15,29 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from covey.bus.codec import DECODE_ERRORS
+from covey.bus.transport.keys import load_keys
+from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
+from covey.components.dcm.identity.node_key import ensure_key
+from covey.components.dcm.identity.sources import adopt_generated, read_original_id
+from covey.components.dcm.node_transactions import NodeEntry, define, parse_entry
+from covey.components.dcm.storage.layout import Layout
+from covey.components.interfaces.registry_keys import NODES_PREFIX, SERVERS_KEY, unpack_value
+from covey.components.registry import administration
+from covey.components.registry.administration import (
+    Backup,
+    BackupHeader,
+    Conflict,
+    NewReplica,
+    Section,
+    next_generation,
+)
+from covey.components.registry.messages import Comparison, Operation
+from covey.components.sections.versions import HEAD_KEY, Head, Restore
+from covey.config.host.host_addresses import addresses_of
+from covey.errors import AlreadyDefined, BackupDamaged, CoveyError
+from covey.plugins.hookspecs import IdentitySource
 
-from ....bus.codec import DECODE_ERRORS
-from ....bus.transport.keys import load_keys
-from ....config.host.host_addresses import addresses_of
-from ....errors import AlreadyDefined, BackupDamaged, CoveyError
-from ....plugins.hookspecs import IdentitySource
-from ...interfaces.registry_keys import NODES_PREFIX, SERVERS_KEY, unpack_value
-from ...registry import administration
-from ...registry.administration import Backup, BackupHeader, Conflict, NewReplica, Section, next_generation
-from ...registry.messages import Comparison, Operation
-from ...sections.versions import HEAD_KEY, Head, Restore
-from ..definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
-from ..identity.node_key import ensure_key
-from ..identity.sources import adopt_generated, read_original_id
-from ..node_transactions import NodeEntry, define, parse_entry
-from ..storage.layout import Layout
 from .stopped_node import StoppedNode
 
 NOT_GENERATED = "not generated yet"

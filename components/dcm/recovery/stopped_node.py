@@ -8,11 +8,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from ....errors import AlreadyRunning, Busy, CoveyError, Refused
-from ..storage.audit_log import AuditLog
-from ..storage.layout import Layout
-from ..storage.lock import StateLock
-from ..storage.store import Store
+from covey.components.dcm.storage.audit_log import AuditLog
+from covey.components.dcm.storage.layout import Layout
+from covey.components.dcm.storage.lock import StateLock
+from covey.components.dcm.storage.store import Store
+from covey.errors import AlreadyRunning, Busy, CoveyError, Refused
 
 
 class StoppedNode:

@@ -13,17 +13,16 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
+from covey.bus import models
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.components.dcm.node.state import LocalNode
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.health import ClusterStatus, NodeAssessment, NodeStatus
+from covey.components.liveness.departures import Departure, delete_departure, read_departures, record_departure
+from covey.components.liveness.messages import VIEW_TOPIC, ViewChanged
+from covey.errors import CoveyError, Malformed
 from msgspec import UNSET
 from msgspec.structs import replace
-
-from ....bus import models
-from ....bus.rpc.timing.wakeups import wait_for_event
-from ....errors import CoveyError, Malformed
-from ...interfaces.dcm import call_dcm
-from ...interfaces.health import ClusterStatus, NodeAssessment, NodeStatus
-from ...liveness.departures import Departure, delete_departure, read_departures, record_departure
-from ...liveness.messages import VIEW_TOPIC, ViewChanged
-from ..node.state import LocalNode
 
 log = logging.getLogger(__name__)
 

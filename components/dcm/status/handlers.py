@@ -6,15 +6,16 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from ....bus.messages import Role
-from ....bus.rpc.services.service import Request, verb
-from ....errors import CoveyError, Denied, NoQuorum
-from ...interfaces.health import ClusterStatus, NodeAssessment, NodeStatus
-from ...interfaces.liveness import call_liveness
-from ...interfaces.registry import call_registry
-from ..lifecycle.rpc_context import RpcContext
-from ..node.lifecycle_events import IDLE_STATES
-from ..settings import STATUS_TIMEOUT_SECONDS
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.node.lifecycle_events import IDLE_STATES
+from covey.components.dcm.settings import STATUS_TIMEOUT_SECONDS
+from covey.components.interfaces.health import ClusterStatus, NodeAssessment, NodeStatus
+from covey.components.interfaces.liveness import call_liveness
+from covey.components.interfaces.registry import call_registry
+from covey.errors import CoveyError, Denied, NoQuorum
+
 from .absences import AbsenceMonitor
 from .other_clusters import OtherClusters
 from .rows import cluster_status

@@ -15,18 +15,18 @@ import logging
 from contextlib import suppress
 from typing import get_args
 
-from ....bus.messages import Role
-from ....bus.rpc.services.service import Request, verb
-from ....errors import CoveyError, NotFound
-from ...interfaces.dcm import call_dcm
-from ...interfaces.nodes import Whereabouts
-from ...liveness.departures import Departure, delete_departure, read_departures, record_departure
-from ..definitions import NodeDefinition, require_node
-from ..endpoints import join_endpoints, other_join_endpoints
-from ..lifecycle.rpc_context import RpcContext
-from ..node import lifecycle_events
-from ..node.cluster_queries import online_members
-from ..settings import PEER_TIMEOUT_SECONDS, STATUS_QUERY_ENDPOINTS
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.dcm.definitions import NodeDefinition, require_node
+from covey.components.dcm.endpoints import join_endpoints, other_join_endpoints
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.node import lifecycle_events
+from covey.components.dcm.node.cluster_queries import online_members
+from covey.components.dcm.settings import PEER_TIMEOUT_SECONDS, STATUS_QUERY_ENDPOINTS
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.nodes import Whereabouts
+from covey.components.liveness.departures import Departure, delete_departure, read_departures, record_departure
+from covey.errors import CoveyError, NotFound
 
 log = logging.getLogger(__name__)
 

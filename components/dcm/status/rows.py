@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
+from covey.components.dcm.definitions import Replica
+from covey.components.dcm.node.lifecycle_events import State
+from covey.components.interfaces.health import ClusterStatus, NodeStatus, ViewSummary
+from covey.components.interfaces.liveness import CurrentView, LivenessStatus
+from covey.components.interfaces.registry import RegistrySummary, ServerStatus
 from msgspec import UNSET
-
-from ...interfaces.health import ClusterStatus, NodeStatus, ViewSummary
-from ...interfaces.liveness import CurrentView, LivenessStatus
-from ...interfaces.registry import RegistrySummary, ServerStatus
-from ..definitions import Replica
-from ..node.lifecycle_events import State
 
 TRANSITIONAL_STATES: dict[State, str] = {
     "checking": "pending online",

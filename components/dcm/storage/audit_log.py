@@ -17,9 +17,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
-
-from ....config.utilities.atomic_files import sync_directory
-from ....config.utilities.timestamps import format_time
+from covey.config.utilities.atomic_files import sync_directory
+from covey.config.utilities.timestamps import format_time
 
 INITIAL_DIGEST = "0" * 32
 

@@ -14,9 +14,8 @@ from pathlib import Path
 from typing import Literal, NamedTuple, cast, get_args
 
 import msgspec
-
-from ....config.utilities.timestamps import format_time
-from ...interfaces.nodes import BootStep
+from covey.components.interfaces.nodes import BootStep
+from covey.config.utilities.timestamps import format_time
 
 log = logging.getLogger(__name__)
 

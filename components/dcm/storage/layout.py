@@ -6,8 +6,8 @@ import re
 from functools import cache
 from pathlib import Path
 
-from ....config.cluster import ENROLMENT_RECORD
-from ....errors import UsageError
+from covey.config.cluster import ENROLMENT_RECORD
+from covey.errors import UsageError
 
 _ID_PATTERN = re.compile(r"[0-9a-f]{32}")
 

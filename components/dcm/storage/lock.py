@@ -10,7 +10,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from ....config.utilities.polling import Poll
+from covey.config.utilities.polling import Poll
+
 from .store import make_directory
 
 LOCK_TIMEOUT_SECONDS = 2.0

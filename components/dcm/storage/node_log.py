@@ -20,13 +20,13 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 import msgspec
+from covey.bus.rpc.services.service import current_cause
+from covey.components import SERVICE_PACKAGES
+from covey.config.utilities.control_characters import escape_controls, indented_lines
+from covey.config.utilities.known_secrets import scrub
+from covey.config.utilities.timestamps import format_time
+from covey.plugins.log_handlers import TRACEBACK, read_extra
 
-from ....bus.rpc.services.service import current_cause
-from ....config.utilities.control_characters import escape_controls, indented_lines
-from ....config.utilities.known_secrets import scrub
-from ....config.utilities.timestamps import format_time
-from ....plugins.log_handlers import TRACEBACK, read_extra
-from ... import SERVICE_PACKAGES
 from .store import make_directory
 
 MAX_FILE_BYTES = 2 * 1024 * 1024

@@ -18,10 +18,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
-
-from ....config.utilities.atomic_files import sync_directory, write_atomic
-from ....errors import LocalDamaged
-from ..definitions import (
+from covey.components.dcm.definitions import (
     BlockList,
     BlockRecord,
     ClusterDefinition,
@@ -35,7 +32,10 @@ from ..definitions import (
     ServerList,
     to_builtins,
 )
-from ..join_token import mark_used
+from covey.components.dcm.join_token import mark_used
+from covey.config.utilities.atomic_files import sync_directory, write_atomic
+from covey.errors import LocalDamaged
+
 from .layout import Layout
 
 FORMAT_VERSION = 1

@@ -15,11 +15,11 @@ from datetime import datetime, timedelta
 from typing import Any, Literal, get_args
 
 import msgspec
+from covey.components.interfaces.conditions import Failure
+from covey.components.resources.model.health_classes import CLUSTER_NODE, NODE_HEALTH
+from covey.controllers.schema.classes import CLUSTER_SCOPE
 from msgspec.structs import force_setattr, replace
 
-from ....controllers.schema.classes import CLUSTER_SCOPE
-from ...interfaces.conditions import Failure
-from ...resources.model.health_classes import CLUSTER_NODE, NODE_HEALTH
 from .models.built_in_conditions import DEFINITIONS
 
 CONDITIONS_PREFIX = "/conditions/"

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 
+from covey.components.resources.host import ResourcesHost
+from covey.components.resources.model.health_classes import HEALTH_CLASSES
+from covey.controllers.api.base import Node
+from covey.plugins.management import hookimpl
 from msgspec.structs import replace
 
-from ....controllers.api.base import Node
-from ....plugins.management import hookimpl
-from ...resources.host import ResourcesHost
-from ...resources.model.health_classes import HEALTH_CLASSES
 from .conditions.abandoned_alerts import adopt_alerts
 from .conditions.definition_watch import watch_conditions
 from .conditions.responses import Responder

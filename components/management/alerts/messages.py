@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Protocol
 
 import msgspec
+from covey.bus.rpc.typed.interface import Interface
+from covey.components.interfaces.conditions import Silence
+from covey.components.resources.messages import SERVICE
+from covey.controllers.schema.queries import RowListing
 
-from ....bus.rpc.typed.interface import Interface
-from ....controllers.schema.queries import RowListing
-from ...interfaces.conditions import Silence
-from ...resources.messages import SERVICE
 from .definitions import Condition, Record, Response, Webhook
 
 

@@ -8,9 +8,9 @@ from datetime import datetime
 from typing import Any
 
 import msgspec
+from covey.components.interfaces.conditions import Silence
+from covey.components.resources.model.health_classes import CLUSTER_REGISTRY, FAILOVER_SERVICE, FINDING
 
-from ...interfaces.conditions import Silence
-from ...resources.model.health_classes import CLUSTER_REGISTRY, FAILOVER_SERVICE, FINDING
 from .definitions import Record
 
 

@@ -15,11 +15,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from ....bus.threads import run_detached, thread_policy
-from ....config.utilities.atomic_files import sync_directory
-from ....errors import BackupDamaged, CoveyError, Refused
-from ...dcm.settings import FREE_SPACE_LIMITS_BYTES
-from ...registry import administration
+from covey.bus.threads import run_detached, thread_policy
+from covey.components.dcm.settings import FREE_SPACE_LIMITS_BYTES
+from covey.components.registry import administration
+from covey.config.utilities.atomic_files import sync_directory
+from covey.errors import BackupDamaged, CoveyError, Refused
+
 from .interface import BackupFile
 
 Result = TypeVar("Result")

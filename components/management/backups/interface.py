@@ -3,9 +3,8 @@
 from typing import Protocol
 
 import msgspec
-
-from ....bus.rpc.typed.interface import Interface
-from ....bus.rpc.typed.results import Result, Time
+from covey.bus.rpc.typed.interface import Interface
+from covey.bus.rpc.typed.results import Result, Time
 
 
 class Schedule(msgspec.Struct, frozen=True):

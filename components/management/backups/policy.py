@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
-from ....config.fields.quantities import format_seconds
-from ...interfaces.health import Finding
+from covey.components.interfaces.health import Finding
+from covey.config.fields.quantities import format_seconds
+
 from .interface import BackupFile, NodeReport, Schedule, ScheduleReport
 
 MIN_WRITERS = 3

@@ -8,13 +8,13 @@ from typing import Annotated, Any
 
 import covey
 import msgspec
+from covey.config.fields.quantities import format_seconds
+from covey.config.fields.setting_marks import PUBLIC
+from covey.config.fields.strict_model import StrictModel
+from covey.config.loading.error_messages import validation_error
+from covey.config.loading.findings import quoted
 from pydantic import AfterValidator, Field
 
-from ....config.fields.quantities import format_seconds
-from ....config.fields.setting_marks import PUBLIC
-from ....config.fields.strict_model import StrictModel
-from ....config.loading.error_messages import validation_error
-from ....config.loading.findings import quoted
 from . import SCHEDULES_PREFIX
 from .files import call_detached, check_directory
 from .interface import Schedule

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import covey
+from covey.components.interfaces.withheld import WITHHELD, may_see_data, withhold
 from msgspec.structs import replace
 
-from ...interfaces.withheld import WITHHELD, may_see_data, withhold
 from . import SCHEDULES_PREFIX
 from .interface import NodeReport, Schedule, ScheduleReport, call_backups
 from .policy import check_schedule, choose_writers, summarize

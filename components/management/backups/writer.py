@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 import covey
+from covey.bus.rpc.timing.wakeups import Signal, wait_for_event
+from covey.components.interfaces.registry import call_registry
+from covey.components.registry import administration
+from covey.config.utilities.timestamps import format_time
+from covey.errors import BackupDamaged, Busy, CoveyError
 
-from ....bus.rpc.timing.wakeups import Signal, wait_for_event
-from ....config.utilities.timestamps import format_time
-from ....errors import BackupDamaged, Busy, CoveyError
-from ...interfaces.registry import call_registry
-from ...registry import administration
 from .files import Series, call_detached, check_directory
 from .interface import BackupFile, NodeReport, Schedule
 from .policy import backup_age, choose_writers, expired_files

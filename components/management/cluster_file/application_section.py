@@ -9,31 +9,30 @@ from collections.abc import Iterable, Iterator
 from typing import Annotated, Any
 
 import msgspec
+from covey.bus.messages import MAX_NAME_LENGTH, Role, topic_matches
+from covey.bus.rpc.calls.fan_out import call_each, without_errors
+from covey.bus.rpc.services.service import verb
+from covey.bus.server.routing.names import RESERVED_PREFIXES, SERVICE_NAME
+from covey.components.client.features import QUERY_TIMEOUT_SECONDS
+from covey.components.dcm.lifecycle.watcher import Watcher
+from covey.components.dcm.node.applications import APPLICATIONS_PREFIX
+from covey.components.dcm.node.config_file import roles_by_uid
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.plugins.status import PluginList
+from covey.components.interfaces import failover, queue
+from covey.components.interfaces.cluster_file import Change
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.liveness import call_liveness
+from covey.components.interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix
+from covey.components.sections.plan import APPLICATIONS_SECTION
+from covey.components.sections.section import Section, SectionDraft, SectionPlanner
+from covey.config.fields.setting_marks import PUBLIC
+from covey.config.host.local_users import uids_of
+from covey.config.loading.error_messages import validation_error
+from covey.config.loading.findings import quoted
+from covey.errors import BadKey, CoveyError
+from covey.plugins.discovery import RESERVED
 from pydantic import AfterValidator, BaseModel, Field
-
-from ....bus.messages import MAX_NAME_LENGTH, Role, topic_matches
-from ....bus.rpc.calls.fan_out import call_each, without_errors
-from ....bus.rpc.services.service import verb
-from ....bus.server.routing.names import RESERVED_PREFIXES, SERVICE_NAME
-from ....config.fields.setting_marks import PUBLIC
-from ....config.host.local_users import uids_of
-from ....config.loading.error_messages import validation_error
-from ....config.loading.findings import quoted
-from ....errors import BadKey, CoveyError
-from ....plugins.discovery import RESERVED
-from ...client.features import QUERY_TIMEOUT_SECONDS
-from ...dcm.lifecycle.watcher import Watcher
-from ...dcm.node.applications import APPLICATIONS_PREFIX
-from ...dcm.node.config_file import roles_by_uid
-from ...dcm.node.state import LocalNode
-from ...dcm.plugins.status import PluginList
-from ...interfaces import failover, queue
-from ...interfaces.cluster_file import Change
-from ...interfaces.dcm import call_dcm
-from ...interfaces.liveness import call_liveness
-from ...interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix
-from ...sections.plan import APPLICATIONS_SECTION
-from ...sections.section import Section, SectionDraft, SectionPlanner
 
 MAX_APPLICATIONS = 200
 MAX_LIST_ITEMS = 100

@@ -17,13 +17,36 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgspec
-
-from ....bus.messages import Role
-from ....bus.rpc.services.service import Request, verb
-from ....config.loading.findings import Finding, render_findings, sort_findings
-from ....config.utilities.suggestions import format_some
-from ....controllers.schema.catalog import FILE_CLASS
-from ....errors import (
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.dcm.compare_and_swap import compare_and_swap
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.node.cluster_queries import read_hold
+from covey.components.dcm.node_transactions import Transaction
+from covey.components.interfaces.cluster_file import (
+    Applied,
+    Change,
+    ContentSource,
+    NodeChange,
+    Origin,
+    Question,
+    RolledBack,
+    list_irreversible,
+)
+from covey.components.interfaces.hold import HELD
+from covey.components.interfaces.resources import call_resources
+from covey.components.management.declared.apply.halted_plan import read_halts
+from covey.components.management.declared.store.leftovers import read_leftovers
+from covey.components.management.declared.store.removals import read_removals
+from covey.components.registry.settings import MAX_OPERATIONS
+from covey.components.sections import versions
+from covey.components.sections.owners import entry_path, list_affected
+from covey.components.sections.plan import MAX_AUDITED_CHANGES, ClusterFile, Plan, Planner
+from covey.components.sections.service import TIMEOUT_SECONDS
+from covey.config.loading.findings import Finding, render_findings, sort_findings
+from covey.config.utilities.suggestions import format_some
+from covey.controllers.schema.catalog import FILE_CLASS
+from covey.errors import (
     BadArguments,
     Busy,
     ChangedMeanwhile,
@@ -35,30 +58,7 @@ from ....errors import (
     Refused,
     TooLarge,
 )
-from ...dcm.compare_and_swap import compare_and_swap
-from ...dcm.lifecycle.rpc_context import RpcContext
-from ...dcm.node.cluster_queries import read_hold
-from ...dcm.node_transactions import Transaction
-from ...interfaces.cluster_file import (
-    Applied,
-    Change,
-    ContentSource,
-    NodeChange,
-    Origin,
-    Question,
-    RolledBack,
-    list_irreversible,
-)
-from ...interfaces.hold import HELD
-from ...interfaces.resources import call_resources
-from ...registry.settings import MAX_OPERATIONS
-from ...sections import versions
-from ...sections.owners import entry_path, list_affected
-from ...sections.plan import MAX_AUDITED_CHANGES, ClusterFile, Plan, Planner
-from ...sections.service import TIMEOUT_SECONDS
-from ..declared.apply.halted_plan import read_halts
-from ..declared.store.leftovers import read_leftovers
-from ..declared.store.removals import read_removals
+
 from .controller_section import check_failover_services
 from .declared_units import check_declared_units, warn_of_refused_actions
 from .history.contents import show_contents
@@ -70,7 +70,7 @@ from .rollback import ROLLBACK_COMMAND, Rollback, find_previous_version
 from .service_prerequisites import plan_prerequisites
 
 if TYPE_CHECKING:
-    from ....config.cluster_file import Outline
+    from covey.config.cluster_file import Outline
 
 MAX_APPLY_ATTEMPTS = 8
 """How often a file is planned before concurrent changes make the call fail."""
@@ -358,7 +358,7 @@ class ClusterFileHandlers:
 
     async def _parse(self, file: ClusterFile, planners: list[Planner], skip: str = "") -> Outline:
         """Return the outline of a file. The planners read the rest."""
-        from ....config.cluster_file import read_outline
+        from covey.config.cluster_file import read_outline
 
         dormant = self._planners.dormant_sections()
         known = [*(name for planner in planners for name in planner.sections), *dormant]

@@ -6,26 +6,27 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ....config.loading.error_messages import suggestion_hint
-from ....config.loading.findings import Finding, Problem, quoted
-from ....config.utilities.suggestions import format_some
-from ....controllers.runtime.options import known_options
-from ....controllers.runtime.trial import SECTION, OptionProblem, read_section
-from ....errors import CoveyError
-from ....plugins.manager import PluginManager
-from ...dcm.node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, as_entry
-from ...dcm.node.cluster_queries import online_members
-from ...dcm.node.state import LocalNode
-from ...dcm.plugins.status import PluginList
-from ...dcm.settings import INSPECT_TIMEOUT_SECONDS
-from ...interfaces import failover
-from ...interfaces.cluster_file import Change, Effect
-from ...interfaces.dcm import call_dcm
-from ...sections.plan import GUARDS, ClusterFile, Plan, PlannedClass
-from ...sections.section import Section, SectionPlanner, locate_problems
-from ...sections.service import read_stored
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.components.dcm.node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, as_entry
+from covey.components.dcm.node.cluster_queries import online_members
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.plugins.status import PluginList
+from covey.components.dcm.settings import INSPECT_TIMEOUT_SECONDS
+from covey.components.interfaces import failover
+from covey.components.interfaces.cluster_file import Change, Effect
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.sections.plan import GUARDS, ClusterFile, Plan, PlannedClass
+from covey.components.sections.section import Section, SectionPlanner, locate_problems
+from covey.components.sections.service import read_stored
+from covey.config.loading.error_messages import suggestion_hint
+from covey.config.loading.findings import Finding, Problem, quoted
+from covey.config.utilities.suggestions import format_some
+from covey.controllers.runtime.options import known_options
+from covey.controllers.runtime.trial import SECTION, OptionProblem, read_section
+from covey.errors import CoveyError
+from covey.plugins.manager import PluginManager
+
 from .controller_settings import SWITCH_WAIT_SECONDS, ControllerSettingsHandlers, NodeTrial, call_trials, digest_of
 from .declared_units import read_planned
 

@@ -10,26 +10,32 @@ from contextlib import suppress
 from typing import Any, Protocol
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import verb
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.rpc.typed.interface import Interface
+from covey.components.client.dependents import find_dependents
+from covey.components.daemon.reload import ReloadHandlers
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.node.cluster_controllers import (
+    CONTROLLERS_PREFIX,
+    ControllerEntries,
+    opts_out,
+    overrides,
+    own_entries,
+)
+from covey.components.dcm.node.cluster_queries import read_value
+from covey.components.dcm.plugins.inspector import call_in_new_process, call_on_thread
+from covey.components.dcm.plugins.status import PluginList
+from covey.components.interfaces.cluster_file import SettingsStatus
+from covey.components.interfaces.failover import Dependent
+from covey.components.sections.plan import ClusterFile
+from covey.components.sections.service import read_stored
+from covey.config.overrides import merge_settings
+from covey.controllers.api.base import Node
+from covey.controllers.runtime.trial import OptionProblem, Trial, TrialRequest, try_controller
+from covey.errors import CoveyError
 
-from ....bus.messages import Role
-from ....bus.rpc.services.service import verb
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....bus.rpc.typed.interface import Interface
-from ....config.overrides import merge_settings
-from ....controllers.api.base import Node
-from ....controllers.runtime.trial import OptionProblem, Trial, TrialRequest, try_controller
-from ....errors import CoveyError
-from ...client.dependents import find_dependents
-from ...daemon.reload import ReloadHandlers
-from ...dcm.lifecycle.rpc_context import RpcContext
-from ...dcm.node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, opts_out, overrides, own_entries
-from ...dcm.node.cluster_queries import read_value
-from ...dcm.plugins.inspector import call_in_new_process, call_on_thread
-from ...dcm.plugins.status import PluginList
-from ...interfaces.cluster_file import SettingsStatus
-from ...interfaces.failover import Dependent
-from ...sections.plan import ClusterFile
-from ...sections.service import read_stored
 from .trial_reads import try_reads
 
 log = logging.getLogger(__name__)

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from ....bus.rpc.client import Client
-from ....config.loading.findings import Finding, Problem
-from ....controllers.schema.key_notation import UNIT_CLASS, to_key_text
-from ...interfaces import failover
-from ...resources.rpc.failover_rules import LIFECYCLE_ACTIONS, controls_unit
-from ...sections.plan import GUARDS, ClusterFile, Plan
-from ...sections.section import locate_problems
-from ...sections.service import read_stored, revision_of
-from ..declared.model.declaration import GUARD_KEY, PREFIX, SECTION
+from covey.bus.rpc.client import Client
+from covey.components.interfaces import failover
+from covey.components.management.declared.model.declaration import GUARD_KEY, PREFIX, SECTION
+from covey.components.resources.rpc.failover_rules import LIFECYCLE_ACTIONS, controls_unit
+from covey.components.sections.plan import GUARDS, ClusterFile, Plan
+from covey.components.sections.section import locate_problems
+from covey.components.sections.service import read_stored, revision_of
+from covey.config.loading.findings import Finding, Problem
+from covey.controllers.schema.key_notation import UNIT_CLASS, to_key_text
 
 DEFAULT_UNIT = "covey.service"
 
@@ -120,6 +120,6 @@ def _failover_units(services: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 def _own_unit() -> str:
-    from ....controllers.builtin.service.cgroups import find_own_unit
+    from covey.controllers.builtin.service.cgroups import find_own_unit
 
     return find_own_unit()

@@ -7,26 +7,26 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.client.registry.listing import read_prefix
+from covey.components.dcm.compare_and_swap import submit_transaction
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.node.cluster_queries import read_hold, read_value
+from covey.components.dcm.node_transactions import Transaction
+from covey.components.interfaces.cluster_file import NodeChange
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.failover import SERVICES, query_failover
+from covey.components.interfaces.hold import HOLD_KEY, WAITING, Hold, Resumed, ServiceStep
+from covey.components.interfaces.resources import call_resources
+from covey.components.interfaces.rollouts import FAILED_STATES
+from covey.components.management.declared.apply.fates import explain_row
+from covey.components.management.declared.apply.pending_plan import as_pending_row
+from covey.components.management.declared.store.removals import read_removals
+from covey.components.sections.versions import HEAD_KEY
+from covey.errors import ChangedMeanwhile, CoveyError, Denied, NoService
 
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ....bus.rpc.services.service import Request, verb
-from ....errors import ChangedMeanwhile, CoveyError, Denied, NoService
-from ...client.registry.listing import read_prefix
-from ...dcm.compare_and_swap import submit_transaction
-from ...dcm.lifecycle.rpc_context import RpcContext
-from ...dcm.node.cluster_queries import read_hold, read_value
-from ...dcm.node_transactions import Transaction
-from ...interfaces.cluster_file import NodeChange
-from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import SERVICES, query_failover
-from ...interfaces.hold import HOLD_KEY, WAITING, Hold, Resumed, ServiceStep
-from ...interfaces.resources import call_resources
-from ...interfaces.rollouts import FAILED_STATES
-from ...sections.versions import HEAD_KEY
-from ..declared.apply.fates import explain_row
-from ..declared.apply.pending_plan import as_pending_row
-from ..declared.store.removals import read_removals
 from .apply import ClusterFileHandlers, require_reversible_rows
 from .history.recorder import SettingsHistory
 from .planners import not_running_error

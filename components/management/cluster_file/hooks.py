@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from ....plugins.management import hookimpl
-from ...daemon.dcm_service import DcmHost
+from covey.components.daemon.dcm_service import DcmHost
+from covey.plugins.management import hookimpl
+
 from .application_section import ApplicationPlanner
 from .apply import ClusterFileHandlers
 from .controller_section import ControllerPlanner

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from ....bus.rpc.client import Client
-from ....config.loading.findings import Problem
-from ....config.utilities.suggestions import format_some
-from ....controllers.schema.key_notation import UNIT_CLASS, names_resource, to_key_text
-from ....errors import ResourceNotFound
-from ...interfaces.resources import call_resources
-from ...sections.owners import entry_path
-from ...sections.plan import Plan
-from ...sections.versions import Content
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.resources import call_resources
+from covey.components.sections.owners import entry_path
+from covey.components.sections.plan import Plan
+from covey.components.sections.versions import Content
+from covey.config.loading.findings import Problem
+from covey.config.utilities.suggestions import format_some
+from covey.controllers.schema.key_notation import UNIT_CLASS, names_resource, to_key_text
+from covey.errors import ResourceNotFound
 
 SECTIONS_WITH_NEEDS = ("resources", "failover", "conditions")
 

@@ -5,15 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Annotated, Any
 
+from covey.components.dcm.definitions import NetworkDefinition, NetworkTable, SubnetDefinition, check_name_not_id
+from covey.components.dcm.network.topology import DEFAULT_NETWORK, Networks
+from covey.components.dcm.network.validation import (
+    MAX_PRIORITY_OR_HOPS,
+    nested_subnets,
+    parse_prefix,
+    unreachable_nodes,
+)
+from covey.config.cluster_file import Sections
+from covey.config.loading.error_messages import suggestion_hint, validation_error
+from covey.config.loading.findings import Problem, quoted
+from covey.errors import UsageError
 from pydantic import AfterValidator, BaseModel, Field
-
-from ....config.cluster_file import Sections
-from ....config.loading.error_messages import suggestion_hint, validation_error
-from ....config.loading.findings import Problem, quoted
-from ....errors import UsageError
-from ...dcm.definitions import NetworkDefinition, NetworkTable, SubnetDefinition, check_name_not_id
-from ...dcm.network.topology import DEFAULT_NETWORK, Networks
-from ...dcm.network.validation import MAX_PRIORITY_OR_HOPS, nested_subnets, parse_prefix, unreachable_nodes
 
 
 def _validate_prefix(text: str) -> str:

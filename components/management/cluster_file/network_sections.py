@@ -6,16 +6,16 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
-from ....bus.messages import Role
-from ...dcm.lifecycle.watcher import Watcher
-from ...dcm.network.as_sections import table_as_sections
-from ...dcm.network.topology import DEFAULT_NETWORK, Networks
-from ...dcm.network.transactions import GUARD_KEY, update_table
-from ...dcm.network.trial_driver import confirm_routes
-from ...dcm.node.cluster_queries import read_global, read_value
-from ...dcm.node.state import LocalNode, new_id
-from ...interfaces.cluster_file import Change
-from ...sections.plan import ClusterFile, Plan
+from covey.bus.messages import Role
+from covey.components.dcm.lifecycle.watcher import Watcher
+from covey.components.dcm.network.as_sections import table_as_sections
+from covey.components.dcm.network.topology import DEFAULT_NETWORK, Networks
+from covey.components.dcm.network.transactions import GUARD_KEY, update_table
+from covey.components.dcm.network.trial_driver import confirm_routes
+from covey.components.dcm.node.cluster_queries import read_global, read_value
+from covey.components.dcm.node.state import LocalNode, new_id
+from covey.components.interfaces.cluster_file import Change
+from covey.components.sections.plan import ClusterFile, Plan
 
 
 class NetworkSections:

@@ -11,31 +11,36 @@ from pkgutil import resolve_name
 from typing import Any
 
 import msgspec
+from covey.components.dcm.definitions import NetworkTable
+from covey.components.dcm.network.topology import CORE_SERVICES, Networks
+from covey.components.dcm.node.state import new_id
+from covey.components.dcm.plugins.declaration import COMPONENTS_GROUP
+from covey.components.dcm.plugins.loading import read_declaration
+from covey.components.interfaces.cluster_file import ContentSource
+from covey.components.management.alerts.health.classes import load_descriptions
+from covey.components.management.alerts.models.conditions import (
+    ConditionSection,
+    FileWithConditions,
+    ResponseSection,
+    condition_problems,
+)
+from covey.components.management.declared.apply.local_check import check_declarations
+from covey.components.sections.declaration_entry import DeclarationEntry
+from covey.components.sections.plan import APPLICATIONS_SECTION, BUILT_IN_SECTIONS, FUNCTION, ClusterFile, PlannedClass
+from covey.components.sections.section import Section, check_without_cluster, unverified
+from covey.config.cluster_file import Sections, read_outline
+from covey.config.loading.error_messages import suggestion_hint
+from covey.config.loading.findings import Finding, Problem
+from covey.controllers.api.base import GROUP, Node
+from covey.controllers.runtime.options import known_options
+from covey.controllers.runtime.trial import TrialRequest, inspect_controller, read_section, validate_without_node
+from covey.controllers.schema.classes import ClassDescription, from_wire
+from covey.controllers.schema.queries import AssignedResource
+from covey.controllers.schema.selection import field_types
+from covey.errors import PluginError
+from covey.plugins.manager import PluginManager
+from covey.plugins.tracebacks import format_error
 
-from ....config.cluster_file import Sections, read_outline
-from ....config.loading.error_messages import suggestion_hint
-from ....config.loading.findings import Finding, Problem
-from ....controllers.api.base import GROUP, Node
-from ....controllers.runtime.options import known_options
-from ....controllers.runtime.trial import TrialRequest, inspect_controller, read_section, validate_without_node
-from ....controllers.schema.classes import ClassDescription, from_wire
-from ....controllers.schema.queries import AssignedResource
-from ....controllers.schema.selection import field_types
-from ....errors import PluginError
-from ....plugins.manager import PluginManager
-from ....plugins.tracebacks import format_error
-from ...dcm.definitions import NetworkTable
-from ...dcm.network.topology import CORE_SERVICES, Networks
-from ...dcm.node.state import new_id
-from ...dcm.plugins.declaration import COMPONENTS_GROUP
-from ...dcm.plugins.loading import read_declaration
-from ...interfaces.cluster_file import ContentSource
-from ...sections.declaration_entry import DeclarationEntry
-from ...sections.plan import APPLICATIONS_SECTION, BUILT_IN_SECTIONS, FUNCTION, ClusterFile, PlannedClass
-from ...sections.section import Section, check_without_cluster, unverified
-from ..alerts.health.classes import load_descriptions
-from ..alerts.models.conditions import ConditionSection, FileWithConditions, ResponseSection, condition_problems
-from ..declared.apply.local_check import check_declarations
 from .application_section import ApplicationSection
 from .apply import without_duplicates
 from .declared_units import find_unit_problems

@@ -7,16 +7,17 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ....config.loading.findings import Finding, Problem
-from ....config.utilities.suggestions import closest_match, format_some
-from ...sections import versions
-from ...sections.owners import Owners, entry_path, list_affected
-from ...sections.plan import GUARDS, ClusterFile, OwnersUpdate, Plan
-from ...sections.section import locate_problems
-from ...sections.service import read_stored
-from ...sections.versions import Content, Settings
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.components.sections import versions
+from covey.components.sections.owners import Owners, entry_path, list_affected
+from covey.components.sections.plan import GUARDS, ClusterFile, OwnersUpdate, Plan
+from covey.components.sections.section import locate_problems
+from covey.components.sections.service import read_stored
+from covey.components.sections.versions import Content, Settings
+from covey.config.loading.findings import Finding, Problem
+from covey.config.utilities.suggestions import closest_match, format_some
+
 from .history.recorder import SettingsHistory
 from .needs import SECTIONS_WITH_NEEDS, find_broken_needs
 

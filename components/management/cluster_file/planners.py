@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
-from ....errors import CoveyError, NotOnline
-from ...daemon.hosting.host import ComponentHost
-from ...dcm.lifecycle.rpc_context import RpcContext
-from ...sections.plan import APPLICATIONS_SECTION, FUNCTION, Planner, hidden_sections
-from ...sections.service import RemotePlanner
-from ...sections.versions import Settings
+from covey.components.daemon.hosting.host import ComponentHost
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.sections.plan import APPLICATIONS_SECTION, FUNCTION, Planner, hidden_sections
+from covey.components.sections.service import RemotePlanner
+from covey.components.sections.versions import Settings
+from covey.errors import CoveyError, NotOnline
 
 PLUGIN_START_WAIT_SECONDS = 10.0
 """Seconds to wait for plugin components that are starting, since they may serve sections."""
@@ -51,7 +51,7 @@ class SectionPlanners:
 
     async def find(self, sections: Sequence[str] | None, text: str = "") -> list[Planner]:
         """Return the planners. One without a process has nothing stored, so it starts only if `text` needs it."""
-        from ....config.cluster_file import read_outline
+        from covey.config.cluster_file import read_outline
 
         self._rpc.require_online("apply or dump a cluster file")
         await self._host.settled(PLUGIN_START_WAIT_SECONDS)

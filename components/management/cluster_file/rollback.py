@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from ....config.utilities.suggestions import format_some
-from ....errors import NotFound, Refused
-from ...interfaces.cluster_file import VersionSummary
-from ...sections.owners import entry_path, find_reassigned, split_path
-from ...sections.versions import Content
+from covey.components.interfaces.cluster_file import VersionSummary
+from covey.components.sections.owners import entry_path, find_reassigned, split_path
+from covey.components.sections.versions import Content
+from covey.config.utilities.suggestions import format_some
+from covey.errors import NotFound, Refused
 
 ROLLBACK_COMMAND = "cluster rollback"
 """How the command of a rollback begins in the history."""

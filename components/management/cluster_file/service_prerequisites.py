@@ -16,27 +16,31 @@ from functools import cached_property
 from typing import Any
 
 import msgspec
+from covey.bus.rpc.client import Client
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.catch_up import PREREQUISITES_PREFIX, Prerequisites
+from covey.components.interfaces.cluster_file import NodeChange
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.failover import SERVICES, STATES, Definition, ServiceRecords, State
+from covey.components.interfaces.label_states import LABEL_PREFIXES, read_label_states
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.management.declared.model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
+from covey.components.management.declared.model.declaration import GUARD_KEY, PREFIX, SECTION, Declaration
+from covey.components.management.declared.rollouts.state import Node, Rollout, concerns
+from covey.components.management.declared.rollouts.stored import (
+    CHANGES_KEY,
+    PROGRESS_KEY,
+    decode_changes,
+    decode_progress,
+)
+from covey.components.sections.owners import OWNERS_KEY, entry_path
+from covey.components.sections.plan import GUARDS, ClusterFile, Plan
+from covey.components.sections.section import locate_problems
+from covey.components.sections.service import read_stored, revision_of
+from covey.config.labels import matches
+from covey.config.loading.findings import Finding, Problem
+from covey.config.utilities.suggestions import format_some
 from msgspec.structs import replace
-
-from ....bus.rpc.client import Client
-from ....config.labels import matches
-from ....config.loading.findings import Finding, Problem
-from ....config.utilities.suggestions import format_some
-from ...client.registry.listing import read_prefix
-from ...interfaces.catch_up import PREREQUISITES_PREFIX, Prerequisites
-from ...interfaces.cluster_file import NodeChange
-from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import SERVICES, STATES, Definition, ServiceRecords, State
-from ...interfaces.label_states import LABEL_PREFIXES, read_label_states
-from ...interfaces.registry_keys import NODES_PREFIX
-from ...sections.owners import OWNERS_KEY, entry_path
-from ...sections.plan import GUARDS, ClusterFile, Plan
-from ...sections.section import locate_problems
-from ...sections.service import read_stored, revision_of
-from ..declared.model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
-from ..declared.model.declaration import GUARD_KEY, PREFIX, SECTION, Declaration
-from ..declared.rollouts.state import Node, Rollout, concerns
-from ..declared.rollouts.stored import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
 
 _PREFIXES = (PREFIX, ACTORS_PREFIX, PROGRESS_KEY, CHANGES_KEY, SERVICES, STATES, *LABEL_PREFIXES)
 

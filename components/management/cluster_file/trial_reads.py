@@ -11,14 +11,13 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
-
-from ....bus.rpc.client import Client
-from ....controllers.runtime.trial import TrialRequest
-from ....errors import CoveyError
-from ...client.registry.listing import read_prefix
-from ...dcm.node.local_settings import LocalSettings
-from ...interfaces.failover import SERVICES, STATES, Definition, ResourceRef, State
-from ...interfaces.resource_states import evaluate_requirement
+from covey.bus.rpc.client import Client
+from covey.components.client.registry.listing import read_prefix
+from covey.components.dcm.node.local_settings import LocalSettings
+from covey.components.interfaces.failover import SERVICES, STATES, Definition, ResourceRef, State
+from covey.components.interfaces.resource_states import evaluate_requirement
+from covey.controllers.runtime.trial import TrialRequest
+from covey.errors import CoveyError
 
 READS_TIMEOUT_SECONDS = 10.0
 """The time for all reads. A resource that takes longer counts as readable, since a slow read may still succeed."""
@@ -33,7 +32,7 @@ async def try_reads(
     a node that never runs the service may lack the program, and the settings must remain correctable.
     The second says, by service, which requirement this node would no longer meet, although it runs the service.
     """
-    from ....controllers.runtime.standalone_resources import StandaloneResources
+    from covey.controllers.runtime.standalone_resources import StandaloneResources
 
     current = (settings.sections["controllers"].get(request.controller) or {}).get("options") or {}
     resources, node = StandaloneResources(), request.node

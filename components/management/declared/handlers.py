@@ -6,24 +6,30 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.services.service import Request, Seconds, verb
+from covey.bus.rpc.timing.deadlines import clamp_wait
+from covey.components.interfaces.cluster_file import Change
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.resources import (
+    DeclaredChange,
+    DeclaredStatus,
+    DeclaredValues,
+    KeptResource,
+    call_resources,
+)
+from covey.components.interfaces.rollouts import RolloutStatus
+from covey.components.interfaces.withheld import OPERATOR_HINT, WITHHELD, may_see_data, withhold
+from covey.components.resources.effects import EffectRunner
+from covey.components.resources.messages import DescribeClass
+from covey.components.resources.rpc.change_router import audit
+from covey.components.resources.rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
+from covey.components.sections.owners import entry_path
+from covey.components.sections.plan import MAX_AUDITED_CHANGES, ClusterFile
+from covey.errors import Denied
 from msgspec.structs import replace
 
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ....bus.rpc.services.service import Request, Seconds, verb
-from ....bus.rpc.timing.deadlines import clamp_wait
-from ....errors import Denied
-from ...interfaces.cluster_file import Change
-from ...interfaces.health import Finding
-from ...interfaces.resources import DeclaredChange, DeclaredStatus, DeclaredValues, KeptResource, call_resources
-from ...interfaces.rollouts import RolloutStatus
-from ...interfaces.withheld import OPERATOR_HINT, WITHHELD, may_see_data, withhold
-from ...resources.effects import EffectRunner
-from ...resources.messages import DescribeClass
-from ...resources.rpc.change_router import audit
-from ...resources.rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
-from ...sections.owners import entry_path
-from ...sections.plan import MAX_AUDITED_CHANGES, ClusterFile
 from .apply.ansible_variables import without_key_order
 from .apply.resource_checks import describe_ignored_nodes
 from .apply.review import Review

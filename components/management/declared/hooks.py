@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from ....plugins.management import hookimpl
-from ...resources.host import Classes, ResourcesHost
+from covey.components.resources.host import Classes, ResourcesHost
+from covey.plugins.management import hookimpl
+
 from .apply.section import DeclarationSection
 from .handlers import DeclaredHandlers
 from .model.declaration import SECTION

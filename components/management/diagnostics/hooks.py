@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from ....plugins.management import hookimpl
-from ...daemon.dcm_service import DcmHost
-from ..cluster_file.drift.handlers import DriftHandlers
+from covey.components.daemon.dcm_service import DcmHost
+from covey.components.management.cluster_file.drift.handlers import DriftHandlers
+from covey.plugins.management import hookimpl
+
 from .doctor.handlers import DoctorHandlers
 from .support.handlers import LogHandlers
 

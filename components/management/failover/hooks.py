@@ -2,7 +2,7 @@
 
 from contextlib import AbstractAsyncContextManager
 
-from ....plugins.management import hookimpl
+from covey.plugins.management import hookimpl
 
 
 @hookimpl

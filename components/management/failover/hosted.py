@@ -12,7 +12,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
-from ...interfaces.failover import GUARD_SOCKET
+from covey.components.interfaces.failover import GUARD_SOCKET
+
 from .component.running.guard_link import injected_launchers
 from .guard.files import GuardFiles
 from .guard.launcher import Launcher

@@ -3,11 +3,11 @@
 from typing import Annotated, Protocol
 
 import covey
+from covey.bus.rpc.typed.results import Maybe, Result, Time, one_of
+from covey.components.interfaces.failover import Definition, Service
+from covey.components.interfaces.maintenance import MaintenanceMethods
 from msgspec import UNSET
 
-from ....bus.rpc.typed.results import Maybe, Result, Time, one_of
-from ...interfaces.failover import Definition, Service
-from ...interfaces.maintenance import MaintenanceMethods
 from .model.messages import ASYNCHRONOUS_STALL_SECONDS, Device, Digests, Hazard
 
 

@@ -14,17 +14,16 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 import msgspec
-
-from ....bus.codec import DECODE_ERRORS
-from ....config.utilities.atomic_files import write_atomic
-from ....errors import BackupDamaged, CoveyError, Refused
-from ...interfaces.registry import Consistency
-from ...interfaces.registry_keys import unpack_value
-from ..raft.replay import recover
-from ..settings import NEWEST_FORMAT, Settings
-from ..state import records
-from ..state.store import Store
-from ..storage.contents import Loaded
+from covey.bus.codec import DECODE_ERRORS
+from covey.components.interfaces.registry import Consistency
+from covey.components.interfaces.registry_keys import unpack_value
+from covey.components.registry.raft.replay import recover
+from covey.components.registry.settings import NEWEST_FORMAT, Settings
+from covey.components.registry.state import records
+from covey.components.registry.state.store import Store
+from covey.components.registry.storage.contents import Loaded
+from covey.config.utilities.atomic_files import write_atomic
+from covey.errors import BackupDamaged, CoveyError, Refused
 
 MAGIC = "covey-backup"
 MAX_HEADER_BYTES = 4096

@@ -6,9 +6,9 @@ import asyncio
 import secrets
 from collections.abc import Callable
 
-from ....errors import Busy, NotFound
-from ...interfaces.registry import BackupTransfer, RegistryMethods
-from ..state.records import Encoded
+from covey.components.interfaces.registry import BackupTransfer, RegistryMethods
+from covey.components.registry.state.records import Encoded
+from covey.errors import Busy, NotFound
 
 CHUNK_BYTES = 512 * 1024
 """Chunk size in bytes, well below the message size limit."""

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ....errors import AlreadyDefined, NotImplementedYet
-from ...interfaces.registry_keys import check_key, pack_value
-from ..state import entries, records
-from ..storage.layout import activate_staging, create_staging, registry_directory, write_replica
+from covey.components.interfaces.registry_keys import check_key, pack_value
+from covey.components.registry.state import entries, records
+from covey.components.registry.storage.layout import activate_staging, create_staging, registry_directory, write_replica
+from covey.errors import AlreadyDefined, NotImplementedYet
 
 FIRST_EPOCH = 1
 

@@ -10,16 +10,20 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
-
-from ....errors import Refused
-from ..raft import membership
-from ..raft.replay import recover
-from ..settings import Settings
-from ..state import entries
-from ..state.store import Store
-from ..storage.contents import Damage, Loaded
-from ..storage.layout import DISTRUSTED_FILE, QUARANTINE_SUFFIX, quarantine_path, registry_directory
-from ..storage.loader import load
+from covey.components.registry.raft import membership
+from covey.components.registry.raft.replay import recover
+from covey.components.registry.settings import Settings
+from covey.components.registry.state import entries
+from covey.components.registry.state.store import Store
+from covey.components.registry.storage.contents import Damage, Loaded
+from covey.components.registry.storage.layout import (
+    DISTRUSTED_FILE,
+    QUARANTINE_SUFFIX,
+    quarantine_path,
+    registry_directory,
+)
+from covey.components.registry.storage.loader import load
+from covey.errors import Refused
 
 
 class InspectedReplica(msgspec.Struct, frozen=True):

@@ -14,12 +14,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import msgspec
-
-from ...interfaces.registry import Comparison, Operation
-from ...interfaces.registry_keys import SERVERS_KEY, check_key, pack_value
-from ..raft.replay import encode_snapshot
-from ..state import entries, records
-from ..state.store import Store
+from covey.components.interfaces.registry import Comparison, Operation
+from covey.components.interfaces.registry_keys import SERVERS_KEY, check_key, pack_value
+from covey.components.registry.raft.replay import encode_snapshot
+from covey.components.registry.state import entries, records
+from covey.components.registry.state.store import Store
 
 EPOCH_JUMP = 1_000_000
 """Fixed epoch jump: one per second for 11 days."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ..storage import layout
+from covey.components.registry.storage import layout
+
 from .generation import NewReplica
 
 

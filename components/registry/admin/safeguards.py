@@ -6,12 +6,11 @@ They are part of the recovered data, so no component can read that data without 
 from __future__ import annotations
 
 import msgspec
-
-from ...interfaces.failover import RESTORED_KEY, SERVICES
-from ...interfaces.hold import HOLD_KEY, RESET_KEYS, Hold
-from ...interfaces.registry import Operation
-from ..requests.held_locks import dismiss_waiters
-from ..state.store import Store
+from covey.components.interfaces.failover import RESTORED_KEY, SERVICES
+from covey.components.interfaces.hold import HOLD_KEY, RESET_KEYS, Hold
+from covey.components.interfaces.registry import Operation
+from covey.components.registry.requests.held_locks import dismiss_waiters
+from covey.components.registry.state.store import Store
 
 
 def plan_safeguards(hold: Hold | None, *, has_services: bool) -> list[Operation]:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 
 import msgspec
+from covey.components.interfaces.registry_keys import SERVERS_KEY
+from covey.components.registry.settings import Settings
+from covey.components.registry.state.store import Store
+from covey.errors import Busy, Refused
 
-from ....errors import Busy, Refused
-from ...interfaces.registry_keys import SERVERS_KEY
-from ..settings import Settings
-from ..state.store import Store
 from . import layout
 from .connection import Connection
 from .large_writes import nest_operations

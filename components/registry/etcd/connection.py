@@ -16,10 +16,10 @@ from urllib.parse import urlsplit
 
 import grpc
 from aetcd import rpc
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.config.utilities.tls import client_context
+from covey.errors import TooLarge
 
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....config.utilities.tls import client_context
-from ....errors import TooLarge
 from .faults import Fault
 from .layout import Row
 from .options import Options, Tls

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Literal
 
-from ....errors import CoveyError, DiskFull, NoQuorum
-from ...interfaces.registry import EtcdProblem
+from covey.components.interfaces.registry import EtcdProblem
+from covey.errors import CoveyError, DiskFull, NoQuorum
 
 Kind = Literal["unreachable", "credentials", "no_space", "rolled_back", "missing", "obsolete", "unconfigured"]
 

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from typing import Any
 
 import msgspec
+from covey.errors import NotPrimary, RequestExpired
 
-from ....errors import NotPrimary, RequestExpired
 from . import layout
 from .faults import Fault
 from .layout import Outcome

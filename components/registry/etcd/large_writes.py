@@ -11,9 +11,10 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from ....bus.rpc.timing.wakeups import Signal
-from ...interfaces.registry_keys import SERVERS_KEY, USER_PREFIX
-from ..state.entries import Transaction
+from covey.bus.rpc.timing.wakeups import Signal
+from covey.components.interfaces.registry_keys import SERVERS_KEY, USER_PREFIX
+from covey.components.registry.state.entries import Transaction
+
 from . import layout
 from .mirror import Mirror
 

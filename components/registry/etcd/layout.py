@@ -9,9 +9,8 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 import msgspec
-
-from ...interfaces.registry_keys import pack_value, unpack_value
-from ..state.lease_table import Lease
+from covey.components.interfaces.registry_keys import pack_value, unpack_value
+from covey.components.registry.state.lease_table import Lease
 
 FORMAT = 1
 

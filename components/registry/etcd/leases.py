@@ -10,11 +10,12 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from ....errors import DiskFull
-from ...interfaces.registry import LeaseResult, RevokeResult
-from ..messages import GrantLease, LeaseQuery, RevokeLease
-from ..requests import leases
-from ..requests.lease_timers import LeaseTimers
+from covey.components.interfaces.registry import LeaseResult, RevokeResult
+from covey.components.registry.messages import GrantLease, LeaseQuery, RevokeLease
+from covey.components.registry.requests import leases
+from covey.components.registry.requests.lease_timers import LeaseTimers
+from covey.errors import DiskFull
+
 from . import layout
 from .connection import EtcdLeaseNotFound
 from .fence import Fence

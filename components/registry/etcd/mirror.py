@@ -14,15 +14,15 @@ from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
+from covey.components.interfaces.registry_keys import check_key
+from covey.components.registry.settings import Settings
+from covey.components.registry.state.entries import SystemEntry
+from covey.components.registry.state.jobs import ROW_COST_BYTES, Steps
+from covey.components.registry.state.lease_table import Lease
+from covey.components.registry.state.store import Store, View, WatchBatch
+from covey.components.registry.state.watch_history import Event, History
+from covey.errors import BadKey
 
-from ....errors import BadKey
-from ...interfaces.registry_keys import check_key
-from ..settings import Settings
-from ..state.entries import SystemEntry
-from ..state.jobs import ROW_COST_BYTES, Steps
-from ..state.lease_table import Lease
-from ..state.store import Store, View, WatchBatch
-from ..state.watch_history import Event, History
 from . import layout
 from .layout import EntryHeader, Header, LeaseRecord, Outcome, PrimaryRecord, Row, Successor
 

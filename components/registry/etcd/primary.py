@@ -8,15 +8,16 @@ import weakref
 from itertools import islice
 from typing import Any
 
-from ....bus.rpc.client import Client
-from ....errors import DiskFull, LeaseNotFound, ReadOnly, StaleEpoch, UsageError
-from ...interfaces.registry import AppendResult, WriteResult
-from .. import messages
-from ..messages import RegistryRequest
-from ..requests import leases, validation
-from ..requests.held_locks import check_lock_request
-from ..requests.job_admission import JobAdmission
-from ..state.entries import Transaction
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.registry import AppendResult, WriteResult
+from covey.components.registry import messages
+from covey.components.registry.messages import RegistryRequest
+from covey.components.registry.requests import leases, validation
+from covey.components.registry.requests.held_locks import check_lock_request
+from covey.components.registry.requests.job_admission import JobAdmission
+from covey.components.registry.state.entries import Transaction
+from covey.errors import DiskFull, LeaseNotFound, ReadOnly, StaleEpoch, UsageError
+
 from . import large_writes, layout
 from .connection import EtcdLeaseNotFound
 from .faults import Fault

@@ -9,8 +9,7 @@ import logging
 from pathlib import Path
 
 import msgspec
-
-from ....config.utilities.atomic_files import sync_directory, write_atomic
+from covey.config.utilities.atomic_files import sync_directory, write_atomic
 
 log = logging.getLogger(__name__)
 

@@ -10,13 +10,14 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from ....errors import AlreadyDefined, Busy
-from ...interfaces.failover import SERVICES
-from ...interfaces.hold import Hold
-from ...interfaces.registry import RollbackResult
-from ..admin import generation
-from ..admin.safeguards import plan_safeguards
-from ..state.store import Store
+from covey.components.interfaces.failover import SERVICES
+from covey.components.interfaces.hold import Hold
+from covey.components.interfaces.registry import RollbackResult
+from covey.components.registry.admin import generation
+from covey.components.registry.admin.safeguards import plan_safeguards
+from covey.components.registry.state.store import Store
+from covey.errors import AlreadyDefined, Busy
+
 from . import layout
 from .connection import Connection
 from .faults import Fault

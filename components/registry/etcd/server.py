@@ -11,22 +11,30 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ....bus.counters import LinkLoad, TrafficCounters
-from ....bus.machine import Message, Publish, Send
-from ....bus.rpc.client import Client
-from ....bus.rpc.component_context import Local
-from ....bus.rpc.driver import Outbox, settle
-from ....bus.rpc.services.service import Request
-from ....bus.rpc.timing.retry_delay import RetryDelay, jittered
-from ....config.utilities.node_names import NodeNames
-from ....errors import CoveyError, NoQuorum, NotPrimary, Overloaded, Refused
-from ...interfaces.hold import Hold
-from ...interfaces.registry import HAND_OVER_SECONDS, EtcdStatus, Phase, RegistryStatus, RollbackResult, TransferResult
-from .. import messages
-from ..messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
-from ..raft.states import STALE_HINT
-from ..requests.announcer import Announcer
-from ..settings import Settings
+from covey.bus.counters import LinkLoad, TrafficCounters
+from covey.bus.machine import Message, Publish, Send
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.component_context import Local
+from covey.bus.rpc.driver import Outbox, settle
+from covey.bus.rpc.services.service import Request
+from covey.bus.rpc.timing.retry_delay import RetryDelay, jittered
+from covey.components.interfaces.hold import Hold
+from covey.components.interfaces.registry import (
+    HAND_OVER_SECONDS,
+    EtcdStatus,
+    Phase,
+    RegistryStatus,
+    RollbackResult,
+    TransferResult,
+)
+from covey.components.registry import messages
+from covey.components.registry.messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
+from covey.components.registry.raft.states import STALE_HINT
+from covey.components.registry.requests.announcer import Announcer
+from covey.components.registry.settings import Settings
+from covey.config.utilities.node_names import NodeNames
+from covey.errors import CoveyError, NoQuorum, NotPrimary, Overloaded, Refused
+
 from . import layout, progress, seeding, status
 from .connection import Connection, EtcdLeaseNotFound, RevisionCompacted
 from .faults import Fault

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
-from ....bus.rpc.client import Client
-from ....errors import CoveyError, NotFound, NotPrimary, Refused
-from ...interfaces.registry import ServersResult, call_registry
-from ...interfaces.registry_keys import SERVERS_KEY, unpack_value
-from ..messages import ChangeServers
-from ..raft import membership
-from ..state.entries import Configuration
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.registry import ServersResult, call_registry
+from covey.components.interfaces.registry_keys import SERVERS_KEY, unpack_value
+from covey.components.registry.messages import ChangeServers
+from covey.components.registry.raft import membership
+from covey.components.registry.state.entries import Configuration
+from covey.errors import CoveyError, NotFound, NotPrimary, Refused
+
 from . import layout
 from .faults import HINTS
 from .fence import Fence

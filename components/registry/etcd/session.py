@@ -15,11 +15,11 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
+from covey.bus.rpc.timing.retry_delay import RetryDelay, jittered
+from covey.bus.rpc.timing.wakeups import Signal
+from covey.components.registry.raft import membership
+from covey.components.registry.settings import Settings
 
-from ....bus.rpc.timing.retry_delay import RetryDelay, jittered
-from ....bus.rpc.timing.wakeups import Signal
-from ..raft import membership
-from ..settings import Settings
 from . import layout
 from .connection import RETRY_DELAY_SECONDS, Connection, EtcdLeaseNotFound, RevisionCompacted
 from .faults import Fault

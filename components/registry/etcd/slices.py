@@ -8,14 +8,15 @@ from functools import partial
 from mmap import mmap
 from typing import Any, TypeVar
 
-from ....bus.rpc.driver import settle
-from ...interfaces.registry import Prefix
-from ..messages import StoreQuery
-from ..requests import queries
-from ..requests.read_queue import ReadQueue
-from ..settings import Settings
-from ..state import records, snapshot_codec
-from ..state.jobs import Job, Steps
+from covey.bus.rpc.driver import settle
+from covey.components.interfaces.registry import Prefix
+from covey.components.registry.messages import StoreQuery
+from covey.components.registry.requests import queries
+from covey.components.registry.requests.read_queue import ReadQueue
+from covey.components.registry.settings import Settings
+from covey.components.registry.state import records, snapshot_codec
+from covey.components.registry.state.jobs import Job, Steps
+
 from . import layout
 from .connection import Connection
 from .mirror import Mirror

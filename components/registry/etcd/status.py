@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from covey.components.interfaces.registry import EtcdStatus, RegistryStatus, ServerStatus
+from covey.components.registry.messages import Leading
+from covey.components.registry.raft import membership
+from covey.components.registry.requests.quota import count_usage
+from covey.components.registry.state.entries import Configuration
 from msgspec import UNSET
 
-from ...interfaces.registry import EtcdStatus, RegistryStatus, ServerStatus
-from ..messages import Leading
-from ..raft import membership
-from ..requests.quota import count_usage
-from ..state.entries import Configuration
 from .mirror import Mirror
 
 

@@ -7,16 +7,17 @@ import contextlib
 import itertools
 from functools import partial
 
-from ....bus.rpc.timing.deadlines import clamp_wait
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....errors import Compacted, Overloaded, UsageError
-from ...interfaces.registry import WatchResult
-from ...interfaces.registry_keys import check_prefixes
-from ..messages import Watch
-from ..requests import queries
-from ..requests.watchers import PendingWatch, Watchers
-from ..state.store import WatchBatch
-from ..state.watch_history import EVENT_OVERHEAD_BYTES, Event
+from covey.bus.rpc.timing.deadlines import clamp_wait
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.components.interfaces.registry import WatchResult
+from covey.components.interfaces.registry_keys import check_prefixes
+from covey.components.registry.messages import Watch
+from covey.components.registry.requests import queries
+from covey.components.registry.requests.watchers import PendingWatch, Watchers
+from covey.components.registry.state.store import WatchBatch
+from covey.components.registry.state.watch_history import EVENT_OVERHEAD_BYTES, Event
+from covey.errors import Compacted, Overloaded, UsageError
+
 from .connection import RETRY_DELAY_SECONDS, RevisionCompacted
 from .fence import Fence
 from .slices import SlicedReads

@@ -11,8 +11,7 @@ from __future__ import annotations
 from math import exp, expm1, inf
 
 import msgspec
-
-from ..settings import Settings
+from covey.components.registry.settings import Settings
 
 WRITES_PER_ACKNOWLEDGEMENT = 2
 """An acknowledgement waits for the disk write in progress, and then for its own."""

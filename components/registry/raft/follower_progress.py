@@ -9,8 +9,8 @@ from __future__ import annotations
 from mmap import mmap
 
 import msgspec
+from covey.components.registry.state.jobs import Job
 
-from ..state.jobs import Job
 from .byte_window import ByteWindow
 
 

@@ -6,12 +6,13 @@ from collections.abc import Sequence
 from mmap import mmap
 from typing import NamedTuple, Protocol
 
-from ....bus.machine import Effect
-from ...interfaces.registry import Phase
-from ..settings import Settings
-from ..state.entries import Body, Entry
-from ..state.jobs import Job
-from ..state.store import Store
+from covey.bus.machine import Effect
+from covey.components.interfaces.registry import Phase
+from covey.components.registry.settings import Settings
+from covey.components.registry.state.entries import Body, Entry
+from covey.components.registry.state.jobs import Job
+from covey.components.registry.state.store import Store
+
 from .memory_log import Log, Position
 from .peer_messages import PeerMessage
 from .states import State, Trigger

@@ -22,11 +22,11 @@ from __future__ import annotations
 from math import inf
 
 import msgspec
+from covey.components.registry.messages import ChangeServers
+from covey.components.registry.state import entries
+from covey.components.registry.state.store import Store
+from covey.errors import Busy, NotFound, Refused
 
-from ....errors import Busy, NotFound, Refused
-from ..messages import ChangeServers
-from ..state import entries
-from ..state.store import Store
 from . import membership, peer_messages
 from .follower_progress import InFlight, Progress, SnapshotTransfer
 from .interfaces import RaftNode

@@ -11,7 +11,8 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
-from ....bus.machine import Send
+from covey.bus.machine import Send
+
 from . import membership, peer_messages
 from .interfaces import RaftNode
 from .states import State, Trigger

@@ -9,12 +9,12 @@ servers that an operator has taken offline. They remain voters or learners, so s
 
 from __future__ import annotations
 
-from ....errors import Refused
-from ...interfaces.registry import ServersResult
-from ...interfaces.registry_keys import SERVERS_KEY, unpack_server_list
-from ..messages import Change
-from ..state.entries import Configuration
-from ..state.store import Store
+from covey.components.interfaces.registry import ServersResult
+from covey.components.interfaces.registry_keys import SERVERS_KEY, unpack_server_list
+from covey.components.registry.messages import Change
+from covey.components.registry.state.entries import Configuration
+from covey.components.registry.state.store import Store
+from covey.errors import Refused
 
 
 def quorum_size(servers: Configuration) -> int:

@@ -8,10 +8,9 @@ restores the previous one.
 from __future__ import annotations
 
 import msgspec
-
-from ..state import entries, records
-from ..state.entries import Configuration
-from ..state.jobs import ROW_COST_BYTES, Steps
+from covey.components.registry.state import entries, records
+from covey.components.registry.state.entries import Configuration
+from covey.components.registry.state.jobs import ROW_COST_BYTES, Steps
 
 
 class Position(msgspec.Struct, frozen=True, gc=False):

@@ -16,9 +16,10 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
-from ....bus.machine import Effect, ImpossibleTransition, Notify, Send
-from ..settings import Settings
-from ..state import entries, records
+from covey.bus.machine import Effect, ImpossibleTransition, Notify, Send
+from covey.components.registry.settings import Settings
+from covey.components.registry.state import entries, records
+
 from . import membership, peer_messages
 from .interfaces import LeaderStatus, RandomSource, StateMachine
 from .leader import Leadership

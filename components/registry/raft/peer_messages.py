@@ -11,12 +11,11 @@ from __future__ import annotations
 
 from functools import cache
 
+from covey.bus.machine import Address, Message
+from covey.components.interfaces.registry import Phase
+from covey.components.registry.messages import SERVICE
+from covey.components.registry.settings import NEWEST_FORMAT
 from msgspec import field
-
-from ....bus.machine import Address, Message
-from ...interfaces.registry import Phase
-from ..messages import SERVICE
-from ..settings import NEWEST_FORMAT
 
 
 @cache

@@ -6,12 +6,12 @@ Only entries known to be committed are applied. An unknown entry type or a wrong
 from __future__ import annotations
 
 import msgspec
+from covey.components.registry.settings import Settings
+from covey.components.registry.state import entries, records, snapshot_codec
+from covey.components.registry.state.jobs import Job
+from covey.components.registry.state.store import Store
+from covey.components.registry.storage.contents import Damage, Loaded
 
-from ..settings import Settings
-from ..state import entries, records, snapshot_codec
-from ..state.jobs import Job
-from ..state.store import Store
-from ..storage.contents import Damage, Loaded
 from . import membership
 from .memory_log import EMPTY_LOG_POSITION, Log, Position
 

@@ -9,11 +9,12 @@ from collections import deque
 from collections.abc import Callable
 from mmap import mmap
 
-from ....bus.machine import Notify
-from ....errors import Busy
-from ..state import snapshot_codec
-from ..state.jobs import Job, Steps
-from ..state.store import Store
+from covey.bus.machine import Notify
+from covey.components.registry.state import snapshot_codec
+from covey.components.registry.state.jobs import Job, Steps
+from covey.components.registry.state.store import Store
+from covey.errors import Busy
+
 from .memory_log import Log
 from .node import Raft
 from .replay import Recovered

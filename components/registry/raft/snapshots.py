@@ -5,11 +5,11 @@ from __future__ import annotations
 from mmap import mmap
 
 import msgspec
+from covey.components.registry.settings import Settings
+from covey.components.registry.state import records, snapshot_codec
+from covey.components.registry.state.jobs import Job, Steps
+from covey.components.registry.state.store import Store
 
-from ..settings import Settings
-from ..state import records, snapshot_codec
-from ..state.jobs import Job, Steps
-from ..state.store import Store
 from .memory_log import Log, Position
 from .peer_messages import InstallSnapshot
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from ...interfaces.registry import Phase
+from covey.components.interfaces.registry import Phase
 
 STALE_HINT = "`covey registry status` lists the missing servers; --consistency stale reads possibly outdated data"
 """Hint for errors raised while there is no primary."""

@@ -9,9 +9,8 @@ from collections import deque
 from collections.abc import Sequence
 
 import msgspec
+from covey.bus.machine import Effect, Persist
 from msgspec.structs import replace
-
-from ....bus.machine import Effect, Persist
 
 
 class UnsyncedWrite(msgspec.Struct, frozen=True):

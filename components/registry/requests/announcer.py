@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import msgspec
-
-from ....bus.machine import Address, Effect, Publish, Send
-from .. import messages
-from ..messages import SERVICE, Leading
+from covey.bus.machine import Address, Effect, Publish, Send
+from covey.components.registry import messages
+from covey.components.registry.messages import SERVICE, Leading
 
 
 class Announcer:

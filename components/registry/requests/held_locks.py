@@ -7,14 +7,14 @@ nobody queue during the hold. That works with every client.
 
 from __future__ import annotations
 
-from ....errors import ReadOnly
-from ...interfaces import failover
-from ...interfaces.hold import HELD, HOLD_KEY
-from ...interfaces.registry import Operation
-from ...interfaces.registry_keys import LOCKS_PREFIX, RESTART_LOCK
-from ...interfaces.resources import ACTOR_LOCKS
-from ..messages import LeasedTransact
-from ..state.store import Store
+from covey.components.interfaces import failover
+from covey.components.interfaces.hold import HELD, HOLD_KEY
+from covey.components.interfaces.registry import Operation
+from covey.components.interfaces.registry_keys import LOCKS_PREFIX, RESTART_LOCK
+from covey.components.interfaces.resources import ACTOR_LOCKS
+from covey.components.registry.messages import LeasedTransact
+from covey.components.registry.state.store import Store
+from covey.errors import ReadOnly
 
 _OWN_PREFIXES = tuple(LOCKS_PREFIX + name for name in (failover.LOCKS, ACTOR_LOCKS, f"{RESTART_LOCK}/"))
 """covey's own locks, which an operator needs during the hold, or whose holders observe the hold by themselves."""

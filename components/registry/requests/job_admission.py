@@ -7,11 +7,19 @@ from __future__ import annotations
 
 from collections import deque
 
-from ....errors import QueueFull
-from ...interfaces.job_keys import DONE_ALLOWANCE, FOLLOW_UP_ALLOWANCE, MAX_QUEUES, JobUsage, Share, parse_key
-from ..settings import KEY_OVERHEAD_BYTES, MIB
-from ..state.entries import Transaction
-from ..state.store import Store
+from covey.components.interfaces.job_keys import (
+    DONE_ALLOWANCE,
+    FOLLOW_UP_ALLOWANCE,
+    MAX_QUEUES,
+    JobUsage,
+    Share,
+    parse_key,
+)
+from covey.components.registry.settings import KEY_OVERHEAD_BYTES, MIB
+from covey.components.registry.state.entries import Transaction
+from covey.components.registry.state.store import Store
+from covey.errors import QueueFull
+
 from .quota import check_snapshot_size, read_job_usage
 
 _HINT = "start workers or remove jobs (see `covey queue ls`), or raise the quota with `covey registry quota SIZE`"

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from ....errors import Refused
-from ...interfaces.registry import TransferResult
-from ..raft.node import Raft
+from covey.components.interfaces.registry import TransferResult
+from covey.components.registry.raft.node import Raft
+from covey.errors import Refused
+
 from .pending_writes import Waiter
 
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import heapq
 
-from ..settings import MAX_KEYS_PER_LEASE
-from ..state.lease_table import LeaseTable
+from covey.components.registry.settings import MAX_KEYS_PER_LEASE
+from covey.components.registry.state.lease_table import LeaseTable
 
 MAX_EXPIRIES_PER_ENTRY = 256
 

@@ -5,14 +5,24 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from ....bus.messages import Role
-from ....errors import BadArguments, Denied, LeaseNotFound, Overloaded, TooLarge
-from ...interfaces.registry import LeaseDetails, LeaseResult, LeaseSummary
-from ...interfaces.registry_keys import check_lease_id, check_ttl
-from ..messages import Caller, GrantLease, LeasedTransact, LeaseQuery, ListLeases, RenewLease, RevokeLease, ShowLease
-from ..settings import MAX_KEYS_PER_LEASE, RESERVED_LEASES, Settings
-from ..state.entries import LeaseGrant, LeaseRevocation
-from ..state.lease_table import Lease, LeaseTable
+from covey.bus.messages import Role
+from covey.components.interfaces.registry import LeaseDetails, LeaseResult, LeaseSummary
+from covey.components.interfaces.registry_keys import check_lease_id, check_ttl
+from covey.components.registry.messages import (
+    Caller,
+    GrantLease,
+    LeasedTransact,
+    LeaseQuery,
+    ListLeases,
+    RenewLease,
+    RevokeLease,
+    ShowLease,
+)
+from covey.components.registry.settings import MAX_KEYS_PER_LEASE, RESERVED_LEASES, Settings
+from covey.components.registry.state.entries import LeaseGrant, LeaseRevocation
+from covey.components.registry.state.lease_table import Lease, LeaseTable
+from covey.errors import BadArguments, Denied, LeaseNotFound, Overloaded, TooLarge
+
 from .lease_timers import LeaseTimers
 from .validation import check_request_id
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from covey.bus.machine import Address
+from covey.bus.rpc.typed.results import Result
+from covey.components.interfaces.registry import AppendResult, LeaseResult, RevokeResult, WriteResult
+from covey.components.registry.messages import DiskSpaceExhausted, Transact, TransactionBatch
+from covey.components.registry.raft import membership
+from covey.components.registry.state import entries
+from covey.components.registry.state.lease_table import lease_id_at
+from covey.components.registry.state.store import Outcome
+from covey.errors import CoveyError, RequestExpired
 
-from ....bus.machine import Address
-from ....bus.rpc.typed.results import Result
-from ....errors import CoveyError, RequestExpired
-from ...interfaces.registry import AppendResult, LeaseResult, RevokeResult, WriteResult
-from ..messages import DiskSpaceExhausted, Transact, TransactionBatch
-from ..raft import membership
-from ..state import entries
-from ..state.lease_table import lease_id_at
-from ..state.store import Outcome
 from .leases import not_found_error
 
 KEEPS_BATCH_OPEN = (Transact, TransactionBatch, DiskSpaceExhausted)

@@ -6,11 +6,8 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Any
 
-from msgspec import UNSET
-
-from ....errors import KeyNotFound, TooLarge, UsageError
-from ...interfaces.job_keys import JobUsage
-from ...interfaces.registry import (
+from covey.components.interfaces.job_keys import JobUsage
+from covey.components.interfaces.registry import (
     GetResult,
     ListResult,
     Prefix,
@@ -20,10 +17,13 @@ from ...interfaces.registry import (
     WatchEvent,
     WatchResult,
 )
-from ...interfaces.registry_keys import check_key, check_prefixes, unpack_value
-from ..messages import Get, List, ListSystem, ReadJobUsage, StoreQuery
-from ..state.store import Store, WatchBatch
-from ..state.watch_history import EVENT_OVERHEAD_BYTES
+from covey.components.interfaces.registry_keys import check_key, check_prefixes, unpack_value
+from covey.components.registry.messages import Get, List, ListSystem, ReadJobUsage, StoreQuery
+from covey.components.registry.state.store import Store, WatchBatch
+from covey.components.registry.state.watch_history import EVENT_OVERHEAD_BYTES
+from covey.errors import KeyNotFound, TooLarge, UsageError
+from msgspec import UNSET
+
 from .quota import read_job_usage
 
 SYSTEM_PAGE_BYTES = 1024 * 1024

@@ -6,12 +6,11 @@ releases cannot diverge, and a replica of any size opens.
 
 from __future__ import annotations
 
-from ....bus.messages import Role
-from ....errors import QuotaExceeded
-from ...client.locks.queue import MAX_LOCK_VALUE_BYTES
-from ...interfaces.job_keys import UPGRADE_KEY, JobUsage
-from ...interfaces.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, QUOTA_KEY, USER_PREFIX, unpack_value
-from ..settings import (
+from covey.bus.messages import Role
+from covey.components.client.locks.queue import MAX_LOCK_VALUE_BYTES
+from covey.components.interfaces.job_keys import UPGRADE_KEY, JobUsage
+from covey.components.interfaces.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, QUOTA_KEY, USER_PREFIX, unpack_value
+from covey.components.registry.settings import (
     ATTACHMENT_OVERHEAD_BYTES,
     DEFAULT_QUOTA_BYTES,
     KEY_OVERHEAD_BYTES,
@@ -19,8 +18,10 @@ from ..settings import (
     MAX_DATA_BYTES,
     MIB,
 )
-from ..state.entries import LeasedTransaction, Transaction
-from ..state.store import Store
+from covey.components.registry.state.entries import LeasedTransaction, Transaction
+from covey.components.registry.state.store import Store
+from covey.errors import QuotaExceeded
+
 from .validation import PackedOperations
 
 MIN_UPGRADED_QUOTA_BYTES = 640 * MIB

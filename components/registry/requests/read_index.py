@@ -12,7 +12,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from ..raft.leader import Leadership
+from covey.components.registry.raft.leader import Leadership
+
 from .pending_writes import Waiter
 
 

@@ -14,9 +14,9 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from ....errors import CoveyError, Overloaded
-from ...interfaces.registry import Prefix
-from ..state.jobs import ROW_COST_BYTES
+from covey.components.interfaces.registry import Prefix
+from covey.components.registry.state.jobs import ROW_COST_BYTES
+from covey.errors import CoveyError, Overloaded
 
 MAX_WAIT_SECONDS = 5.0
 """Seconds after which a waiting read is rejected. Otherwise the queue would grow with reads that nobody waits for."""

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from covey.bus.rpc.typed.results import Maybe
+from covey.components.interfaces.registry import FileDamage, Phase, RegistryStatus, ServerStatus, find_slow_disks
+from covey.components.registry.messages import Leading
+from covey.components.registry.raft import membership
+from covey.components.registry.raft.node import Raft
+from covey.components.registry.raft.states import ESTABLISHED, READ_ONLY_REASONS, State
+from covey.components.registry.state.store import Store
+from covey.components.registry.storage.contents import Damage
+from covey.errors import DiskFull, NotPrimary, ReadOnly
 from msgspec import UNSET
 
-from ....bus.rpc.typed.results import Maybe
-from ....errors import DiskFull, NotPrimary, ReadOnly
-from ...interfaces.registry import FileDamage, Phase, RegistryStatus, ServerStatus, find_slow_disks
-from ..messages import Leading
-from ..raft import membership
-from ..raft.node import Raft
-from ..raft.states import ESTABLISHED, READ_ONLY_REASONS, State
-from ..state.store import Store
-from ..storage.contents import Damage
 from .quota import count_usage, read_quota
 
 

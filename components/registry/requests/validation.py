@@ -5,12 +5,12 @@ Comparisons are evaluated later, by the store, in log order.
 
 from __future__ import annotations
 
-from ....errors import BadArguments, Refused, TooLarge
-from ...interfaces.registry import Operation
-from ...interfaces.registry_keys import MAX_VALUE_BYTES, SERVERS_KEY, check_key, pack_value
-from ..messages import AppendSystem, LeasedTransact, Transact
-from ..settings import MAX_OPERATIONS, MAX_TRANSACTION_BYTES
-from ..state.entries import LeasedTransaction, SystemEntry, Transaction
+from covey.components.interfaces.registry import Operation
+from covey.components.interfaces.registry_keys import MAX_VALUE_BYTES, SERVERS_KEY, check_key, pack_value
+from covey.components.registry.messages import AppendSystem, LeasedTransact, Transact
+from covey.components.registry.settings import MAX_OPERATIONS, MAX_TRANSACTION_BYTES
+from covey.components.registry.state.entries import LeasedTransaction, SystemEntry, Transaction
+from covey.errors import BadArguments, Refused, TooLarge
 
 SERVERS_HINT = "use covey registry define-server, undefine-server, online or offline"
 MAX_NAME_BYTES = 512

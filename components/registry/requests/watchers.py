@@ -8,7 +8,7 @@ from __future__ import annotations
 import heapq
 from typing import NamedTuple
 
-from ..state.watch_history import Event
+from covey.components.registry.state.watch_history import Event
 
 
 class PendingWatch(NamedTuple):

@@ -13,14 +13,15 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from ....errors import Overloaded
-from ...client.locks.queue import MAX_LOCK_VALUE_BYTES
-from ...interfaces.job_keys import JOBS_PREFIX
-from ...interfaces.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, USER_PREFIX
-from ..raft.byte_window import ByteWindow
-from ..raft.node import Raft
-from ..raft.states import State
-from ..state.entries import Transaction
+from covey.components.client.locks.queue import MAX_LOCK_VALUE_BYTES
+from covey.components.interfaces.job_keys import JOBS_PREFIX
+from covey.components.interfaces.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, USER_PREFIX
+from covey.components.registry.raft.byte_window import ByteWindow
+from covey.components.registry.raft.node import Raft
+from covey.components.registry.raft.states import State
+from covey.components.registry.state.entries import Transaction
+from covey.errors import Overloaded
+
 from .pending_writes import PendingWrites, Waiter
 
 MAX_LOCK_CHANGE_BYTES = 2 * MAX_LOCK_VALUE_BYTES

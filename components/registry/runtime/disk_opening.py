@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TypeVar
 
-from ..storage.write_ahead_log import Disk
+from covey.components.registry.storage.write_ahead_log import Disk
 
 T = TypeVar("T")
 

@@ -10,15 +10,15 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from ....bus.counters import LinkLoad, TrafficCounters
-from ....bus.machine import Message
-from ....bus.rpc.component_context import Local
-from ....bus.rpc.services.service import Request
-from ....errors import CoveyError
-from ...interfaces.hold import Hold
-from ...interfaces.registry import RegistryStatus, RollbackResult
-from .. import messages
-from ..messages import Leading, RegistryRequest, TransactionBatch
+from covey.bus.counters import LinkLoad, TrafficCounters
+from covey.bus.machine import Message
+from covey.bus.rpc.component_context import Local
+from covey.bus.rpc.services.service import Request
+from covey.components.interfaces.hold import Hold
+from covey.components.interfaces.registry import RegistryStatus, RollbackResult
+from covey.components.registry import messages
+from covey.components.registry.messages import Leading, RegistryRequest, TransactionBatch
+from covey.errors import CoveyError
 
 
 class Engine(Protocol):

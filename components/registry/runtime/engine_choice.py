@@ -12,14 +12,15 @@ import logging
 from collections.abc import Callable
 from pathlib import Path
 
-from ....bus.rpc.client import Client
-from ....bus.rpc.component_context import Local
-from ....errors import CoveyError
-from ...interfaces.registry import call_registry
-from ..etcd import progress
-from ..etcd.faults import Fault
-from ..etcd.options import Options, parse_options
-from ..messages import Leading
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.component_context import Local
+from covey.components.interfaces.registry import call_registry
+from covey.components.registry.etcd import progress
+from covey.components.registry.etcd.faults import Fault
+from covey.components.registry.etcd.options import Options, parse_options
+from covey.components.registry.messages import Leading
+from covey.errors import CoveyError
+
 from .engine import Engine
 from .server import EmbeddedEngine
 

@@ -14,20 +14,30 @@ from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
-from msgspec import UNSET
-from msgspec.structs import replace
-
-from ....bus import models
-from ....bus.counters import LinkLoad, TrafficCounters
-from ....bus.machine import Address, Effect, Message, Notify, Publish, Received, Send
-from ....bus.messages import MAX_CONCURRENT_REQUESTS, PEER_TOPIC
-from ....bus.rpc.client import Client
-from ....bus.rpc.driver import Background, Driver, Outbox, settle
-from ....bus.rpc.services.service import Request, current_cause
-from ....bus.rpc.timing.retry_delay import jittered
-from ....bus.rpc.timing.wakeups import Signal
-from ....config.utilities.node_names import NodeNames
-from ....errors import (
+from covey.bus import models
+from covey.bus.counters import LinkLoad, TrafficCounters
+from covey.bus.machine import Address, Effect, Message, Notify, Publish, Received, Send
+from covey.bus.messages import MAX_CONCURRENT_REQUESTS, PEER_TOPIC
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.driver import Background, Driver, Outbox, settle
+from covey.bus.rpc.services.service import Request, current_cause
+from covey.bus.rpc.timing.retry_delay import jittered
+from covey.bus.rpc.timing.wakeups import Signal
+from covey.components.interfaces.hold import Hold
+from covey.components.interfaces.registry import (
+    RegistryStatus,
+    RollbackResult,
+    TransferResult,
+    call_registry,
+    failures_tolerated_now,
+)
+from covey.components.registry import messages
+from covey.components.registry.messages import SERVICE, AnyMessage, FindPrimary, Leading, RegistryRequest
+from covey.components.registry.raft.peer_messages import DirectEndpoints, PeerMessage
+from covey.components.registry.requests import status
+from covey.components.registry.settings import Settings
+from covey.config.utilities.node_names import NodeNames
+from covey.errors import (
     Busy,
     ConnectionLost,
     CoveyError,
@@ -44,13 +54,9 @@ from ....errors import (
     Unreachable,
     declined,
 )
-from ...interfaces.hold import Hold
-from ...interfaces.registry import RegistryStatus, RollbackResult, TransferResult, call_registry, failures_tolerated_now
-from .. import messages
-from ..messages import SERVICE, AnyMessage, FindPrimary, Leading, RegistryRequest
-from ..raft.peer_messages import DirectEndpoints, PeerMessage
-from ..requests import status
-from ..settings import Settings
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from .engine import Engine
 from .leader_discovery import LeaderDiscovery, OtherNodesChanged, PollNow, ReplicaClosed, ReplicaOpened, ReplicaReported
 from .remote_call import ForwardedCall, RequestIds

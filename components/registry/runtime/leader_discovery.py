@@ -13,12 +13,11 @@ from math import inf
 from typing import Any
 
 import msgspec
-
-from ....bus.machine import Address, Effect, ImpossibleTransition, Notify, Publish, Received, Send
-from ...interfaces.registry import Phase
-from .. import messages
-from ..messages import SERVICE, FindPrimary, Leading
-from ..settings import Settings
+from covey.bus.machine import Address, Effect, ImpossibleTransition, Notify, Publish, Received, Send
+from covey.components.interfaces.registry import Phase
+from covey.components.registry import messages
+from covey.components.registry.messages import SERVICE, FindPrimary, Leading
+from covey.components.registry.settings import Settings
 
 NO_PRIMARY = Leading(0, 0, "offline", False)
 OTHER_NODES_PER_ROUND = 5

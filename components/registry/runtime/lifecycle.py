@@ -12,15 +12,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ....bus.messages import CLIENT_TOPIC
-from ....bus.rpc.component_context import ComponentContext
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....config.utilities.atomic_files import sync_directory
-from ....config.utilities.node_names import NodeNames
-from ....errors import CoveyError
-from ...interfaces.groups import call_groups
-from ..etcd.faults import Fault
-from ..storage.layout import registry_directory
+from covey.bus.messages import CLIENT_TOPIC
+from covey.bus.rpc.component_context import ComponentContext
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.components.interfaces.groups import call_groups
+from covey.components.registry.etcd.faults import Fault
+from covey.components.registry.storage.layout import registry_directory
+from covey.config.utilities.atomic_files import sync_directory
+from covey.config.utilities.node_names import NodeNames
+from covey.errors import CoveyError
+
 from .engine import Engine
 from .engine_choice import open_engine
 from .forwarding import RequestRouter

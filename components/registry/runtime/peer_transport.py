@@ -22,27 +22,26 @@ from functools import lru_cache
 from typing import Any, Literal
 
 import msgspec
-
-from ....bus import codec
-from ....bus.counters import LinkLoad, TrafficCounters
-from ....bus.machine import Message, Send
-from ....bus.messages import CUT_TOPIC, REFUSED_TOPIC, TAP_TOPIC, Envelope, Kind, NodeInfo, Peer, Role
-from ....bus.peers.direct_links import DirectLinks
-from ....bus.peers.endpoints import count_malformed
-from ....bus.rpc.client import Client
-from ....bus.rpc.component_context import Local
-from ....bus.rpc.driver import Background, Outbox
-from ....bus.rpc.typed.interface import OneWay
-from ....bus.server.interface import call_broker
-from ....bus.transport.compression import compress
-from ....bus.transport.keys import Keys, load_keys
-from ....bus.transport.trust import Refusal
-from ....config.utilities.host_port import endpoint
-from ....config.utilities.node_names import NodeNames
-from ....errors import CoveyError, KeyMismatch, Malformed, UsageError
-from ...interfaces.registry import DirectLink
-from ..messages import SERVICE
-from ..raft.peer_messages import AppendEntries, DirectEndpoints, InstallSnapshot, PeerMessage
+from covey.bus import codec
+from covey.bus.counters import LinkLoad, TrafficCounters
+from covey.bus.machine import Message, Send
+from covey.bus.messages import CUT_TOPIC, REFUSED_TOPIC, TAP_TOPIC, Envelope, Kind, NodeInfo, Peer, Role
+from covey.bus.peers.direct_links import DirectLinks
+from covey.bus.peers.endpoints import count_malformed
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.component_context import Local
+from covey.bus.rpc.driver import Background, Outbox
+from covey.bus.rpc.typed.interface import OneWay
+from covey.bus.server.interface import call_broker
+from covey.bus.transport.compression import compress
+from covey.bus.transport.keys import Keys, load_keys
+from covey.bus.transport.trust import Refusal
+from covey.components.interfaces.registry import DirectLink
+from covey.components.registry.messages import SERVICE
+from covey.components.registry.raft.peer_messages import AppendEntries, DirectEndpoints, InstallSnapshot, PeerMessage
+from covey.config.utilities.host_port import endpoint
+from covey.config.utilities.node_names import NodeNames
+from covey.errors import CoveyError, KeyMismatch, Malformed, UsageError
 
 log = logging.getLogger(__name__)
 

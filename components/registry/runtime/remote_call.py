@@ -9,15 +9,14 @@ from contextlib import nullcontext
 from typing import Any
 
 import msgspec
-
-from ....bus.messages import Role
-from ....bus.rpc.client import Client
-from ....bus.rpc.header_context import headers
-from ....bus.rpc.services.service import Request
-from ....bus.transport.priorities import USER_LABEL
-from ...interfaces.registry_keys import LOCKS_PREFIX
-from .. import messages
-from ..messages import SERVICE, RegistryRequest
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.header_context import headers
+from covey.bus.rpc.services.service import Request
+from covey.bus.transport.priorities import USER_LABEL
+from covey.components.interfaces.registry_keys import LOCKS_PREFIX
+from covey.components.registry import messages
+from covey.components.registry.messages import SERVICE, RegistryRequest
 
 TIMEOUT_MARGIN_SECONDS = 0.25
 """Seconds of the timeout left unused, so that the caller gets a specific error instead of timing out."""

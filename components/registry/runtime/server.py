@@ -19,28 +19,28 @@ from random import Random
 from typing import Any
 
 import msgspec
+from covey.bus.counters import LinkLoad, TrafficCounters
+from covey.bus.machine import Address, Effect, Message, Notify, Persist, Persisted, Publish, Received, Send
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.component_context import Local
+from covey.bus.rpc.driver import Background, Driver
+from covey.bus.rpc.services.service import Request
+from covey.bus.rpc.timing.wakeups import Signal
+from covey.components.interfaces.hold import Hold
+from covey.components.interfaces.registry import HAND_OVER_SECONDS, RegistryStatus, RollbackResult
+from covey.components.registry import messages
+from covey.components.registry.machine import RegistryMachine
+from covey.components.registry.messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
+from covey.components.registry.raft.peer_messages import DirectEndpoints, RebuildRequest, server_address
+from covey.components.registry.raft.replay import Recovered, recover
+from covey.components.registry.raft.states import STALE_HINT
+from covey.components.registry.settings import Settings
+from covey.components.registry.state import records, snapshot_codec
+from covey.components.registry.storage.durable_files import NoSpaceError
+from covey.components.registry.storage.wal_writer import Writer
+from covey.components.registry.storage.write_ahead_log import Disk
+from covey.errors import CoveyError, NoQuorum, NotPrimary, Refused
 
-from ....bus.counters import LinkLoad, TrafficCounters
-from ....bus.machine import Address, Effect, Message, Notify, Persist, Persisted, Publish, Received, Send
-from ....bus.rpc.client import Client
-from ....bus.rpc.component_context import Local
-from ....bus.rpc.driver import Background, Driver
-from ....bus.rpc.services.service import Request
-from ....bus.rpc.timing.wakeups import Signal
-from ....errors import CoveyError, NoQuorum, NotPrimary, Refused
-from ...interfaces.hold import Hold
-from ...interfaces.registry import HAND_OVER_SECONDS, RegistryStatus, RollbackResult
-from .. import messages
-from ..machine import RegistryMachine
-from ..messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
-from ..raft.peer_messages import DirectEndpoints, RebuildRequest, server_address
-from ..raft.replay import Recovered, recover
-from ..raft.states import STALE_HINT
-from ..settings import Settings
-from ..state import records, snapshot_codec
-from ..storage.durable_files import NoSpaceError
-from ..storage.wal_writer import Writer
-from ..storage.write_ahead_log import Disk
 from .disk_opening import open_in_thread
 from .peer_transport import PeerTransport
 

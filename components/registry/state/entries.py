@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from covey.bus.codec import DECODE_ERRORS
 
-from ....bus.codec import DECODE_ERRORS
 from . import records
 from .lease_table import Lease
 

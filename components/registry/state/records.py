@@ -14,8 +14,7 @@ from mmap import mmap
 from typing import TypeVar
 
 import msgspec
-
-from ....bus.codec import DECODE_ERRORS
+from covey.bus.codec import DECODE_ERRORS
 
 MAGIC = b"CVR1"
 HEADER = struct.Struct(">4sIBQQ")

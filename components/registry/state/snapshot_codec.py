@@ -13,8 +13,8 @@ from mmap import MAP_PRIVATE, mmap
 from typing import Any
 
 import msgspec
+from covey.components.registry.settings import Settings
 
-from ..settings import Settings
 from . import records
 from .jobs import ROW_COST_BYTES, Steps
 from .store import Image, Store, View

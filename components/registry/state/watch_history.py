@@ -9,8 +9,7 @@ from bisect import bisect_left
 from operator import attrgetter
 
 import msgspec
-
-from ..settings import Settings
+from covey.components.registry.settings import Settings
 
 EVENT_OVERHEAD_BYTES = 128  # The memory that an event takes beyond its key and value.
 

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import msgspec
-
-from ....errors import Damaged
-from ..state.records import Record
+from covey.components.registry.state.records import Record
+from covey.errors import Damaged
 
 
 class Damage(msgspec.Struct, frozen=True):

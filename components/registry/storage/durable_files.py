@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NoReturn
 
-from ....config.utilities.atomic_files import create_file, sync_directory
-from ....errors import DiskFailed
+from covey.config.utilities.atomic_files import create_file, sync_directory
+from covey.errors import DiskFailed
 
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 """Out of space or quota. EIO is excluded because some systems use it to report an earlier failed sync."""

@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
+from covey.components.registry.state import records
+from covey.config.utilities.atomic_files import sync_directory
 
-from ....config.utilities.atomic_files import sync_directory
-from ..state import records
 from .contents import Identity
 from .durable_files import list_names, write_durably
 from .wal_segments import FIRST_SERIAL, LogEnd, SegmentHeader, encode_batch, encode_segment_header, segment_path

@@ -11,7 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from ..state import records
+from covey.components.registry.state import records
+
 from .contents import Damage, Identity, Loaded
 from .layout import DISTRUSTED_FILE, HARD_STATE_FILE, IDENTITY_FILE, snapshot_indexes, snapshot_path
 from .wal_segments import Scan, scan_segments, segment_path

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Annotated, NamedTuple
 
 import msgspec
+from covey.components.registry.state import records
 
-from ..state import records
 from .contents import Damage
 from .durable_files import list_names
 from .wal_sync_mark import SyncMark

@@ -11,9 +11,9 @@ import os
 from pathlib import Path
 
 import msgspec
+from covey.components.registry.state import records
+from covey.config.utilities.atomic_files import write_all
 
-from ....config.utilities.atomic_files import write_all
-from ..state import records
 from .contents import Damage
 from .durable_files import write_durably
 

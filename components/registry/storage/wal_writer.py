@@ -17,8 +17,8 @@ from contextlib import suppress
 from functools import partial
 
 import msgspec
+from covey.bus.threads import thread_policy
 
-from ....bus.threads import thread_policy
 from .durable_files import NoSpaceError
 from .write_ahead_log import Disk
 

@@ -16,10 +16,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import cast
 
-from ....config.utilities.atomic_files import sync_directory, write_all
-from ....errors import AlreadyRunning
-from ..settings import Settings
-from ..state import records
+from covey.components.registry.settings import Settings
+from covey.components.registry.state import records
+from covey.config.utilities.atomic_files import sync_directory, write_all
+from covey.errors import AlreadyRunning
+
 from . import layout
 from .contents import Loaded
 from .durable_files import (

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
-
-from ....bus.rpc.client import Client
-from ....controllers.schema.classes import CLUSTER_SCOPE, resource_id, resource_path
-from ....errors import ChangedMeanwhile
-from ...client.registry.listing import read_prefix
-from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
-from ..local.registry_cache import MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS
-from ..messages import PREFIX, Term
+from covey.bus.rpc.client import Client
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
+from covey.components.resources.local.registry_cache import MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS
+from covey.components.resources.messages import PREFIX, Term
+from covey.controllers.schema.classes import CLUSTER_SCOPE, resource_id, resource_path
+from covey.errors import ChangedMeanwhile
 
 Replacement = tuple[RegistryEntry, Sequence[Operation]]
 """An entry as it was read, and the operations that replace it."""

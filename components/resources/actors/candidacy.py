@@ -14,16 +14,17 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from ....bus.lease_clock import lease_clock
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....controllers.runtime.interface import ControllerMethods, call_controller
-from ....errors import CoveyError
-from ...client.connection import Connection
-from ...client.locks.client import Lock
-from ...interfaces.resources import ACTOR_LOCKS, CandidateStatus
-from ..effects import EffectRunner
-from ..machine import ResourcesMachine
-from ..messages import Term, TermBegun, TermEnded
+from covey.bus.lease_clock import lease_clock
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.components.client.connection import Connection
+from covey.components.client.locks.client import Lock
+from covey.components.interfaces.resources import ACTOR_LOCKS, CandidateStatus
+from covey.components.resources.effects import EffectRunner
+from covey.components.resources.machine import ResourcesMachine
+from covey.components.resources.messages import Term, TermBegun, TermEnded
+from covey.controllers.runtime.interface import ControllerMethods, call_controller
+from covey.errors import CoveyError
+
 from .adoption import adopt_resources
 
 log = logging.getLogger(__name__)

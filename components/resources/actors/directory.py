@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 
-from ....bus.rpc.client import Client
-from ....config.utilities.polling import Poll
-from ....errors import CoveyError, Retry
-from ...client.locks.client import read_holders
-from ...client.locks.queue import LockHolder, lock_prefix
-from ...interfaces.health import Finding
-from ...interfaces.resources import ACTOR_LOCKS, ActorStatus, CandidateStatus
-from ..model.class_table import VersionTable
-from ..peers import call_peer
+from covey.bus.rpc.client import Client
+from covey.components.client.locks.client import read_holders
+from covey.components.client.locks.queue import LockHolder, lock_prefix
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.resources import ACTOR_LOCKS, ActorStatus, CandidateStatus
+from covey.components.resources.model.class_table import VersionTable
+from covey.components.resources.peers import call_peer
+from covey.config.utilities.polling import Poll
+from covey.errors import CoveyError, Retry
 
 ASK_TIMEOUT_SECONDS = 2.0
 """How long a node may take to say whether it acts."""

@@ -6,12 +6,12 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from ....controllers.api.base import GROUP
-from ....controllers.runtime.options import has_work
-from ....controllers.schema.catalog import Catalog, Versions
-from ....controllers.schema.description import description_files, load_builtin_description
-from ....errors import CoveyError
-from ....plugins.discovery import Candidate, find_plugins
+from covey.controllers.api.base import GROUP
+from covey.controllers.runtime.options import has_work
+from covey.controllers.schema.catalog import Catalog, Versions
+from covey.controllers.schema.description import description_files, load_builtin_description
+from covey.errors import CoveyError
+from covey.plugins.discovery import Candidate, find_plugins
 
 log = logging.getLogger(__name__)
 

@@ -9,12 +9,12 @@ import asyncio
 import logging
 from typing import Any
 
-from ....bus.rpc.client import Client
-from ....bus.server.interface import call_broker
-from ....controllers.schema.classes import to_wire
-from ....errors import CoveyError
-from ...interfaces.resources import call_resources
-from ..machine import ResourcesMachine
+from covey.bus.rpc.client import Client
+from covey.bus.server.interface import call_broker
+from covey.components.interfaces.resources import call_resources
+from covey.components.resources.machine import ResourcesMachine
+from covey.controllers.schema.classes import to_wire
+from covey.errors import CoveyError
 
 log = logging.getLogger(__name__)
 

@@ -12,13 +12,12 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
-
-from ....bus.rpc.client import Client
-from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....controllers.schema.catalog import Versions
-from ....errors import CoveyError, Frozen
-from ...interfaces.groups import GroupMember, PolledEvent, call_groups
-from ..messages import GROUP, MembersChanged, VersionsBroadcast
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.components.interfaces.groups import GroupMember, PolledEvent, call_groups
+from covey.components.resources.messages import GROUP, MembersChanged, VersionsBroadcast
+from covey.controllers.schema.catalog import Versions
+from covey.errors import CoveyError, Frozen
 
 log = logging.getLogger(__name__)
 

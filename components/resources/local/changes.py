@@ -10,22 +10,25 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Literal
 
 import msgspec
-from msgspec import UNSET
-
-from ....bus.machine import Address, Effect, ImpossibleTransition, Notify, Reply, Send
-from ....bus.messages import Role
-from ....controllers.schema.classes import Action, ClassDescription, resource_path
-from ....controllers.schema.conformance import (
+from covey.bus.machine import Address, Effect, ImpossibleTransition, Notify, Reply, Send
+from covey.bus.messages import Role
+from covey.components.interfaces.resources import ActionOutcome
+from covey.components.resources.change_roles import require_role
+from covey.components.resources.messages import CallFailed, Change, Changed, ChangeRequest, ChangeState
+from covey.components.resources.model.class_table import VersionTable
+from covey.components.resources.settings import Settings
+from covey.controllers.schema.classes import Action, ClassDescription, resource_path
+from covey.controllers.schema.conformance import (
     check_result,
     checked_arguments,
     checked_changes,
     checked_definition,
     unknown_action_error,
 )
-from ....controllers.schema.key_notation import key_text
-from ....controllers.schema.queries import Row
-from ....controllers.schema.values import octal_warnings
-from ....errors import (
+from covey.controllers.schema.key_notation import key_text
+from covey.controllers.schema.queries import Row
+from covey.controllers.schema.values import octal_warnings
+from covey.errors import (
     Cancelled,
     CoveyError,
     NoService,
@@ -39,11 +42,8 @@ from ....errors import (
     Timeout,
     from_wire,
 )
-from ...interfaces.resources import ActionOutcome
-from ..change_roles import require_role
-from ..messages import CallFailed, Change, Changed, ChangeRequest, ChangeState
-from ..model.class_table import VersionTable
-from ..settings import Settings
+from msgspec import UNSET
+
 from .registry_cache import Resource
 from .settling import Values
 from .supervision import ControllerSupervisor

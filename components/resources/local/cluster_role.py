@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from ..messages import Term
+from covey.components.resources.messages import Term
 
 
 class ClusterRole:

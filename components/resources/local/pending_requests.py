@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 import msgspec
+from covey.bus.machine import Effect, Reply
+from covey.components.interfaces.resources import DiscoveryOutcome
+from covey.components.resources.messages import DiscoverAll, LocalDeadline, ReadLocal, SelectLocal
+from covey.components.resources.model.rows import DynamicValues, add_state, sort_rows
+from covey.components.resources.model.set_values import format_unapplied
+from covey.components.resources.settings import Settings
+from covey.controllers.schema.catalog import Catalog
+from covey.controllers.schema.classes import resource_path
+from covey.controllers.schema.queries import LocalSelection, Row
+from covey.controllers.schema.selection import compile_selection
+from covey.errors import CoveyError
 from msgspec import UNSET
 
-from ....bus.machine import Effect, Reply
-from ....controllers.schema.catalog import Catalog
-from ....controllers.schema.classes import resource_path
-from ....controllers.schema.queries import LocalSelection, Row
-from ....controllers.schema.selection import compile_selection
-from ....errors import CoveyError
-from ...interfaces.resources import DiscoveryOutcome
-from ..messages import DiscoverAll, LocalDeadline, ReadLocal, SelectLocal
-from ..model.rows import DynamicValues, add_state, sort_rows
-from ..model.set_values import format_unapplied
-from ..settings import Settings
 from .supervision import ControllerSupervisor
 
 LATE_DISCOVERY_REASON = (

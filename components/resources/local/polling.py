@@ -17,12 +17,12 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple, TypedDict
 
 import msgspec
+from covey.bus.machine import Address, Effect, Send
+from covey.components.resources.messages import Read
+from covey.components.resources.settings import Settings
+from covey.controllers.schema.key_notation import key_text
+from covey.controllers.schema.queries import LastKnown
 
-from ....bus.machine import Address, Effect, Send
-from ....controllers.schema.key_notation import key_text
-from ....controllers.schema.queries import LastKnown
-from ..messages import Read
-from ..settings import Settings
 from .registry_cache import Resource
 from .validation import LocalClass, ValidatedRead
 

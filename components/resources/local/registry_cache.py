@@ -13,10 +13,9 @@ from itertools import islice
 from typing import Any
 
 import msgspec
-
-from ....config.expressions.evaluators import parse_timestamp
-from ....controllers.schema.classes import is_cluster_id, resource_id, resource_path
-from ..messages import PREFIX
+from covey.components.resources.messages import PREFIX
+from covey.config.expressions.evaluators import parse_timestamp
+from covey.controllers.schema.classes import is_cluster_id, resource_id, resource_path
 
 MAX_TRANSACTION_KEYS = 64
 """Maximum resources per transaction. Each takes one comparison, and one put or delete."""

@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 import msgspec
+from covey.bus.machine import Address, Effect, Notify, Send
+from covey.components.resources.messages import CallFailed, ReadStored, StoredItems, Write, Written
+from covey.components.resources.settings import Settings
 
-from ....bus.machine import Address, Effect, Notify, Send
-from ..messages import CallFailed, ReadStored, StoredItems, Write, Written
-from ..settings import Settings
 from .registry_cache import Resource, StoredResources, Transaction
 from .supervision import ControllerSupervisor
 

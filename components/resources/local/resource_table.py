@@ -15,9 +15,9 @@ from functools import partial
 from typing import Any
 
 import msgspec
+from covey.components.resources.messages import Reported
+from covey.components.resources.model.set_values import update_set_values
 
-from ..messages import Reported
-from ..model.set_values import update_set_values
 from .absences import Absences
 from .cluster_role import ClusterRole
 from .polling import Poller

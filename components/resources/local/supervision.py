@@ -15,12 +15,23 @@ from collections.abc import Callable, Collection, Mapping
 from enum import Enum, auto
 from typing import Any, Literal, NamedTuple
 
-from ....bus.machine import Address, Effect, ImpossibleTransition, Notify, Send
-from ....controllers.schema.catalog import Catalog
-from ....controllers.schema.queries import ControllerSummary
-from ....errors import CycleError, Gone, PluginError, Timeout
-from ..messages import AwaitReports, CallFailed, Describe, Described, Discover, Discovered, ReadResult, Reported, Term
-from ..settings import Settings
+from covey.bus.machine import Address, Effect, ImpossibleTransition, Notify, Send
+from covey.components.resources.messages import (
+    AwaitReports,
+    CallFailed,
+    Describe,
+    Described,
+    Discover,
+    Discovered,
+    ReadResult,
+    Reported,
+    Term,
+)
+from covey.components.resources.settings import Settings
+from covey.controllers.schema.catalog import Catalog
+from covey.controllers.schema.queries import ControllerSummary
+from covey.errors import CycleError, Gone, PluginError, Timeout
+
 from .outstanding import OutstandingCalls
 from .polling import Poller
 from .registry_cache import Resource

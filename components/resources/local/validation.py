@@ -9,14 +9,14 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import msgspec
+from covey.components.resources.model.set_values import carry_over, format_unapplied
+from covey.components.resources.settings import Settings
+from covey.config.utilities.known_secrets import REDACTED
+from covey.controllers.api import partial_discovery
+from covey.controllers.api.base import MAX_DEADLINE_SECONDS, MAX_RESOURCE_BYTES, pause_seconds
+from covey.controllers.schema.classes import ClassDescription, from_wire, resource_path
+from covey.controllers.schema.conformance import DUPLICATE_CODE, Violation, check_key, check_reported, redact_attributes
 
-from ....config.utilities.known_secrets import REDACTED
-from ....controllers.api import partial_discovery
-from ....controllers.api.base import MAX_DEADLINE_SECONDS, MAX_RESOURCE_BYTES, pause_seconds
-from ....controllers.schema.classes import ClassDescription, from_wire, resource_path
-from ....controllers.schema.conformance import DUPLICATE_CODE, Violation, check_key, check_reported, redact_attributes
-from ..model.set_values import carry_over, format_unapplied
-from ..settings import Settings
 from .registry_cache import Resource
 
 BAD_KEY_CODE = "plugin.bad_key"

@@ -10,12 +10,12 @@ from collections import deque
 from collections.abc import Collection, Iterable
 
 import msgspec
+from covey.bus.machine import Effect, Reply
+from covey.components.interfaces.resources import LocalChange, LocalChanges
+from covey.components.resources.messages import WatchLocal
+from covey.components.resources.settings import Settings
+from covey.config.expressions.predicate import Predicate
 
-from ....bus.machine import Effect, Reply
-from ....config.expressions.predicate import Predicate
-from ...interfaces.resources import LocalChange, LocalChanges
-from ..messages import WatchLocal
-from ..settings import Settings
 from .polling import PolledResource
 from .registry_cache import Resource
 

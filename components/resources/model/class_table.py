@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
+from covey.components.interfaces.resources import ClassSummary
+from covey.config.utilities.node_names import NodeNames
+from covey.controllers.schema.catalog import Versions
+from covey.controllers.schema.classes import is_cluster_fingerprint
 from msgspec import UNSET
-
-from ....config.utilities.node_names import NodeNames
-from ....controllers.schema.catalog import Versions
-from ....controllers.schema.classes import is_cluster_fingerprint
-from ...interfaces.resources import ClassSummary
 
 
 class VersionTable:

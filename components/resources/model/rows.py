@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from covey.bus.rpc.typed.results import Maybe, Result
+from covey.components.interfaces.registry import RegistryEntry
+from covey.config.utilities.node_names import NodeNames
+from covey.controllers.schema.key_notation import format_named_key, key_text, names_resource, value_text
+from covey.controllers.schema.queries import LastKnown, Row
+from covey.errors import Ambiguous, ResourceNotFound
 from msgspec import UNSET
-
-from ....bus.rpc.typed.results import Maybe, Result
-from ....config.utilities.node_names import NodeNames
-from ....controllers.schema.key_notation import format_named_key, key_text, names_resource, value_text
-from ....controllers.schema.queries import LastKnown, Row
-from ....errors import Ambiguous, ResourceNotFound
-from ...interfaces.registry import RegistryEntry
 
 
 class DynamicValues(Result, frozen=True, kw_only=True):

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from ....controllers.schema.classes import Attribute, ClassDescription
-from ....controllers.schema.conformance import apply_renames, check_reported, redact_attributes
-from ....controllers.schema.values import format_value
+from covey.controllers.schema.classes import Attribute, ClassDescription
+from covey.controllers.schema.conformance import apply_renames, check_reported, redact_attributes
+from covey.controllers.schema.values import format_value
 
 
 class CarriedValues(NamedTuple):

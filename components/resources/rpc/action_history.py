@@ -6,15 +6,14 @@ from collections import deque
 from collections.abc import Iterable
 
 import msgspec
-
-from ....bus.rpc.timing.wakeups import Signal
-from ....bus.wall_clock import current_timestamp
-from ....config.utilities.known_secrets import REDACTED
-from ....controllers.schema.queries import Progress
-from ....controllers.schema.sensitive_values import redact_value
-from ....errors import Cancelled, CoveyError, Timeout
-from ...interfaces.resources import ActionOutcome, ActionRun, ProgressReport, RunError
-from ..messages import ChangeRequest, ChangeState
+from covey.bus.rpc.timing.wakeups import Signal
+from covey.bus.wall_clock import current_timestamp
+from covey.components.interfaces.resources import ActionOutcome, ActionRun, ProgressReport, RunError
+from covey.components.resources.messages import ChangeRequest, ChangeState
+from covey.config.utilities.known_secrets import REDACTED
+from covey.controllers.schema.queries import Progress
+from covey.controllers.schema.sensitive_values import redact_value
+from covey.errors import Cancelled, CoveyError, Timeout
 
 MAX_FINISHED_RUNS = 200
 """Finished actions kept per node."""

@@ -6,19 +6,19 @@ from collections.abc import Awaitable, Callable
 from typing import Annotated
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.calls.fan_out import call_each
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.services.service import Request, Seconds, verb
+from covey.bus.rpc.timing.deadlines import clamp_wait
+from covey.components.interfaces.resources import ActionListing, ActionRun
+from covey.components.resources.change_roles import as_forwarded
+from covey.components.resources.messages import SERVICE, ChangeRequest
+from covey.components.resources.peers import PeerMethods, call_peer
+from covey.components.resources.settings import Settings
+from covey.controllers.schema.queries import Progress
+from covey.errors import CoveyError, Denied, NotFound
 
-from ....bus.messages import Role
-from ....bus.rpc.calls.fan_out import call_each
-from ....bus.rpc.client import Client
-from ....bus.rpc.services.service import Request, Seconds, verb
-from ....bus.rpc.timing.deadlines import clamp_wait
-from ....controllers.schema.queries import Progress
-from ....errors import CoveyError, Denied, NotFound
-from ...interfaces.resources import ActionListing, ActionRun
-from ..change_roles import as_forwarded
-from ..messages import SERVICE, ChangeRequest
-from ..peers import PeerMethods, call_peer
-from ..settings import Settings
 from .action_history import MAX_FINISHED_RUNS, Run, select_recent
 from .change_router import ChangeRouter, audit_cancellation
 from .cluster_queries import MAX_POLL_SECONDS, ClusterQueries

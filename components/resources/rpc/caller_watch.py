@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from ....bus.messages import CLIENT_TOPIC
-from ....bus.rpc.client import Client
-from ....bus.server.interface import call_broker
-from ....errors import CoveyError, UnknownNode, Unreachable
+from covey.bus.messages import CLIENT_TOPIC
+from covey.bus.rpc.client import Client
+from covey.bus.server.interface import call_broker
+from covey.errors import CoveyError, UnknownNode, Unreachable
 
 CHECK_INTERVAL_SECONDS = 5.0
 """Seconds between checks without an event. A node that fails sends none."""

@@ -18,23 +18,23 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import msgspec
+from covey.bus import models
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.driver import Background
+from covey.bus.rpc.header_context import headers
+from covey.bus.rpc.services.service import Request
+from covey.bus.rpc.typed.interface import OneWay
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.resources import ActionOutcome, ActionRun
+from covey.components.resources.change_roles import needs_role_check, require_role
+from covey.components.resources.effects import EffectRunner
+from covey.components.resources.messages import ChangeRequest, ChangeState, DescribeClass, Withdrawn
+from covey.components.resources.peers import PeerMethods, call_peer
+from covey.controllers.runtime.interface import call_controller
+from covey.controllers.schema.key_notation import key_text
+from covey.controllers.schema.queries import Row
+from covey.errors import BadAttribute, CoveyError, Denied, Overloaded, ResourceManaged
 
-from ....bus import models
-from ....bus.rpc.client import Client
-from ....bus.rpc.driver import Background
-from ....bus.rpc.header_context import headers
-from ....bus.rpc.services.service import Request
-from ....bus.rpc.typed.interface import OneWay
-from ....controllers.runtime.interface import call_controller
-from ....controllers.schema.key_notation import key_text
-from ....controllers.schema.queries import Row
-from ....errors import BadAttribute, CoveyError, Denied, Overloaded, ResourceManaged
-from ...interfaces.dcm import call_dcm
-from ...interfaces.resources import ActionOutcome, ActionRun
-from ..change_roles import needs_role_check, require_role
-from ..effects import EffectRunner
-from ..messages import ChangeRequest, ChangeState, DescribeClass, Withdrawn
-from ..peers import PeerMethods, call_peer
 from .action_history import ActionHistory, Run
 from .caller_watch import wait_for_disconnect
 from .cluster_queries import ClusterQueries

@@ -8,26 +8,26 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
+from covey.bus.rpc.calls.fan_out import call_each, without_errors
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.resources import call_resources
+from covey.components.resources.effects import EffectRunner
+from covey.components.resources.local.validation import units_of
+from covey.components.resources.messages import DescribeClass
+from covey.components.resources.model.class_table import VersionTable
+from covey.components.resources.model.health_classes import HEALTH_CLASSES
+from covey.components.resources.settings import Settings
+from covey.config.expressions.predicate import Predicate
+from covey.config.utilities.node_names import NodeNames
+from covey.config.utilities.polling import Poll
+from covey.config.utilities.suggestions import closest_match
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.queries import Row
+from covey.controllers.schema.selection import compile_selection
+from covey.errors import BadExpression, CoveyError, ResourceNotFound
 from msgspec import UNSET
 
-from ....bus.rpc.calls.fan_out import call_each, without_errors
-from ....bus.rpc.client import Client
-from ....config.expressions.predicate import Predicate
-from ....config.utilities.node_names import NodeNames
-from ....config.utilities.polling import Poll
-from ....config.utilities.suggestions import closest_match
-from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.queries import Row
-from ....controllers.schema.selection import compile_selection
-from ....errors import BadExpression, CoveyError, ResourceNotFound
-from ...interfaces.dcm import call_dcm
-from ...interfaces.resources import call_resources
-from ..effects import EffectRunner
-from ..local.validation import units_of
-from ..messages import DescribeClass
-from ..model.class_table import VersionTable
-from ..model.health_classes import HEALTH_CLASSES
-from ..settings import Settings
 from .orphans import representative_item
 
 CLASS_REPORT_TIMEOUT_SECONDS = 5.0

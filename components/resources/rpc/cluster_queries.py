@@ -11,30 +11,45 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
-from ....bus.rpc.calls.fan_out import call_each, without_errors
-from ....bus.rpc.client import Client
-from ....bus.rpc.timing.deadlines import clamp_wait
-from ....config.expressions.predicate import Predicate
-from ....controllers.schema.classes import CLUSTER_SCOPE, ClassDescription, is_cluster_id
-from ....controllers.schema.queries import LocalSelection, Row, RowListing
-from ....controllers.schema.selection import compile_selection
-from ....errors import BadExpression, CoveyError, NoQuorum, ResourceNotFound, Unreachable, WrongCluster
-from ...client.registry.listing import read_prefix
-from ...interfaces.dcm import call_dcm
-from ...interfaces.health import Finding
-from ...interfaces.limits import check_limit
-from ...interfaces.registry import Comparison, Consistency, Operation, RegistryEntry, WatchEvent, call_registry
-from ...interfaces.registry_keys import NODES_PREFIX
-from ...interfaces.resources import ClassListing, StoredEvent, StoredEvents, call_resources
-from ..actors.directory import ActorDirectory
-from ..effects import EffectRunner
-from ..local.pending_requests import MAX_REASONS
-from ..local.registry_cache import MAX_TRANSACTION_KEYS
-from ..messages import APPLIED_PREFIX, PREFIX, ListClasses, LocalDeadline, ReadLocal, SelectLocal
-from ..model.class_table import VersionTable
-from ..model.rows import DynamicValues, add_values, find_row, sort_rows, stored_rows
-from ..peers import call_peer
-from ..settings import Settings
+from covey.bus.rpc.calls.fan_out import call_each, without_errors
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.timing.deadlines import clamp_wait
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.limits import check_limit
+from covey.components.interfaces.registry import (
+    Comparison,
+    Consistency,
+    Operation,
+    RegistryEntry,
+    WatchEvent,
+    call_registry,
+)
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.interfaces.resources import ClassListing, StoredEvent, StoredEvents, call_resources
+from covey.components.resources.actors.directory import ActorDirectory
+from covey.components.resources.effects import EffectRunner
+from covey.components.resources.local.pending_requests import MAX_REASONS
+from covey.components.resources.local.registry_cache import MAX_TRANSACTION_KEYS
+from covey.components.resources.messages import (
+    APPLIED_PREFIX,
+    PREFIX,
+    ListClasses,
+    LocalDeadline,
+    ReadLocal,
+    SelectLocal,
+)
+from covey.components.resources.model.class_table import VersionTable
+from covey.components.resources.model.rows import DynamicValues, add_values, find_row, sort_rows, stored_rows
+from covey.components.resources.peers import call_peer
+from covey.components.resources.settings import Settings
+from covey.config.expressions.predicate import Predicate
+from covey.controllers.schema.classes import CLUSTER_SCOPE, ClassDescription, is_cluster_id
+from covey.controllers.schema.queries import LocalSelection, Row, RowListing
+from covey.controllers.schema.selection import compile_selection
+from covey.errors import BadExpression, CoveyError, NoQuorum, ResourceNotFound, Unreachable, WrongCluster
+
 from .class_variants import ClassVariants
 from .key_lookup import read_candidates
 from .orphans import Orphans

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from ....bus.rpc.client import Client
-from ....controllers.schema.key_notation import UNIT_CLASS, names_resource
-from ....errors import NoQuorum
-from ...client.registry.listing import read_prefix
-from ...interfaces.failover import SERVICES, STATES
-from ...interfaces.registry import call_registry
-from ...interfaces.registry_keys import NODES_PREFIX
-from ..messages import ChangeRequest
+from covey.bus.rpc.client import Client
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.failover import SERVICES, STATES
+from covey.components.interfaces.registry import call_registry
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.resources.messages import ChangeRequest
+from covey.controllers.schema.key_notation import UNIT_CLASS, names_resource
+from covey.errors import NoQuorum
+
 from .cluster_queries import ClusterQueries
 from .failover_rules import affected_units, is_among_units, managed_resources, needs_check
 

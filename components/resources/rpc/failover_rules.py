@@ -6,11 +6,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ....controllers.schema.key_notation import UNIT_CLASS, UNIT_SUFFIXES
-from ....errors import ResourceManaged
-from ...interfaces.failover import SERVICES, STATES, Definition, State
-from ...interfaces.registry import RegistryEntry
-from ..messages import ChangeRequest
+from covey.components.interfaces.failover import SERVICES, STATES, Definition, State
+from covey.components.interfaces.registry import RegistryEntry
+from covey.components.resources.messages import ChangeRequest
+from covey.controllers.schema.key_notation import UNIT_CLASS, UNIT_SUFFIXES
+from covey.errors import ResourceManaged
 
 READ_ONLY_ACTIONS = frozenset({"Monitor", "Validate"})
 """Allowed on every node. Any other action might start the resource."""

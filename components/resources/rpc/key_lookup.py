@@ -11,12 +11,13 @@ import json
 from itertools import product
 from typing import Any
 
-from ....bus.rpc.client import Client
-from ....controllers.schema.classes import CLUSTER_SCOPE, NUMERIC, ClassDescription, resource_id, resource_path
-from ....controllers.schema.key_notation import ID_PATTERN, names_resource
-from ...client.registry.listing import PAGE_SIZE, READ_TIMEOUT_SECONDS, read_prefix
-from ...interfaces.registry import Consistency, RegistryEntry, call_registry
-from ..messages import PREFIX
+from covey.bus.rpc.client import Client
+from covey.components.client.registry.listing import PAGE_SIZE, READ_TIMEOUT_SECONDS, read_prefix
+from covey.components.interfaces.registry import Consistency, RegistryEntry, call_registry
+from covey.components.resources.messages import PREFIX
+from covey.controllers.schema.classes import CLUSTER_SCOPE, NUMERIC, ClassDescription, resource_id, resource_path
+from covey.controllers.schema.key_notation import ID_PATTERN, names_resource
+
 from .class_variants import ClassVariants
 from .orphans import node_prefix
 

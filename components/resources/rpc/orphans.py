@@ -11,21 +11,21 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from ....bus.rpc.calls.fan_out import call_each, without_errors
-from ....bus.rpc.client import Client
-from ....config.utilities.node_names import NodeNames
-from ....controllers.api.base import GROUP
-from ....controllers.schema.classes import CLUSTER_SCOPE, is_cluster_id
-from ....controllers.schema.queries import Row
-from ....errors import CoveyError, NotFound, NotOnline, Refused
-from ...client.registry.listing import read_prefix
-from ...interfaces.dcm import call_dcm
-from ...interfaces.plugins import PluginRow
-from ...interfaces.registry import Operation, RegistryEntry, call_registry
-from ...interfaces.registry_keys import NODES_PREFIX
-from ...interfaces.resources import call_resources
-from ..messages import PREFIX
-from ..settings import Settings
+from covey.bus.rpc.calls.fan_out import call_each, without_errors
+from covey.bus.rpc.client import Client
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.plugins import PluginRow
+from covey.components.interfaces.registry import Operation, RegistryEntry, call_registry
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.interfaces.resources import call_resources
+from covey.components.resources.messages import PREFIX
+from covey.components.resources.settings import Settings
+from covey.config.utilities.node_names import NodeNames
+from covey.controllers.api.base import GROUP
+from covey.controllers.schema.classes import CLUSTER_SCOPE, is_cluster_id
+from covey.controllers.schema.queries import Row
+from covey.errors import CoveyError, NotFound, NotOnline, Refused
 
 Plugins = Sequence[PluginRow]
 """A node's controllers."""

@@ -9,24 +9,12 @@ import asyncio
 from typing import Any
 
 import msgspec
-
-from ....bus.machine import Address, Received
-from ....bus.messages import Role
-from ....bus.rpc.calls.large_results import LargeResults
-from ....bus.rpc.services.service import Request, Seconds, verb
-from ....bus.rpc.timing.deadlines import clamp_wait
-from ....controllers.schema.key_notation import Key, to_key_text
-from ....controllers.schema.metric_values import exported_class, exported_row
-from ....controllers.schema.queries import (
-    ClassDetails,
-    ControllerSummary,
-    LocalSelection,
-    Row,
-    RowListing,
-)
-from ....controllers.schema.selection import compile_selection
-from ....errors import Failed, Refused, ResourceStays, UsageError
-from ...interfaces.resources import (
+from covey.bus.machine import Address, Received
+from covey.bus.messages import Role
+from covey.bus.rpc.calls.large_results import LargeResults
+from covey.bus.rpc.services.service import Request, Seconds, verb
+from covey.bus.rpc.timing.deadlines import clamp_wait
+from covey.components.interfaces.resources import (
     ANY_CHANGE,
     ActionOutcome,
     ActorStatus,
@@ -37,11 +25,11 @@ from ...interfaces.resources import (
     LocalChanges,
     StoredEvents,
 )
-from ...interfaces.withheld import may_see_data, require_operator, withhold
-from ..actors.candidacy import Candidacies
-from ..change_roles import as_forwarded
-from ..effects import EffectRunner
-from ..messages import (
+from covey.components.interfaces.withheld import may_see_data, require_operator, withhold
+from covey.components.resources.actors.candidacy import Candidacies
+from covey.components.resources.change_roles import as_forwarded
+from covey.components.resources.effects import EffectRunner
+from covey.components.resources.messages import (
     SERVICE,
     ChangeRequest,
     ClassVersions,
@@ -54,8 +42,20 @@ from ..messages import (
     SelectLocal,
     WatchLocal,
 )
-from ..model.rows import DynamicValues
-from ..peers import call_peer
+from covey.components.resources.model.rows import DynamicValues
+from covey.components.resources.peers import call_peer
+from covey.controllers.schema.key_notation import Key, to_key_text
+from covey.controllers.schema.metric_values import exported_class, exported_row
+from covey.controllers.schema.queries import (
+    ClassDetails,
+    ControllerSummary,
+    LocalSelection,
+    Row,
+    RowListing,
+)
+from covey.controllers.schema.selection import compile_selection
+from covey.errors import Failed, Refused, ResourceStays, UsageError
+
 from .action_rpc import ActionHandlers
 from .cluster_queries import MAX_POLL_SECONDS
 

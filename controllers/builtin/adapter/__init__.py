@@ -6,10 +6,10 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
-from ....config.host.interfaces import addresses, interface, interfaces, link_speed
-from ....errors import Gone
-from ...api.base import Controller, Found, Resource
-from ...api.escaping import escape_name, unescape_name
+from covey.config.host.interfaces import addresses, interface, interfaces, link_speed
+from covey.controllers.api.base import Controller, Found, Resource
+from covey.controllers.api.escaping import escape_name, unescape_name
+from covey.errors import Gone
 
 _COUNTER_FIELDS = {
     "BytesIn": "bytes_in",

@@ -13,22 +13,22 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from covey.config.fields.field_types import ExistingFile, is_file_reference, read_secret_file, resolve_path
+from covey.config.loading.findings import Finding, Problem
+from covey.controllers.api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource, requested_pause
+from covey.controllers.api.partial_discovery import Undiscovered
+from covey.controllers.api.progress import cancelled
+from covey.controllers.builtin.filesystem.listed_names import ListedNames
+from covey.controllers.commands.command_options import CommandOptions
+from covey.controllers.runtime.lifecycle import class_revision, discovery_deadline, removable, untrusted_arguments
+from covey.controllers.schema.conformance import check_key, check_reported
+from covey.controllers.schema.values import format_value, normalize
+from covey.errors import BadAttribute, PluginError, ResourceExists, Retry, Unsupported
 from pydantic import Field, PrivateAttr
 
-from ....config.fields.field_types import ExistingFile, is_file_reference, read_secret_file, resolve_path
-from ....config.loading.findings import Finding, Problem
-from ....errors import BadAttribute, PluginError, ResourceExists, Retry, Unsupported
-from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource, requested_pause
-from ...api.partial_discovery import Undiscovered
-from ...api.progress import cancelled
-from ...commands.command_options import CommandOptions
-from ...runtime.lifecycle import class_revision, discovery_deadline, removable, untrusted_arguments
-from ...schema.conformance import check_key, check_reported
-from ...schema.values import format_value, normalize
-from ..filesystem.listed_names import ListedNames
-
 if TYPE_CHECKING:
-    from ...commands.subprocesses import CommandResult
+    from covey.controllers.commands.subprocesses import CommandResult
+
     from .description import LoadedFile
 
 REPLY_MARGIN_SECONDS = 0.2
@@ -119,7 +119,7 @@ class Exec(Controller):
         """Return the classes of the valid files. Raises PluginError if there are only invalid ones."""
         if not self.options.files and not self.options.classes:
             return {}
-        from ...schema.description import parse_generated_description
+        from covey.controllers.schema.description import parse_generated_description
 
         documents = []
         for path, file, findings in self.options.read_sources():
@@ -448,7 +448,8 @@ class Exec(Controller):
         arguments: Mapping[str, Any] | None = None,
         variables: Mapping[str, str] = {},
     ) -> CommandResult:
-        from ...commands import subprocesses
+        from covey.controllers.commands import subprocesses
+
         from .output import raise_requested_pause
         from .placeholders import substitute
 

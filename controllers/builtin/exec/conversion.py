@@ -8,9 +8,9 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
 
-from ....config.fields.unit_conversion import conversion_factor
-from ...schema.classes import NUMERIC, Field
-from ...schema.values import from_text
+from covey.config.fields.unit_conversion import conversion_factor
+from covey.controllers.schema.classes import NUMERIC, Field
+from covey.controllers.schema.values import from_text
 
 QUANTITY = re.compile(r"([-+]?(?:[0-9]{1,40}(?:\.[0-9]*+)?|\.[0-9]++)(?:[eE][-+]?[0-9]{1,3})?) *([A-Za-zµ%/]*+)")
 """A number and its unit, if any."""

@@ -9,19 +9,19 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple
 
+from covey.config.fields.field_types import is_file_reference
+from covey.config.fields.quantities import Duration, between
+from covey.config.loading.error_messages import suggestion_hint, validation_error
+from covey.config.loading.expected_types import BOOLEAN, Expected
+from covey.config.loading.findings import Finding, quoted
+from covey.config.loading.loader import Part, Problem, read, read_bytes
+from covey.config.loading.verbatim import Verbatim, VerbatimAt
+from covey.controllers.schema.classes import NUMERIC
+from covey.controllers.schema.description import check_description
+from covey.controllers.schema.description_schema import ClassSection, DescriptionFile, Name, Section
+from covey.controllers.schema.field_reader import as_list, as_mapping, iter_sections
 from pydantic import AfterValidator, BaseModel, Field
 
-from ....config.fields.field_types import is_file_reference
-from ....config.fields.quantities import Duration, between
-from ....config.loading.error_messages import suggestion_hint, validation_error
-from ....config.loading.expected_types import BOOLEAN, Expected
-from ....config.loading.findings import Finding, quoted
-from ....config.loading.loader import Part, Problem, read, read_bytes
-from ....config.loading.verbatim import Verbatim, VerbatimAt
-from ...schema.classes import NUMERIC
-from ...schema.description import check_description
-from ...schema.description_schema import ClassSection, DescriptionFile, Name, Section
-from ...schema.field_reader import as_list, as_mapping, iter_sections
 from . import placeholders
 from .code_words import code_positions
 

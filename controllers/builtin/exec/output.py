@@ -7,11 +7,12 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from ....config.utilities.known_secrets import scrub
-from ...api.base import Failed, Retry
-from ...commands.subprocesses import CommandResult
-from ...schema.classes import Action, ClassDescription
-from ...schema.conformance import check_key, must_report
+from covey.config.utilities.known_secrets import scrub
+from covey.controllers.api.base import Failed, Retry
+from covey.controllers.commands.subprocesses import CommandResult
+from covey.controllers.schema.classes import Action, ClassDescription
+from covey.controllers.schema.conformance import check_key, must_report
+
 from . import formats, nagios
 from .conversion import convert_value
 from .description import ExecSection

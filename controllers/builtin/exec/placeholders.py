@@ -11,8 +11,9 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ....errors import BadAttribute, Denied
-from ...commands.subprocesses import as_text
+from covey.controllers.commands.subprocesses import as_text
+from covey.errors import BadAttribute, Denied
+
 from .code_words import code_positions, is_shell_script
 
 _PLACEHOLDER = r"\{(?P<name>(?:key\.)?[A-Za-z][A-Za-z0-9_]*)\}"

@@ -21,19 +21,20 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ....errors import Cancelled, CoveyError, ResourceStays
-from ...api.abilities import Preview, Previewable, Proposal, Restorable, SavePoint
-from ...api.base import Controller, Failed, Found, Resource, Retry, action
-from ...api.progress import cancelled
-from ...api.reporter import Reporter
-from ...runtime.lifecycle import discovery_deadline, setup, task, validator
-from ...schema.content import (
+from covey.controllers.api.abilities import Preview, Previewable, Proposal, Restorable, SavePoint
+from covey.controllers.api.base import Controller, Failed, Found, Resource, Retry, action
+from covey.controllers.api.progress import cancelled
+from covey.controllers.api.reporter import Reporter
+from covey.controllers.runtime.lifecycle import discovery_deadline, setup, task, validator
+from covey.controllers.schema.content import (
     EXPOSED_PREFIX,
     FOUND_PREFIX,
     OUTDATED_PREFIX,
     content_reference,
     is_content_reference,
 )
+from covey.errors import Cancelled, CoveyError, ResourceStays
+
 from .changes import Changer, find_id
 from .diff import format_diff
 from .host_checks import find_change_warnings, find_removal_warnings

@@ -14,15 +14,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from covey.controllers.api.base import Failed, Node
+from covey.errors import CoveyError, ResourceStays
 
-from ....errors import CoveyError, ResourceStays
-from ...api.base import Failed, Node
 from .location import Location, Snapshot, locate
 from .spec import PATH_PLACEHOLDER, Command, Spec, private_mode
 from .store import Store
 
 if TYPE_CHECKING:
-    from ...commands.subprocesses import CommandResult
+    from covey.controllers.commands.subprocesses import CommandResult
 
 log = logging.getLogger(__name__)
 
@@ -348,7 +348,7 @@ class Changer:
             shutil.rmtree(directory, ignore_errors=True)
 
     def _validate(self, spec: Spec, path: str) -> None:
-        from ...commands.subprocesses import CommandResult
+        from covey.controllers.commands.subprocesses import CommandResult
 
         command = [word.replace(PATH_PLACEHOLDER, path) for word in spec.validate]
         result = self._run(command)
@@ -372,14 +372,14 @@ class Changer:
                 )
 
     def _run(self, command: Sequence[str]) -> CommandResult:
-        from ...commands.subprocesses import run_command
+        from covey.controllers.commands.subprocesses import run_command
 
         return run_command(command, env=self.environment(), timeout=COMMAND_TIMEOUT_SECONDS, max_output=1 << 20)
 
     def _reload_units(self) -> None:
         if not self._unfinished.reload:
             return
-        from ...commands.systemctl import run_systemctl
+        from covey.controllers.commands.systemctl import run_systemctl
 
         run_systemctl("daemon-reload", env=self.environment(), timeout=COMMAND_TIMEOUT_SECONDS)
         self._unfinished.reload = False

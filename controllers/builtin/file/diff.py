@@ -6,7 +6,8 @@ import difflib
 import io
 import itertools
 
-from ....config.utilities.secret_text import hide_private_keys
+from covey.config.utilities.secret_text import hide_private_keys
+
 from .location import Snapshot
 from .templates import MAX_RENDERED_BYTES, PLACEHOLDER
 

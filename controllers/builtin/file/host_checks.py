@@ -7,7 +7,8 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from ...api.base import Failed, Resource
+from covey.controllers.api.base import Failed, Resource
+
 from . import changes
 from .spec import Spec
 
@@ -60,7 +61,7 @@ def find_removal_warnings(path: str, environment: Mapping[str, str]) -> Iterator
 
 def _find_running_units(path: str, environment: Mapping[str, str]) -> list[str]:
     """Return the units that were loaded from a file and are not stopped. A template has several. Raises Failed."""
-    from ...commands.systemctl import run_systemctl
+    from covey.controllers.commands.systemctl import run_systemctl
 
     pattern = Path(path).name.replace("@.", "@*.")
     properties = "--property=Id,ActiveState,FragmentPath"

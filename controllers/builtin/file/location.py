@@ -12,8 +12,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
+from covey.controllers.api.base import Failed
 
-from ...api.base import Failed
 from .selinux import set_default_label
 
 MAX_FOUND_BYTES = 8 * 1024 * 1024

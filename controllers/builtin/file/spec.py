@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from ....config.utilities.secret_text import PRIVATE_KEY_START
-from ...api.base import Failed
+from covey.config.utilities.secret_text import PRIVATE_KEY_START
+from covey.controllers.api.base import Failed
 
 BODY_ATTRIBUTES = ("Content", "Template", "Target")
 """The attributes that say what is at the path. They exclude each other."""

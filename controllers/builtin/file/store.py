@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 import msgspec
+from covey.bus.wall_clock import now
+from covey.config.utilities.atomic_files import write_atomic
+from covey.controllers.api.base import Failed
 
-from ....bus.wall_clock import now
-from ....config.utilities.atomic_files import write_atomic
-from ...api.base import Failed
 from .location import MAX_FOUND_BYTES, Snapshot
 
 T = TypeVar("T")

@@ -11,10 +11,11 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from ....config.fields.field_types import read_secret_file
-from ...api.base import Failed, Member, Node, Retry
-from ...runtime.lifecycle import WARNING_PREFIX
-from ...schema.file_declarations import UNKNOWN_VALUE
+from covey.config.fields.field_types import read_secret_file
+from covey.controllers.api.base import Failed, Member, Node, Retry
+from covey.controllers.runtime.lifecycle import WARNING_PREFIX
+from covey.controllers.schema.file_declarations import UNKNOWN_VALUE
+
 from .location import Signature, read_signature
 from .spec import Spec
 
@@ -231,7 +232,7 @@ def _render_all(jobs: Sequence[str]) -> list[Rendering]:
 
 def _render_jobs(jobs: Sequence[str]) -> Iterator[tuple[Rendering, list[str]]]:
     """Yield the result and the warnings of each job. Raises Retry if the renderer fails by itself."""
-    from ...commands.subprocesses import run_command
+    from covey.controllers.commands.subprocesses import run_command
 
     limits = map(str, (MAX_CPU_SECONDS, MAX_MEMORY_BYTES, MAX_RENDERED_BYTES))
     command = [sys.executable, "-P", str(Path(__file__).with_name("renderer.py")), *limits]

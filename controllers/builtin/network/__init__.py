@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from ....bus.counters import TrafficCounters
-from ....bus.rpc.client import connect
-from ....errors import Gone
-from ...api.base import Controller, Found, Resource
-from ..dcm_interface import NetworkQueries, query_networks
+from covey.bus.counters import TrafficCounters
+from covey.bus.rpc.client import connect
+from covey.controllers.api.base import Controller, Found, Resource
+from covey.controllers.builtin.dcm_interface import NetworkQueries, query_networks
+from covey.errors import Gone
 
 SERVICES = ("dcm", "registry", "liveness", "groups", "resources", "bulk")
 

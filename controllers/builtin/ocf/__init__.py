@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from ....config.loading.findings import Problem
-from ....config.utilities.secret_text import has_credential
-from ...api.base import Controller, Found, Resource, Retry
+from covey.config.loading.findings import Problem
+from covey.config.utilities.secret_text import has_credential
+from covey.controllers.api.base import Controller, Found, Resource, Retry
+
 from .options import OcfOptions
 
 if TYPE_CHECKING:

@@ -8,11 +8,12 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from ....config.utilities.suggestions import closest_match
-from ...api.base import Failed, Node
-from ...commands import subprocesses
-from ...runtime.options import format_findings_inline
-from ...schema.description import parse_generated_description
+from covey.config.utilities.suggestions import closest_match
+from covey.controllers.api.base import Failed, Node
+from covey.controllers.commands import subprocesses
+from covey.controllers.runtime.options import format_findings_inline
+from covey.controllers.schema.description import parse_generated_description
+
 from .exit_codes import REASON_PREFIX, format_exit_reason
 from .metadata import Agent, read_metadata, unusable_agent
 from .options import OcfOptions

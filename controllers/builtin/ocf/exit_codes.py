@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from ....config.utilities.known_secrets import scrub
-from ...commands.subprocesses import CommandResult
+from covey.config.utilities.known_secrets import scrub
+from covey.controllers.commands.subprocesses import CommandResult
 
 NOT_INSTALLED = 5
 NOT_CONFIGURED = 6

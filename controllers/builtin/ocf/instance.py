@@ -12,12 +12,13 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from ....config.fields.field_types import read_secret_file
-from ....config.utilities.known_secrets import remember_secret, scrub
-from ....config.utilities.secret_text import has_credential
-from ....errors import Cancelled
-from ...api.base import MAX_DEADLINE_SECONDS, Failed, Node, Resource, Retry
-from ...commands import subprocesses
+from covey.config.fields.field_types import read_secret_file
+from covey.config.utilities.known_secrets import remember_secret, scrub
+from covey.config.utilities.secret_text import has_credential
+from covey.controllers.api.base import MAX_DEADLINE_SECONDS, Failed, Node, Resource, Retry
+from covey.controllers.commands import subprocesses
+from covey.errors import Cancelled
+
 from . import exit_codes
 from .agents import run_agent
 from .metadata import ACTIONS, DEFAULT_TIMEOUT_SECONDS, Agent, is_sensitive

@@ -13,7 +13,7 @@ from typing import Any
 from xml.etree.ElementTree import Element, TreeBuilder
 from xml.parsers import expat
 
-from ....config.loading.yaml_scalars import resolve
+from covey.config.loading.yaml_scalars import resolve
 
 ACTIONS = {
     "Start": "start",

@@ -6,18 +6,17 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, Literal
 
+from covey.config.fields.field_types import ResolvedPath
+from covey.config.fields.quantities import Duration, between
+from covey.config.fields.setting_marks import PUBLIC
+from covey.config.loading.error_messages import validation_error
+from covey.config.loading.findings import quoted
+from covey.config.loading.verbatim import Verbatim
+from covey.config.node import Settings, as_written
+from covey.config.utilities.secret_text import has_credential
+from covey.controllers.commands.command_options import CommandOptions
+from covey.controllers.schema.field_reader import as_list, as_mapping
 from pydantic import AfterValidator, Field
-
-from ....config.fields.field_types import ResolvedPath
-from ....config.fields.quantities import Duration, between
-from ....config.fields.setting_marks import PUBLIC
-from ....config.loading.error_messages import validation_error
-from ....config.loading.findings import quoted
-from ....config.loading.verbatim import Verbatim
-from ....config.node import Settings, as_written
-from ....config.utilities.secret_text import has_credential
-from ...commands.command_options import CommandOptions
-from ...schema.field_reader import as_list, as_mapping
 
 OcfAction = Literal["start", "stop", "monitor", "validate-all", "promote", "demote", "reload", "reload-agent"]
 

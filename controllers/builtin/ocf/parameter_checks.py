@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ....config.loading.findings import Problem, quoted
-from ....config.utilities.suggestions import closest_match
+from covey.config.loading.findings import Problem, quoted
+from covey.config.utilities.suggestions import closest_match
+
 from .metadata import Agent, Parameter, convert_parameter
 from .options import AgentOptions
 

@@ -9,11 +9,12 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from ....config.utilities.install_hints import install_hint, requirements_of
-from ....errors import Failed
-from ...api.base import Controller, Found, Resource
-from ...api.replication import InstanceStatus, Primary, PrimarySettings, Replicable
-from ...runtime.lifecycle import teardown
+from covey.config.utilities.install_hints import install_hint, requirements_of
+from covey.controllers.api.base import Controller, Found, Resource
+from covey.controllers.api.replication import InstanceStatus, Primary, PrimarySettings, Replicable
+from covey.controllers.runtime.lifecycle import teardown
+from covey.errors import Failed
+
 from .options import PostgresqlOptions
 
 if TYPE_CHECKING:

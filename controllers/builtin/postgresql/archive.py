@@ -12,8 +12,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ....errors import Failed
-from ...commands.subprocesses import CommandResult
+from covey.controllers.commands.subprocesses import CommandResult
+from covey.errors import Failed
+
 from .aside import Aside
 from .background import Background
 from .backlog import describe_gaps

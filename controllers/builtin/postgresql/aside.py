@@ -9,8 +9,9 @@ import os
 import shutil
 from pathlib import Path
 
-from ....config.utilities.atomic_files import sync_directory, write_atomic
-from ....errors import Failed
+from covey.config.utilities.atomic_files import sync_directory, write_atomic
+from covey.errors import Failed
+
 from .directory import DataDirectory
 
 RESERVED_BYTES = 256 << 20

@@ -17,8 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+from covey.errors import Failed
 
-from ....errors import Failed
 from .aside import Aside
 from .background import Background
 from .directory import BACKLOG_FILE

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 
-from ....errors import Failed
+from covey.errors import Failed
+
 from .access import PASSWORDLESS_METHODS, find_owner_method
 from .server import Server
 from .session import Refused, Session, literal

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from ....config.utilities.atomic_files import sync_directory, write_atomic
-from ....errors import Failed
+from covey.config.utilities.atomic_files import sync_directory, write_atomic
+from covey.errors import Failed
 
 SHUT_DOWN_AS_PRIMARY_STATE = 1
 SHUT_DOWN_STATES = (SHUT_DOWN_AS_PRIMARY_STATE, 2)

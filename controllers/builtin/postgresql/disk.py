@@ -9,7 +9,8 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 
-from ....errors import Failed
+from covey.errors import Failed
+
 from .directory import PROBE, DataDirectory
 
 PROBE_INTERVAL_SECONDS = 1.0

@@ -17,7 +17,8 @@ from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
 
-from ....errors import Failed
+from covey.errors import Failed
+
 from .access import PASSWORDLESS_METHODS, ROLE, ROLE_IS_INTACT, admits_replicas, find_owner_method
 from .background import Background
 from .databases import Databases

@@ -7,8 +7,9 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from ....errors import CoveyError, Diverged, Failed
-from ...api.replication import Primary
+from covey.controllers.api.replication import Primary
+from covey.errors import CoveyError, Diverged, Failed
+
 from .access import ROLE
 from .directory import PLACEHOLDER, DataDirectory
 from .monitor import NOBODY, Monitor

@@ -13,10 +13,10 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 import psutil
+from covey.controllers.api.replication import InstanceStatus
+from covey.errors import Failed
 from psycopg import pq
 
-from ....errors import Failed
-from ...api.replication import InstanceStatus
 from .access import ROLE
 from .archive import Archiver
 from .backlog import BacklogTracker

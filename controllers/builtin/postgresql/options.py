@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated
 
+from covey.config.fields.field_types import ResolvedPath, Secret
+from covey.config.node import Settings
 from pydantic import Field
-
-from ....config.fields.field_types import ResolvedPath, Secret
-from ....config.node import Settings
 
 
 class InstanceOptions(Settings):

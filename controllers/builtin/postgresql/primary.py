@@ -8,8 +8,9 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from ....errors import Failed, Unsupported
-from ...api.replication import PrimarySettings
+from covey.controllers.api.replication import PrimarySettings
+from covey.errors import Failed, Unsupported
+
 from .access import GRANTS, MARK, ROLE, ROLE_ATTRIBUTES, ROLE_IS_INTACT, with_replica_rules
 from .directory import FALLBACK_FILE, PRODUCTION_STATE, SHUT_DOWN_AS_PRIMARY_STATE, quote_parameter
 from .instance import DETACHED, Instance

@@ -9,8 +9,9 @@ import logging
 from collections.abc import Callable
 from contextlib import closing
 
-from ....errors import Failed
-from ...api.replication import TIMEOUT_SECONDS, Primary
+from covey.controllers.api.replication import TIMEOUT_SECONDS, Primary
+from covey.errors import Failed
+
 from .aside import Aside
 from .directory import CLONE, SHUT_DOWN_STATES
 from .instance import DETACHED, Instance

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 
-from ....errors import Failed
+from covey.errors import Failed
+
 from .server import Server
 from .session import Session
 from .source import connect_to_upstream, read_file

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Literal
 
 import psutil
+from covey.config.utilities.procfs import is_process_killed
+from covey.controllers.api.replication import TIMEOUT_SECONDS
+from covey.controllers.commands.subprocesses import DEFAULT_PATH, CommandResult, run_command
+from covey.errors import Failed
 from psycopg import pq
 
-from ....config.utilities.procfs import is_process_killed
-from ....errors import Failed
-from ...api.replication import TIMEOUT_SECONDS
-from ...commands.subprocesses import DEFAULT_PATH, CommandResult, run_command
 from .access import find_owner_method, with_owner_rule
 from .directory import SHUT_DOWN_STATES, SHUTTING_DOWN_STATE, DataDirectory
 from .disk import Disk

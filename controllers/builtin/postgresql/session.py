@@ -11,10 +11,10 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Self
 
+from covey.controllers.api.progress import cancelled
+from covey.errors import Cancelled, Failed
 from psycopg import OperationalError, pq
 
-from ....errors import Cancelled, Failed
-from ...api.progress import cancelled
 from .directory import quote_parameter
 
 RESPONSE_TIMEOUT_SECONDS = 3.0

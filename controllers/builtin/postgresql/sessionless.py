@@ -10,8 +10,8 @@ import re
 from contextlib import suppress
 
 import psutil
+from covey.errors import Failed
 
-from ....errors import Failed
 from .directory import ARCHIVE_RECOVERY_STATE
 from .server import Server
 from .wal import parse_lsn

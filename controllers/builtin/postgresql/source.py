@@ -9,8 +9,9 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from ....errors import Failed, Retry
-from ...api.replication import TIMEOUT_SECONDS, Primary
+from covey.controllers.api.replication import TIMEOUT_SECONDS, Primary
+from covey.errors import Failed, Retry
+
 from .access import ROLE
 from .options import InstanceOptions
 from .session import Session, connection_string, literal, poll

@@ -15,7 +15,8 @@ import time
 from contextlib import suppress
 from itertools import count
 
-from ....errors import Failed
+from covey.errors import Failed
+
 from .directory import PLACEHOLDER
 from .server import Server
 from .wal import Log, history_name, parse_lsn

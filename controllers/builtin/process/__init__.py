@@ -17,14 +17,14 @@ from datetime import UTC, datetime
 from typing import Annotated, Any, Self
 
 import psutil
+from covey.config.loading.error_messages import validation_error
+from covey.config.loading.findings import quoted
+from covey.config.node import Settings
+from covey.controllers.api.base import Controller, Failed, Found, Resource, action
+from covey.controllers.api.escaping import unescape_name
+from covey.errors import BadAttribute, Gone
 from pydantic import AfterValidator, Field, model_validator
 
-from ....config.loading.error_messages import validation_error
-from ....config.loading.findings import quoted
-from ....config.node import Settings
-from ....errors import BadAttribute, Gone
-from ...api.base import Controller, Failed, Found, Resource, action
-from ...api.escaping import unescape_name
 from .table import ProcessEntry, list_processes
 
 CACHE_SECONDS = 0.5

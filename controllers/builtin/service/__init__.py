@@ -14,20 +14,20 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Any
 
+from covey.config.fields.quantities import Duration, between
+from covey.config.loading.error_messages import validation_error
+from covey.config.loading.findings import quoted
+from covey.config.node import as_written
+from covey.controllers.api.abilities import Preview, Previewable, Proposal
+from covey.controllers.api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource, action
+from covey.controllers.api.progress import cancelled
+from covey.controllers.api.reporter import Reporter
+from covey.controllers.commands.command_options import CommandOptions
+from covey.controllers.runtime.lifecycle import discovery_deadline, task
+from covey.controllers.schema.key_notation import UNIT_NAME_PATTERN, UNIT_SUFFIXES
+from covey.errors import Cancelled, Gone, ResourceNotFound, Retry, Unsupported
 from pydantic import AfterValidator, Field
 
-from ....config.fields.quantities import Duration, between
-from ....config.loading.error_messages import validation_error
-from ....config.loading.findings import quoted
-from ....config.node import as_written
-from ....errors import Cancelled, Gone, ResourceNotFound, Retry, Unsupported
-from ...api.abilities import Preview, Previewable, Proposal
-from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource, action
-from ...api.progress import cancelled
-from ...api.reporter import Reporter
-from ...commands.command_options import CommandOptions
-from ...runtime.lifecycle import discovery_deadline, task
-from ...schema.key_notation import UNIT_NAME_PATTERN, UNIT_SUFFIXES
 from . import bus_activation, cgroups, changes, shutdown_order
 from .systemctl import Systemctl
 from .units import Unit, find_starters, with_parts
@@ -396,7 +396,7 @@ class Service(Controller, Previewable):
                 raise Cancelled(f"the wait for {stopping[0]} was cancelled", "systemd continues to stop it")
 
     def _systemctl(self, timeout: float) -> Systemctl:
-        from ...commands import subprocesses
+        from covey.controllers.commands import subprocesses
 
         return Systemctl(subprocesses.environment(self.node), self.options.max_output, timeout)
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from itertools import pairwise
 from pathlib import Path
 
-from ....config.host.cgroups import read_cgroups
+from covey.config.host.cgroups import read_cgroups
+
 from .units import Unit
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")

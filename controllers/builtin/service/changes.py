@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import time
 
-from ....errors import Cancelled
-from ...api.base import Failed
-from ...api.progress import cancelled
+from covey.controllers.api.base import Failed
+from covey.controllers.api.progress import cancelled
+from covey.errors import Cancelled
+
 from .systemctl import Systemctl
 from .units import LOOP_SECONDS, Unit
 

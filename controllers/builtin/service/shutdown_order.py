@@ -10,8 +10,9 @@ import logging
 from collections.abc import Sequence
 from pathlib import Path
 
-from ....config.utilities.atomic_files import write_atomic
-from ...api.base import Failed
+from covey.config.utilities.atomic_files import write_atomic
+from covey.controllers.api.base import Failed
+
 from .systemctl import Systemctl
 from .units import Unit
 

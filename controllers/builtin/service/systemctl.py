@@ -6,7 +6,8 @@ import logging
 import time
 from collections.abc import Iterable, Mapping
 
-from ...api.base import Failed
+from covey.controllers.api.base import Failed
+
 from .units import PROPERTIES, Unit, parse_units
 
 log = logging.getLogger(__name__)
@@ -22,7 +23,7 @@ class Systemctl:
 
     def run(self, verb: str, *arguments: str) -> str:
         """Run a command and return its output."""
-        from ...commands.systemctl import run_systemctl
+        from covey.controllers.commands.systemctl import run_systemctl
 
         timeout = round(max(self._deadline - time.monotonic(), 0.0), 1)
         return run_systemctl(verb, *arguments, env=self._environment, timeout=timeout, max_output=self._max_output)

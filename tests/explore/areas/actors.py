@@ -8,10 +8,10 @@ from contextlib import suppress
 import covey
 from covey.components.interfaces.resources import ACTOR_LOCKS
 
-from ..directory import CALLS, ENTRIES
-from ..sites import NODES, OTHER_CLUSTERS
-from ..steps import step
-from ..world import Area, Unsettled, World
+from explore.directory import CALLS, ENTRIES
+from explore.sites import NODES, OTHER_CLUSTERS
+from explore.steps import step
+from explore.world import Area, Unsettled, World
 
 CONTROLLER = "directory"
 NAMES = ("www", "mail")

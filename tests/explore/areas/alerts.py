@@ -9,9 +9,10 @@ from collections.abc import AsyncIterator
 from contextlib import closing, suppress
 from typing import Any
 
-from ..sites import NODES, InProcess
-from ..steps import step
-from ..world import Area, Timeline, Unsettled, World
+from explore.sites import NODES, InProcess
+from explore.steps import step
+from explore.world import Area, Timeline, Unsettled, World
+
 from .faults import DURATIONS, Faults
 from .interruptions import INCIDENT_CONDITIONS
 

@@ -7,11 +7,11 @@ from contextlib import suppress
 import covey
 from support.bus.other_users import AS_USER, USER, other_users
 
-from ..controller import CLASSES, UNDISCOVERED
-from ..host import Host
-from ..sites import NODES
-from ..steps import step
-from ..world import Area, World
+from explore.controller import CLASSES, UNDISCOVERED
+from explore.host import Host
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area, World
 
 KEYS = ("/app/till/total", "/app/stock/total", "/app/nobodys/total")
 

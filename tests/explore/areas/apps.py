@@ -13,9 +13,9 @@ from time import sleep
 
 import covey
 
-from ..sites import NODES
-from ..steps import step
-from ..world import GRACE_SECONDS, Area, Unsettled, World, cancel_all
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import GRACE_SECONDS, Area, Unsettled, World, cancel_all
 
 APP = "kiosk"
 TOPIC = "kiosk.ordered"

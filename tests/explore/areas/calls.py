@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 
 import covey
 
-from ..sites import NODES
-from ..steps import step
-from ..world import Area, Unsettled, World, cancel_all
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area, Unsettled, World, cancel_all
 
 SERVICE = "work"
 DRAIN_SECONDS = 30.0

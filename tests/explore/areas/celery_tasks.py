@@ -12,9 +12,9 @@ import covey
 from support.celery_suite import processes
 from support.queues.records import Records
 
-from ..sites import NODES
-from ..steps import step
-from ..world import Area, Unsettled, World, cancel_all
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area, Unsettled, World, cancel_all
 
 
 class CeleryTasks(Area):

@@ -8,9 +8,10 @@ from datetime import datetime
 
 import covey
 
-from ..sites import InProcess
-from ..steps import step
-from ..world import TARGETS, Area
+from explore.sites import InProcess
+from explore.steps import step
+from explore.world import TARGETS, Area
+
 from .faults import Faults
 from .nodes import Nodes
 

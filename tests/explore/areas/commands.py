@@ -5,10 +5,11 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
-from ..sites import NODES
-from ..steps import step
-from ..terminal import Outcome
-from ..world import TARGETS, Area, World
+from explore.sites import NODES
+from explore.steps import step
+from explore.terminal import Outcome
+from explore.world import TARGETS, Area, World
+
 from .declared import Declared
 from .outcomes import Outcomes
 from .services import Services, units_of

@@ -6,11 +6,12 @@ import asyncio
 import itertools
 from typing import Any
 
-from ..host import DATABASE_PREFIX
-from ..sites import NODES
-from ..steps import step
-from ..terminal import Outcome
-from ..world import Area, World
+from explore.host import DATABASE_PREFIX
+from explore.sites import NODES
+from explore.steps import step
+from explore.terminal import Outcome
+from explore.world import Area, World
+
 from .declared import RETRY_SECONDS, Declared
 from .edits import Edits
 

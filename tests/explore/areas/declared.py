@@ -7,11 +7,12 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from ..sites import NODES
-from ..steps import step
-from ..terminal import Outcome
-from ..wanted import wanted_by
-from ..world import Area, Timeline, Unsettled, World
+from explore.sites import NODES
+from explore.steps import step
+from explore.terminal import Outcome
+from explore.wanted import wanted_by
+from explore.world import Area, Timeline, Unsettled, World
+
 from .alerts import Alerts
 from .faults import Faults
 

@@ -13,12 +13,13 @@ from typing import Any
 
 import covey
 
-from ..cluster_file import EDITS, Document, fix_mistakes, has_misspelt_program, initial_file, job_class
-from ..host import JOBS
-from ..steps import step
-from ..terminal import Outcome
-from ..wanted import optional_declarations
-from ..world import Area, World
+from explore.cluster_file import EDITS, Document, fix_mistakes, has_misspelt_program, initial_file, job_class
+from explore.host import JOBS
+from explore.steps import step
+from explore.terminal import Outcome
+from explore.wanted import optional_declarations
+from explore.world import Area, World
+
 from .alerts import Alerts
 from .declared import Declared
 from .faults import Faults

@@ -12,9 +12,10 @@ from dataclasses import dataclass, field
 import covey
 from covey.bus.rpc.events.subscription import Subscription
 
-from ..sites import NODES
-from ..steps import step
-from ..world import Area, Unsettled, World
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area, Unsettled, World
+
 from .faults import Faults
 
 BATCH = 200

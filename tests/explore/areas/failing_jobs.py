@@ -8,9 +8,10 @@ from contextlib import suppress
 
 import covey
 
-from ..sites import NODES
-from ..steps import step
-from ..world import GRACE_SECONDS, Area
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import GRACE_SECONDS, Area
+
 from .alerts import Alerts
 
 QUEUE = "buggy"

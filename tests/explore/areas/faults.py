@@ -13,9 +13,9 @@ import covey
 import psutil
 from support.failover.flags import kill_guard, kill_idle_workers
 
-from ..sites import NODES, InProcess
-from ..steps import step
-from ..world import TARGETS, Area, Timeline, World
+from explore.sites import NODES, InProcess
+from explore.steps import step
+from explore.world import TARGETS, Area, Timeline, World
 
 DURATIONS = (0.5, 3, 8, 20, 60, None, None)
 PROCESSES = (

@@ -10,10 +10,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ..host import BROKEN
-from ..sites import NODES
-from ..steps import step
-from ..world import Area
+from explore.host import BROKEN
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area
+
 from .declared import Declared
 
 FILES = ("page", "upstreams")

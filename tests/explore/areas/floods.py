@@ -16,9 +16,9 @@ from typing import Any
 import covey
 from covey.errors import QuotaExceeded
 
-from ..sites import NODES
-from ..steps import step
-from ..world import Area, Unsettled, World
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area, Unsettled, World
 
 KINDS = ("requests", "replies", "events", "values")
 SIZES = (3000, 70_000, 1_000_000, 16_000_000)

@@ -8,9 +8,10 @@ import re
 
 import covey
 
-from ..sites import NODES, SERVERS
-from ..steps import step
-from ..world import GRACE_SECONDS, Area
+from explore.sites import NODES, SERVERS
+from explore.steps import step
+from explore.world import GRACE_SECONDS, Area
+
 from .commands import Commands
 from .nodes import Nodes
 from .services import Services, units_of

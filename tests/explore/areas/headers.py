@@ -13,10 +13,11 @@ from contextvars import ContextVar
 
 import covey
 
-from ..controller import FOREIGN_HEADERS, tenant_headers
-from ..sites import NODES
-from ..steps import step
-from ..world import Area, Unsettled, World
+from explore.controller import FOREIGN_HEADERS, tenant_headers
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area, Unsettled, World
+
 from . import apps, queues
 
 SERVICE = "tenants"

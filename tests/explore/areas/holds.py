@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from ..sites import NODES
-from ..steps import step
-from ..world import Area, World
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area, World
+
 from .declared import Declared
 from .edits import Edits
 from .plans import Baseline, Plans

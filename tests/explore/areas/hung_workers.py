@@ -12,9 +12,9 @@ from covey.bus import codec
 from covey.bus.messages import BACKLOG, HELLO, Envelope, Hello, Kind, WorkerOptions
 from covey.bus.transport.ipc import IpcConnection
 
-from ..sites import NODES
-from ..steps import step
-from ..world import Area
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area
 
 SERVICE = "fragile"
 

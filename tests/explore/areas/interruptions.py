@@ -9,8 +9,9 @@ from datetime import datetime
 
 from covey.bus import wall_clock
 
-from ..steps import step
-from ..world import GRACE_SECONDS, Area, World
+from explore.steps import step
+from explore.world import GRACE_SECONDS, Area, World
+
 from .services import Entry, Services, units_of
 
 INCIDENT_CONDITIONS = ("service-moved", "service-recovered")

@@ -11,9 +11,10 @@ from dataclasses import dataclass, field
 import covey
 from covey.errors import QuotaExceeded
 
-from ..sites import NODES
-from ..steps import step
-from ..world import Area, Unsettled, World, cancel_all
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area, Unsettled, World, cancel_all
+
 from .faults import Faults
 
 PREFIX = "/app/watched/"

@@ -9,10 +9,11 @@ from collections.abc import AsyncIterator, Iterator
 
 from covey.components.interfaces.catch_up import CAUGHT_UP_PREFIX
 
-from ..sites import NODES
-from ..steps import step
-from ..wanted import wanted_by
-from ..world import Area, Unsettled, World
+from explore.sites import NODES
+from explore.steps import step
+from explore.wanted import wanted_by
+from explore.world import Area, Unsettled, World
+
 from .declared import RETRY_SECONDS, Declared
 from .edits import Edits
 from .plans import Plans

@@ -19,9 +19,10 @@ from functools import partial
 
 import covey
 
-from ..sites import SERVERS
-from ..steps import step
-from ..world import Area, Unsettled, World, cancel_all
+from explore.sites import SERVERS
+from explore.steps import step
+from explore.world import Area, Unsettled, World, cancel_all
+
 from .faults import Faults
 
 PARTNERS = {"till": "books", "books": "till"}

@@ -10,9 +10,9 @@ from contextlib import suppress
 
 import covey
 
-from ..sites import NODES
-from ..steps import step
-from ..world import Area, Unsettled, World, cancel_all
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area, Unsettled, World, cancel_all
 
 LOCK = "report"
 GROUP = "team"

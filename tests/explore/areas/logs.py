@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 
-from ..sites import NODES
-from ..steps import step
-from ..world import Area
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area
+
 from .faults import Faults
 from .nodes import Nodes
 

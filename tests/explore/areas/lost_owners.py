@@ -12,11 +12,12 @@ import shutil
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from ..cluster_file import fence_command
-from ..host import Host
-from ..sites import NEW_HOST, NODES, SERVERS, SPARE_NODE
-from ..steps import step
-from ..world import Area
+from explore.cluster_file import fence_command
+from explore.host import Host
+from explore.sites import NEW_HOST, NODES, SERVERS, SPARE_NODE
+from explore.steps import step
+from explore.world import Area
+
 from .commands import Commands
 from .edits import Edits
 from .faults import Faults

@@ -7,10 +7,11 @@ from contextlib import suppress
 
 import covey
 
-from ..host import JOBS, UNITS
-from ..sites import CLUSTER_NAME, SERVERS
-from ..steps import step
-from ..world import Area
+from explore.host import JOBS, UNITS
+from explore.sites import CLUSTER_NAME, SERVERS
+from explore.steps import step
+from explore.world import Area
+
 from .nodes import Nodes
 from .services import Services
 

@@ -13,10 +13,10 @@ import psutil
 from covey.components.client.cluster_readiness import find_obstacles
 from covey.components.interfaces.dcm import call_dcm
 
-from ..directory import UNREACHABLE
-from ..sites import NODES
-from ..steps import step
-from ..world import Area, Unsettled, World
+from explore.directory import UNREACHABLE
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area, Unsettled, World
 
 NODE_NOT_ONLINE = "unsettled/node"
 

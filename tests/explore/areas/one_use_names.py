@@ -11,9 +11,9 @@ from covey.bus.transport.counted_names import MAX_UNUSED_NAMES
 from covey.components.groups.settings import Settings
 from covey.components.interfaces.groups import GroupPosition, call_groups
 
-from ..sites import NODES
-from ..steps import step
-from ..world import GRACE_SECONDS, Area, World
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import GRACE_SECONDS, Area, World
 
 REUSED_GROUP = "nightly"
 CONCURRENT_GROUPS = 32

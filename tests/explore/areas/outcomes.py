@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from ..sites import node_of
-from ..terminal import Outcome
-from ..world import Area, World
+from explore.sites import node_of
+from explore.terminal import Outcome
+from explore.world import Area, World
+
 from .services import Services, units_of
 
 JUDGED_COMMANDS = ("stop", "undefine", "move", "standby")

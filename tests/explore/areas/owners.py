@@ -5,8 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from ..steps import step
-from ..world import Area
+from explore.steps import step
+from explore.world import Area
+
 from .edits import Change, Edits, Meanwhile
 
 TEAMS = ("red", "blue")

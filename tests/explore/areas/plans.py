@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from ..wanted import wanted_by
-from ..world import Area
+from explore.wanted import wanted_by
+from explore.world import Area
+
 from .declared import Declared
 from .rollouts import Rollouts
 from .services import Services, units_of

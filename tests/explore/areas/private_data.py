@@ -11,9 +11,9 @@ import covey
 from support.bus.other_users import AS_STRANGER, AS_USER, USER
 from support.privacy.markers import find_markers, marker
 
-from ..sites import NODES
-from ..steps import step
-from ..world import Area, World, cancel_all
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area, World, cancel_all
 
 OWNERS = ("till", "stock", "tillroll")
 """Each has a key, a queue and a topic. The last name begins with the first, whose grants must not cover it."""

@@ -7,10 +7,11 @@ import json
 import shutil
 from collections.abc import Sequence
 
-from ..sites import CLUSTER_NAME, NODES, SERVERS, SPARE_NODE
-from ..steps import step
-from ..terminal import Outcome
-from ..world import Area, World
+from explore.sites import CLUSTER_NAME, NODES, SERVERS, SPARE_NODE
+from explore.steps import step
+from explore.terminal import Outcome
+from explore.world import Area, World
+
 from .commands import Commands
 from .edits import Edits
 from .faults import Faults

@@ -11,9 +11,9 @@ from functools import partial
 
 import covey
 
-from ..sites import NODES
-from ..steps import step
-from ..world import GRACE_SECONDS, Area, Unsettled, World, cancel_all
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import GRACE_SECONDS, Area, Unsettled, World, cancel_all
 
 QUEUE = "chores"
 TOPIC = "chore.added"

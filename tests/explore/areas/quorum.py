@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 import covey
 
-from ..terminal import Outcome
-from ..world import Area, Judge, World
+from explore.terminal import Outcome
+from explore.world import Area, Judge, World
+
 from .faults import Faults
 
 POLL_SECONDS = 2.0

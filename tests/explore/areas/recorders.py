@@ -8,7 +8,7 @@ from contextlib import suppress
 import covey
 from covey.bus.server.interface import call_broker
 
-from ..world import Area
+from explore.world import Area
 
 SERVICE = "absent"
 

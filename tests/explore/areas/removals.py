@@ -6,10 +6,11 @@ import asyncio
 import itertools
 from typing import Any
 
-from ..sites import NODES
-from ..steps import step
-from ..terminal import Outcome
-from ..world import Area, World
+from explore.sites import NODES
+from explore.steps import step
+from explore.terminal import Outcome
+from explore.world import Area, World
+
 from .declared import RETRY_SECONDS, Declared
 from .edits import Edits
 from .plans import Baseline, Plans

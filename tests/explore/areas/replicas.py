@@ -11,9 +11,10 @@ from typing import Any
 
 from covey.components.interfaces.failover import STATES
 
-from ..sites import SERVERS
-from ..steps import step
-from ..world import Area, Unsettled, World
+from explore.sites import SERVERS
+from explore.steps import step
+from explore.world import Area, Unsettled, World
+
 from .commands import Commands
 from .faults import DURATIONS, Faults
 from .outcomes import Outcomes

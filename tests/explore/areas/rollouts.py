@@ -8,12 +8,13 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ..host import BROKEN
-from ..sites import NODES
-from ..steps import step
-from ..terminal import Outcome
-from ..wanted import Wanted, wanted_by
-from ..world import Area, Timeline, Unsettled, World
+from explore.host import BROKEN
+from explore.sites import NODES
+from explore.steps import step
+from explore.terminal import Outcome
+from explore.wanted import Wanted, wanted_by
+from explore.world import Area, Timeline, Unsettled, World
+
 from .alerts import Alerts
 from .declared import Declared
 from .services import units_of

@@ -9,10 +9,11 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
-from ..host import JOBS, UNITS
-from ..sites import NODES
-from ..steps import step
-from ..world import GRACE_SECONDS, TARGETS, Area, Timeline, Unsettled, World
+from explore.host import JOBS, UNITS
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import GRACE_SECONDS, TARGETS, Area, Timeline, Unsettled, World
+
 from .faults import DURATIONS, Faults
 
 FAULTY_UNITS = ("address", "db", "db", "app", "app", "relay")

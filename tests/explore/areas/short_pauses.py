@@ -6,9 +6,10 @@ import asyncio
 import copy
 from collections.abc import Awaitable, Callable, Mapping
 
-from ..sites import NODES
-from ..steps import step
-from ..world import GRACE_SECONDS, Area
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import GRACE_SECONDS, Area
+
 from .commands import Commands
 from .edits import Edits
 from .faults import Faults

@@ -7,9 +7,10 @@ from collections.abc import Sequence
 
 import covey
 
-from ..sites import NODES, SERVERS
-from ..steps import step
-from ..world import GRACE_SECONDS, Area, cancel_all
+from explore.sites import NODES, SERVERS
+from explore.steps import step
+from explore.world import GRACE_SECONDS, Area, cancel_all
+
 from .commands import Commands
 from .faults import Faults
 from .nodes import Nodes

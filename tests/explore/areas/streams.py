@@ -8,9 +8,9 @@ from contextlib import AsyncExitStack, suppress
 
 import covey
 
-from ..sites import NODES
-from ..steps import step
-from ..world import Area, World
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import Area, World
 
 SERVICE = "counter"
 COUNT = 40

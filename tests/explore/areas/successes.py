@@ -6,12 +6,13 @@ import asyncio
 import itertools
 from typing import Any, NamedTuple
 
-from ..host import DATABASE_PREFIX
-from ..sites import NODES
-from ..steps import step
-from ..terminal import PROMPT, Outcome
-from ..wanted import Settings, Wanted, wanted_by
-from ..world import GRACE_SECONDS, Area, Judge, World
+from explore.host import DATABASE_PREFIX
+from explore.sites import NODES
+from explore.steps import step
+from explore.terminal import PROMPT, Outcome
+from explore.wanted import Settings, Wanted, wanted_by
+from explore.world import GRACE_SECONDS, Area, Judge, World
+
 from .declared import RETRY_SECONDS, Declared
 from .edits import Edits
 from .holds import Holds

@@ -14,8 +14,8 @@ from functools import partial
 
 import covey
 
-from ..sites import SPARE_NODE
-from ..world import Area, World
+from explore.sites import SPARE_NODE
+from explore.world import Area, World
 
 SERVICE = "tally"
 KEY = "/app/waiting"

@@ -18,12 +18,13 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from typing import IO, Any, NoReturn
 
-from .....bus.rpc.services.execution import CANCELLED_DEADLINE, Execution, thread_execution
-from .....bus.rpc.services.handler_threads import make_harmless
-from .....config.host.prctl import die_with_parent
-from .....controllers.api import progress
-from ..job_function import JobFunction
-from ..results import encode_result
+from covey.bus.rpc.services.execution import CANCELLED_DEADLINE, Execution, thread_execution
+from covey.bus.rpc.services.handler_threads import make_harmless
+from covey.components.client.queues.job_function import JobFunction
+from covey.components.client.queues.results import encode_result
+from covey.config.host.prctl import die_with_parent
+from covey.controllers.api import progress
+
 from .context import flush_spans
 from .exceptions import PackedError
 from .import_state import find_files, flush_files

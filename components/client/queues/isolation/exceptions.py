@@ -14,9 +14,8 @@ from typing import Any
 
 import msgspec
 import tblib
-
-from .....config.utilities.known_secrets import scrub
-from .....errors import CoveyError
+from covey.config.utilities.known_secrets import scrub
+from covey.errors import CoveyError
 
 MAX_DEPTH = 10
 """How far causes, groups and dictionaries are followed. They can form cycles."""

@@ -19,8 +19,8 @@ from logging.handlers import SysLogHandler
 from pathlib import Path
 from typing import IO, Any
 
-from .....config.utilities.polling import Poll
-from .....errors import UsageError
+from covey.config.utilities.polling import Poll
+from covey.errors import UsageError
 
 _BUFFERED_TYPES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 

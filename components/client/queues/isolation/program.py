@@ -20,9 +20,9 @@ from types import ModuleType
 from typing import Any
 
 import msgspec
+from covey.bus.rpc.services.service import annotated_function
+from covey.errors import UsageError
 
-from .....bus.rpc.services.service import annotated_function
-from .....errors import UsageError
 from .context import VariableName
 
 IMPORTING_VARIABLE = "COVEY_IMPORTING_HANDLER"

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from contextlib import suppress
 
 import msgspec
+from covey.errors import InternalError, UsageError
 
-from .....errors import InternalError, UsageError
 from .context import ContextCarrier, VariableName, tracing_modules
 from .exceptions import PackedError
 from .log_records import MAX_RECORD_BYTES, handle_record, read_levels

@@ -20,10 +20,10 @@ from importlib import import_module
 from typing import NoReturn
 
 import psutil
+from covey.components.client.queues.job_function import JobFunction
+from covey.config.host.prctl import adopt_orphans
+from covey.controllers.commands.pidfd import pidfd_open
 
-from .....config.host.prctl import adopt_orphans
-from .....controllers.commands.pidfd import pidfd_open
-from ..job_function import JobFunction
 from .attempt import run_attempt
 from .context import find_variables
 from .exceptions import PackedError

@@ -9,19 +9,24 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
-
-from .....bus.rpc.client import Client
-from .....bus.wall_clock import current_timestamp
-from .....controllers.schema.classes import CLUSTER_SCOPE, is_cluster_id, resource_id
-from .....errors import Refused
-from ....client.registry.listing import read_prefix
-from ....interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
-from ....interfaces.registry_keys import NODES_PREFIX
-from ....resources.actors.adoption import replace_entries
-from ....resources.messages import Term
-from ....resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
-from ..definitions import CLEARED_KEY, CLUSTER_RECORDS_PREFIX, RECORDS_PREFIX, Record, record_path
-from ..messages import ConditionsChanged
+from covey.bus.rpc.client import Client
+from covey.bus.wall_clock import current_timestamp
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.management.alerts.definitions import (
+    CLEARED_KEY,
+    CLUSTER_RECORDS_PREFIX,
+    RECORDS_PREFIX,
+    Record,
+    record_path,
+)
+from covey.components.management.alerts.messages import ConditionsChanged
+from covey.components.resources.actors.adoption import replace_entries
+from covey.components.resources.messages import Term
+from covey.components.resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
+from covey.controllers.schema.classes import CLUSTER_SCOPE, is_cluster_id, resource_id
+from covey.errors import Refused
 
 MAX_MOVES_PER_TRANSACTION = 100
 

@@ -13,14 +13,8 @@ from itertools import takewhile
 from typing import Any
 
 import msgspec
-
-from .....bus.machine import Effect, Notify, Send
-from .....controllers.schema.classes import is_cluster_id
-from ....resources.local.registry_cache import Transaction
-from ....resources.local.registry_writer import REGISTRY, PendingRead, PendingWrite
-from ....resources.messages import CallFailed, ReadStored, StoredItems, Write, Written
-from ....resources.settings import Settings
-from ..definitions import (
+from covey.bus.machine import Effect, Notify, Send
+from covey.components.management.alerts.definitions import (
     BUILT_IN_CONDITIONS,
     CONDITIONS_PREFIX,
     RECORDS_PREFIX,
@@ -31,7 +25,13 @@ from ..definitions import (
     Status,
     Transition,
 )
-from ..messages import ConditionsChanged, ResponsesFinished
+from covey.components.management.alerts.messages import ConditionsChanged, ResponsesFinished
+from covey.components.resources.local.registry_cache import Transaction
+from covey.components.resources.local.registry_writer import REGISTRY, PendingRead, PendingWrite
+from covey.components.resources.messages import CallFailed, ReadStored, StoredItems, Write, Written
+from covey.components.resources.settings import Settings
+from covey.controllers.schema.classes import is_cluster_id
+
 from .delivery import DeliveryQueue
 from .evaluation import Evaluator
 from .recipients import Recipients

@@ -6,21 +6,23 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from .....bus.messages import Role
-from .....bus.rpc.client import Client
-from .....config.fields.quantities import format_seconds, validate_duration
-from .....config.loading.findings import Problem
-from .....controllers.schema.classes import ClassDescription, from_wire
-from .....controllers.schema.selection import field_types
-from ....interfaces.cluster_file import Change
-from ....sections.plan import ClusterFile, Plan, changes_in
-from ....sections.section import Section, SectionPlanner, excuse_missing
-from ..definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
-from ..models.built_in_conditions import has_built_in_severity
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.cluster_file import Change
+from covey.components.management.alerts.definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
+from covey.components.management.alerts.models.built_in_conditions import has_built_in_severity
+from covey.components.sections.plan import ClusterFile, Plan, changes_in
+from covey.components.sections.section import Section, SectionPlanner, excuse_missing
+from covey.config.fields.quantities import format_seconds, validate_duration
+from covey.config.loading.findings import Problem
+from covey.controllers.schema.classes import ClassDescription, from_wire
+from covey.controllers.schema.selection import field_types
+
 from .response_checks import destination_warnings, exposure_warnings, find_unusable_files, needs_admin
 
 if TYPE_CHECKING:
-    from ..models.conditions import Attributes
+    from covey.components.management.alerts.models.conditions import Attributes
+
     from .review import Describe
 
 
@@ -28,7 +30,7 @@ class _DefinitionSection(Section):
     role = Role.OPERATOR
 
     def encode(self, entry: Any) -> Any:
-        from ..models.conditions import stored_form
+        from covey.components.management.alerts.models.conditions import stored_form
 
         return stored_form(entry)
 
@@ -66,8 +68,14 @@ class ConditionSections(SectionPlanner):
         self._delete_records = delete_records
 
     async def plan(self, file: ClusterFile) -> Plan:
-        from .....config.cluster_file import Sections
-        from ..models.conditions import ConditionSection, FileWithConditions, ResponseSection, condition_problems
+        from covey.components.management.alerts.models.conditions import (
+            ConditionSection,
+            FileWithConditions,
+            ResponseSection,
+            condition_problems,
+        )
+        from covey.config.cluster_file import Sections
+
         from .review import review_definitions
 
         models: dict[str, Any] = {"conditions": ConditionSection, "responses": ResponseSection}

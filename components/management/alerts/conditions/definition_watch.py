@@ -8,16 +8,14 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
-
-from .....bus.rpc.client import Client
-from .....bus.rpc.timing.retry_delay import RetryDelay
-from .....errors import CoveyError
-from ....client.registry.mirror import RegistryMirror
-from ....client.registry.watch import RegistryBatch, RegistryWatch
-from ....client.trusted_clock import TrustedClock
-from ....interfaces.conditions import SILENCES_PREFIX
-from ....interfaces.registry import call_registry, last_recovery_time
-from ..definitions import (
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.components.client.registry.mirror import RegistryMirror
+from covey.components.client.registry.watch import RegistryBatch, RegistryWatch
+from covey.components.client.trusted_clock import TrustedClock
+from covey.components.interfaces.conditions import SILENCES_PREFIX
+from covey.components.interfaces.registry import call_registry, last_recovery_time
+from covey.components.management.alerts.definitions import (
     CLEARED_KEY,
     CONDITIONS_PREFIX,
     NODE_DOWN,
@@ -27,8 +25,9 @@ from ..definitions import (
     built_in_conditions,
     with_built_in_responses,
 )
-from ..messages import ConditionsChanged
-from ..silences import decode_silences
+from covey.components.management.alerts.messages import ConditionsChanged
+from covey.components.management.alerts.silences import decode_silences
+from covey.errors import CoveyError
 
 UNDECODABLE_RESPONSE = Response(on="both")
 """Stands in for a response that only a newer version understands. It has no action, so its attempts fail visibly."""

@@ -16,11 +16,10 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 
 import msgspec
-
-from .....bus.backoff import backoff
-from .....config.expressions.evaluators import parse_timestamp
-from ..definitions import UNRESOLVED, Condition, Record, Response, Result, Transition
-from ..messages import ResponsesFinished
+from covey.bus.backoff import backoff
+from covey.components.management.alerts.definitions import UNRESOLVED, Condition, Record, Response, Result, Transition
+from covey.components.management.alerts.messages import ResponsesFinished
+from covey.config.expressions.evaluators import parse_timestamp
 
 MAX_CONCURRENT_ATTEMPTS = 4
 """Attempts in flight for each response. Responses share no limit, so a slow one delays only itself."""

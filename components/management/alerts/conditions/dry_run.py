@@ -8,11 +8,11 @@ from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
+from covey.components.interfaces.conditions import Evaluation
+from covey.components.management.alerts.definitions import UNRESOLVED, Status
+from covey.config.utilities.timestamps import format_time
+from covey.controllers.schema.queries import Row
 
-from .....config.utilities.timestamps import format_time
-from .....controllers.schema.queries import Row
-from ....interfaces.conditions import Evaluation
-from ..definitions import UNRESOLVED, Status
 from .evaluation import Evaluator, Reading, Rule, is_unreliable
 
 MAX_CLOCK_STEPS = 100

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from .....config.expressions.predicate import NOW, UNREADABLE, Predicate
-from .....controllers.schema.classes import ClassDescription
-from .....controllers.schema.selection import compile_selection
-from ..definitions import Condition, StoredStatus
+from covey.components.management.alerts.definitions import Condition, StoredStatus
+from covey.config.expressions.predicate import NOW, UNREADABLE, Predicate
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.selection import compile_selection
 
 
 class Reading(NamedTuple):

@@ -18,19 +18,27 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 import msgspec
+from covey.bus import wall_clock
+from covey.bus.machine import Effect, Notify, Send
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.driver import Background, Driver
+from covey.components.interfaces.conditions import Silence
+from covey.components.management.alerts.definitions import (
+    BUILT_IN_CONDITIONS,
+    Condition,
+    Record,
+    Response,
+    StoredStatus,
+    Transition,
+    record_path,
+)
+from covey.components.management.alerts.messages import ConditionsChanged, ResponsesFinished
+from covey.components.resources.messages import ReadStored, StoredItems, Write, Written
+from covey.components.resources.settings import Settings
+from covey.config.utilities.atomic_files import write_atomic
+from covey.controllers.api.base import Node
+from covey.controllers.schema.classes import ClassDescription
 
-from .....bus import wall_clock
-from .....bus.machine import Effect, Notify, Send
-from .....bus.rpc.client import Client
-from .....bus.rpc.driver import Background, Driver
-from .....config.utilities.atomic_files import write_atomic
-from .....controllers.api.base import Node
-from .....controllers.schema.classes import ClassDescription
-from ....interfaces.conditions import Silence
-from ....resources.messages import ReadStored, StoredItems, Write, Written
-from ....resources.settings import Settings
-from ..definitions import BUILT_IN_CONDITIONS, Condition, Record, Response, StoredStatus, Transition, record_path
-from ..messages import ConditionsChanged, ResponsesFinished
 from .alert_store import Alert, AlertStore
 from .delivery import Attempt
 from .recipients import DOUBT_SECONDS, RECOVERED_REASON, UNSAVED_REASON

@@ -9,13 +9,13 @@ from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from .....config.utilities.display_units import format_quantity
-from .....controllers.commands.subprocesses import as_text
-from .....controllers.schema.classes import Attribute, ClassDescription
-from .....controllers.schema.key_notation import key_text
-from ....resources.model.health_classes import FAILOVER_SERVICE, FINDING, HEALTH_CLASSES, TIME_BY_INCIDENT
-from ..definitions import UNRESOLVED, Condition, Record, Transition, Webhook
-from ..models.body_templates import render_body, shorten
+from covey.components.management.alerts.definitions import UNRESOLVED, Condition, Record, Transition, Webhook
+from covey.components.management.alerts.models.body_templates import render_body, shorten
+from covey.components.resources.model.health_classes import FAILOVER_SERVICE, FINDING, HEALTH_CLASSES, TIME_BY_INCIDENT
+from covey.config.utilities.display_units import format_quantity
+from covey.controllers.commands.subprocesses import as_text
+from covey.controllers.schema.classes import Attribute, ClassDescription
+from covey.controllers.schema.key_notation import key_text
 
 ALERTMANAGER_MISSED_REMINDERS = 4
 """Alertmanager is told to keep an alert for this many `repeat` periods, as Prometheus does with its own."""

@@ -16,15 +16,21 @@ from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
 from typing import Any
 
+from covey.components.interfaces.conditions import Silence
+from covey.components.management.alerts.definitions import (
+    COMMAND_RETRY_SECONDS,
+    UNRESOLVED,
+    Condition,
+    Record,
+    Response,
+    Transition,
+)
+from covey.components.management.alerts.messages import ConditionsChanged
+from covey.components.management.alerts.silences import is_silenced, seconds_left
+from covey.components.resources.model.health_classes import NODE_HEALTH
+from covey.config.fields.time_windows import is_in_window
+from covey.controllers.schema.classes import is_cluster_id
 from msgspec.structs import replace
-
-from .....config.fields.time_windows import is_in_window
-from .....controllers.schema.classes import is_cluster_id
-from ....interfaces.conditions import Silence
-from ....resources.model.health_classes import NODE_HEALTH
-from ..definitions import COMMAND_RETRY_SECONDS, UNRESOLVED, Condition, Record, Response, Transition
-from ..messages import ConditionsChanged
-from ..silences import is_silenced, seconds_left
 
 DOUBT_SECONDS = 600.0
 """For how long after it has learnt of a recovery a node restates the alerts that are in doubt."""

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from .....bus.rpc.client import Client
-from .....config.utilities.node_names import NodeNames
-from .....errors import CoveyError, Failed
-from ....interfaces.dcm import call_dcm
-from ..definitions import Webhook
-from ..messages import call_alert_peer
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.management.alerts.definitions import Webhook
+from covey.components.management.alerts.messages import call_alert_peer
+from covey.config.utilities.node_names import NodeNames
+from covey.errors import CoveyError, Failed
 
 CHECK_TIMEOUT_SECONDS = 3.0
 
@@ -26,7 +26,7 @@ def needs_admin(before: Mapping[str, Any] | None, after: Mapping[str, Any] | Non
 
 def exposure_warnings(responses: Definitions) -> list[str]:
     """Warn about inline values that look like secrets."""
-    from ..models.webhooks import exposed_parts
+    from covey.components.management.alerts.models.webhooks import exposed_parts
 
     return [
         f"the {part} of the response {name} looks like a secret, and every operator can read it; use {{file: PATH}}"

@@ -13,20 +13,21 @@ from datetime import datetime, timedelta
 from typing import Any
 from weakref import WeakValueDictionary
 
-from .....bus.rpc.client import Client
-from .....bus.rpc.driver import Background
-from .....config.fields.time_windows import is_in_window
-from .....controllers.api.base import Node, Resource
-from .....controllers.commands import subprocesses
-from .....controllers.runtime.executor import Executor
-from .....controllers.schema.classes import ClassDescription
-from .....errors import CoveyError, Failed, Timeout
-from .....plugins.tracebacks import PluginRoot
-from ....interfaces.dcm import call_dcm
-from ....interfaces.resources import call_resources
-from ....resources.model.health_classes import NODE_HEALTH
-from ..definitions import UNRESOLVED, Response, Webhook
-from ..messages import ResponsesFinished
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.driver import Background
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.resources import call_resources
+from covey.components.management.alerts.definitions import UNRESOLVED, Response, Webhook
+from covey.components.management.alerts.messages import ResponsesFinished
+from covey.components.resources.model.health_classes import NODE_HEALTH
+from covey.config.fields.time_windows import is_in_window
+from covey.controllers.api.base import Node, Resource
+from covey.controllers.commands import subprocesses
+from covey.controllers.runtime.executor import Executor
+from covey.controllers.schema.classes import ClassDescription
+from covey.errors import CoveyError, Failed, Timeout
+from covey.plugins.tracebacks import PluginRoot
+
 from .alert_store import RecordedTransition
 from .delivery import Attempt
 from .payloads import build_payload, dedup_key, format_transition, readable_values, webhook_body

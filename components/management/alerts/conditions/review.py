@@ -7,13 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
-
-from .....config.loading.error_messages import suggestion_hint
-from .....config.loading.findings import Problem
-from .....controllers.schema.classes import ClassDescription
-from .....errors import BadExpression, CoveyError
-from ....resources.model.health_classes import HEALTH_CLASSES
-from ..definitions import (
+from covey.components.management.alerts.definitions import (
     BUILT_IN_CONDITIONS,
     CONDITIONS_PREFIX,
     EVERY_CLASS,
@@ -23,8 +17,14 @@ from ..definitions import (
     built_in_conditions,
     with_built_in_responses,
 )
-from ..models.body_templates import JSON, PLACEHOLDER, template_text
-from ..models.built_in_conditions import DEFINITIONS, misspelled_built_in
+from covey.components.management.alerts.models.body_templates import JSON, PLACEHOLDER, template_text
+from covey.components.management.alerts.models.built_in_conditions import DEFINITIONS, misspelled_built_in
+from covey.components.resources.model.health_classes import HEALTH_CLASSES
+from covey.config.loading.error_messages import suggestion_hint
+from covey.config.loading.findings import Problem
+from covey.controllers.schema.classes import ClassDescription
+from covey.errors import BadExpression, CoveyError
+
 from .definition_watch import decode_response
 from .evaluation import Rule
 

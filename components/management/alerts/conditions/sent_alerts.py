@@ -19,20 +19,27 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+from covey.bus import wall_clock
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.wall_clock import current_timestamp
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.conditions import SENT_ALERTS_DIRECTORY
+from covey.components.interfaces.registry import Operation, RegistryEntry, call_registry
+from covey.components.management.alerts.definitions import (
+    CLUSTER_RECORDS_PREFIX,
+    RECORDS_PREFIX,
+    UNRESOLVED,
+    Condition,
+    Record,
+    Response,
+)
+from covey.components.management.alerts.messages import ConditionsChanged
+from covey.components.resources.model.health_classes import NODE_HEALTH
+from covey.config.utilities.atomic_files import write_atomic
+from covey.errors import CoveyError
 from msgspec.structs import replace
 
-from .....bus import wall_clock
-from .....bus.rpc.client import Client
-from .....bus.rpc.timing.retry_delay import RetryDelay
-from .....bus.wall_clock import current_timestamp
-from .....config.utilities.atomic_files import write_atomic
-from .....errors import CoveyError
-from ....client.registry.listing import read_prefix
-from ....interfaces.conditions import SENT_ALERTS_DIRECTORY
-from ....interfaces.registry import Operation, RegistryEntry, call_registry
-from ....resources.model.health_classes import NODE_HEALTH
-from ..definitions import CLUSTER_RECORDS_PREFIX, RECORDS_PREFIX, UNRESOLVED, Condition, Record, Response
-from ..messages import ConditionsChanged
 from .abandoned_alerts import put_records
 from .definition_watch import RETRY_SECONDS, fetch_recovery_time
 from .delivery import Attempt

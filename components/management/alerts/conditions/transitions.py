@@ -14,20 +14,27 @@ from datetime import datetime
 from typing import Any, Protocol
 
 import msgspec
+from covey.bus.machine import Effect, Notify
+from covey.components.management.alerts.definitions import (
+    EVERY_CLASS,
+    UNRESOLVED,
+    Record,
+    Status,
+    Transition,
+    record_path,
+)
+from covey.components.management.alerts.messages import ConditionsChanged, ResponsesFinished, Undecided
+from covey.components.resources.local.polling import PolledResource, Poller
+from covey.components.resources.local.registry_cache import Resource
+from covey.components.resources.local.supervision import ControllerSupervisor
+from covey.components.resources.local.validation import LocalClass
+from covey.components.resources.machine import ResourcesMachine
+from covey.components.resources.messages import CallFailed, StoredItems, Written
+from covey.components.resources.settings import Settings
+from covey.config.expressions import evaluators
+from covey.controllers.schema.classes import CLUSTER_SCOPE, ClassDescription, is_cluster_id, resource_path
+from covey.errors import BadExpression
 
-from .....bus.machine import Effect, Notify
-from .....config.expressions import evaluators
-from .....controllers.schema.classes import CLUSTER_SCOPE, ClassDescription, is_cluster_id, resource_path
-from .....errors import BadExpression
-from ....resources.local.polling import PolledResource, Poller
-from ....resources.local.registry_cache import Resource
-from ....resources.local.supervision import ControllerSupervisor
-from ....resources.local.validation import LocalClass
-from ....resources.machine import ResourcesMachine
-from ....resources.messages import CallFailed, StoredItems, Written
-from ....resources.settings import Settings
-from ..definitions import EVERY_CLASS, UNRESOLVED, Record, Status, Transition, record_path
-from ..messages import ConditionsChanged, ResponsesFinished, Undecided
 from .alert_store import Alert, AlertStore
 from .evaluation import Evaluator, Reading, Rule, is_unreliable
 from .recipients import RECOVERED_REASON

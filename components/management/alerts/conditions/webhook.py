@@ -25,11 +25,11 @@ from typing import NamedTuple
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
-from .....config.fields.field_types import read_secret_file
-from .....config.utilities.tls import client_context
-from .....errors import Failed
-from ..definitions import SecretFile, Webhook
-from ..models.webhooks import header_problem, url_problem
+from covey.components.management.alerts.definitions import SecretFile, Webhook
+from covey.components.management.alerts.models.webhooks import header_problem, url_problem
+from covey.config.fields.field_types import read_secret_file
+from covey.config.utilities.tls import client_context
+from covey.errors import Failed
 
 _NAME_MISMATCH_CODES = (62, 64)
 """OpenSSL's codes for a certificate of another host or address. Python's message for them names the host."""

@@ -5,14 +5,14 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from .....bus.rpc.client import Client
-from .....controllers.schema.classes import ClassDescription
-from .....controllers.schema.description import load_builtin_description
-from .....errors import CoveyError
-from ....interfaces.registry import call_registry
-from ....resources.messages import PREFIX
-from ....resources.model.class_table import VersionTable
-from ....resources.model.health_classes import HEALTH_CLASSES
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.registry import call_registry
+from covey.components.resources.messages import PREFIX
+from covey.components.resources.model.class_table import VersionTable
+from covey.components.resources.model.health_classes import HEALTH_CLASSES
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.description import load_builtin_description
+from covey.errors import CoveyError
 
 LOOKUP_TIMEOUT_SECONDS = 2.0
 

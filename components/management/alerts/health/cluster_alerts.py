@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from .....controllers.schema.classes import CLUSTER_SCOPE
-from ....resources.local.registry_cache import Resource
-from ....resources.model.health_classes import FAILOVER_SERVICE, FINDING
-from ....resources.settings import Settings
-from ..conditions.alert_store import Alert
-from ..conditions.evaluation import Evaluator, Reading, Rule, evaluate_predicate
-from ..conditions.transitions import AlertTracker, CompiledClass
-from ..definitions import BUILT_IN_CONDITIONS, Condition, Record, Status
+from covey.components.management.alerts.conditions.alert_store import Alert
+from covey.components.management.alerts.conditions.evaluation import Evaluator, Reading, Rule, evaluate_predicate
+from covey.components.management.alerts.conditions.transitions import AlertTracker, CompiledClass
+from covey.components.management.alerts.definitions import BUILT_IN_CONDITIONS, Condition, Record, Status
+from covey.components.resources.local.registry_cache import Resource
+from covey.components.resources.model.health_classes import FAILOVER_SERVICE, FINDING
+from covey.components.resources.settings import Settings
+from covey.controllers.schema.classes import CLUSTER_SCOPE
+
 from .incidents import has_later_incident, has_new_cause
 from .table import HealthTable
 

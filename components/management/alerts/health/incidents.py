@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from ....resources.model.health_classes import TIME_BY_INCIDENT
+from covey.components.resources.model.health_classes import TIME_BY_INCIDENT
 
 _WORD = re.compile(r"[\w./-]+")
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9.-]*")

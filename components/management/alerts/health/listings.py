@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ....interfaces.failover import Service
-from ....interfaces.health import Finding, NodeAssessment
-from ....interfaces.registry import RegistrySummary, ServerStatus, failures_tolerated_now
+from covey.components.interfaces.failover import Service
+from covey.components.interfaces.health import Finding, NodeAssessment
+from covey.components.interfaces.registry import RegistrySummary, ServerStatus, failures_tolerated_now
 
 MAX_TEXT_LENGTH = 1000
 """Maximum length of a reason, message or hint."""

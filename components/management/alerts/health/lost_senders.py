@@ -11,11 +11,10 @@ import asyncio
 from collections.abc import Collection
 
 import msgspec
-
-from .....bus.rpc.client import Client
-from ....client.registry.listing import read_prefix
-from ....interfaces.registry import Operation, call_registry
-from ..conditions.sent_alerts import are_all_lists_kept, read_reports
+from covey.bus.rpc.client import Client
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.registry import Operation, call_registry
+from covey.components.management.alerts.conditions.sent_alerts import are_all_lists_kept, read_reports
 
 FIRST_LISTINGS_PREFIX = "/alerts/first-listings/"
 

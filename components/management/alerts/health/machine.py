@@ -11,17 +11,17 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import msgspec
+from covey.bus.machine import Abandoned, Asked, Effect, Received, Reply
+from covey.components.management.alerts.messages import ConditionsChanged, ResponsesFinished
+from covey.components.resources.local.polling import PolledResource
+from covey.components.resources.local.watch_buffer import WatchBuffer
+from covey.components.resources.messages import WatchLocal
+from covey.components.resources.model.health_classes import CLUSTER_CLASSES
+from covey.components.resources.settings import Settings
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.selection import compile_selection
+from covey.errors import BadExpression
 
-from .....bus.machine import Abandoned, Asked, Effect, Received, Reply
-from .....controllers.schema.classes import ClassDescription
-from .....controllers.schema.selection import compile_selection
-from .....errors import BadExpression
-from ....resources.local.polling import PolledResource
-from ....resources.local.watch_buffer import WatchBuffer
-from ....resources.messages import WatchLocal
-from ....resources.model.health_classes import CLUSTER_CLASSES
-from ....resources.settings import Settings
-from ..messages import ConditionsChanged, ResponsesFinished
 from .cluster_alerts import ClusterAlertTracker
 from .listings import Listing
 from .table import HealthTable

@@ -10,25 +10,32 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
-
-from .....bus.rpc.timing.retry_delay import RetryDelay
-from .....bus.rpc.timing.wakeups import wait_for_event
-from .....controllers.api.base import Node
-from .....errors import CoveyError
-from ....client.registry.listing import read_prefix
-from ....client.registry.watch import RegistryWatch
-from ....interfaces.dcm import call_dcm
-from ....interfaces.failover import DEVICE_PROBLEMS, FENCED, PREFIX
-from ....interfaces.registry_keys import NODES_PREFIX
-from ....interfaces.resources import LocalChanges
-from ....interfaces.rollouts import FAILED_STATES
-from ....liveness.departures import DEPARTURES_PREFIX
-from ....liveness.messages import VIEW_TOPIC
-from ....resources.classes.version_exchange import Member
-from ....resources.effects import EffectRunner
-from ....resources.host import ResourcesHost
-from ....resources.messages import ROLLOUT_KEY, WatchLocal
-from ....resources.model.health_classes import (
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.components.client.registry.listing import read_prefix
+from covey.components.client.registry.watch import RegistryWatch
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.failover import DEVICE_PROBLEMS, FENCED, PREFIX
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.interfaces.resources import LocalChanges
+from covey.components.interfaces.rollouts import FAILED_STATES
+from covey.components.liveness.departures import DEPARTURES_PREFIX
+from covey.components.liveness.messages import VIEW_TOPIC
+from covey.components.management.alerts.conditions.abandoned_alerts import (
+    MOVED_REASON,
+    UNDEFINED_REASON,
+    end_alerts_of_departed_nodes,
+    end_own_alerts,
+)
+from covey.components.management.alerts.conditions.local_alerts import LocalAlerts
+from covey.components.management.alerts.conditions.responses import Responder
+from covey.components.management.alerts.conditions.sent_alerts import SentAlerts
+from covey.components.management.alerts.messages import ConditionsChanged, Undecided
+from covey.components.resources.classes.version_exchange import Member
+from covey.components.resources.effects import EffectRunner
+from covey.components.resources.host import ResourcesHost
+from covey.components.resources.messages import ROLLOUT_KEY, WatchLocal
+from covey.components.resources.model.health_classes import (
     CLUSTER_CLASSES,
     CLUSTER_NODE,
     CLUSTER_REGISTRY,
@@ -37,11 +44,9 @@ from ....resources.model.health_classes import (
     HEALTH_CLASSES,
     NODE_HEALTH,
 )
-from ..conditions.abandoned_alerts import MOVED_REASON, UNDEFINED_REASON, end_alerts_of_departed_nodes, end_own_alerts
-from ..conditions.local_alerts import LocalAlerts
-from ..conditions.responses import Responder
-from ..conditions.sent_alerts import SentAlerts
-from ..messages import ConditionsChanged, Undecided
+from covey.controllers.api.base import Node
+from covey.errors import CoveyError
+
 from .classes import HealthClasses
 from .cluster_alerts import needs_all_findings
 from .lost_senders import LostSenders

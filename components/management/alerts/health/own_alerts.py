@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from .....controllers.schema.classes import ClassDescription
-from .....controllers.schema.queries import Row
-from .....errors import BadExpression
-from ..conditions.evaluation import Evaluator, Reading, Rule
-from ..conditions.local_alerts import LocalAlerts
-from ..definitions import Condition, StoredStatus
+from covey.components.management.alerts.conditions.evaluation import Evaluator, Reading, Rule
+from covey.components.management.alerts.conditions.local_alerts import LocalAlerts
+from covey.components.management.alerts.definitions import Condition, StoredStatus
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.queries import Row
+from covey.errors import BadExpression
 
 
 class OwnAlerts:

@@ -9,18 +9,24 @@ from contextlib import suppress
 from itertools import compress
 from typing import Any
 
-from .....bus.rpc.component_context import ComponentContext
-from .....bus.rpc.typed.interface import ping
-from .....errors import CoveyError
-from ....client.registry.listing import read_prefix
-from ....client.trusted_clock import TrustedClock
-from ....interfaces.cluster_file import Contributions
-from ....interfaces.dcm import call_dcm
-from ....interfaces.failover import FENCED, Fenced, Service, describe_way_out, query_failover
-from ....interfaces.health import ClusterStatus, NodeAssessment, NodeStatus
-from ....interfaces.registry import call_registry
-from ....resources.messages import SERVICE
-from ....resources.model.health_classes import CLUSTER_NODE, CLUSTER_REGISTRY, FAILOVER_SERVICE, NODE_HEALTH
+from covey.bus.rpc.component_context import ComponentContext
+from covey.bus.rpc.typed.interface import ping
+from covey.components.client.registry.listing import read_prefix
+from covey.components.client.trusted_clock import TrustedClock
+from covey.components.interfaces.cluster_file import Contributions
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.failover import FENCED, Fenced, Service, describe_way_out, query_failover
+from covey.components.interfaces.health import ClusterStatus, NodeAssessment, NodeStatus
+from covey.components.interfaces.registry import call_registry
+from covey.components.resources.messages import SERVICE
+from covey.components.resources.model.health_classes import (
+    CLUSTER_NODE,
+    CLUSTER_REGISTRY,
+    FAILOVER_SERVICE,
+    NODE_HEALTH,
+)
+from covey.errors import CoveyError
+
 from .listings import (
     MAX_TEXT_LENGTH,
     Listing,

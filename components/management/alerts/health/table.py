@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from .....controllers.schema.classes import CLUSTER_SCOPE, ClassDescription, resource_id
-from .....controllers.schema.queries import Row
-from ....resources.local.polling import ChangeListener, Poller
-from ....resources.local.registry_cache import Resource
-from ....resources.local.validation import LocalClass
-from ....resources.settings import Settings
+from covey.components.resources.local.polling import ChangeListener, Poller
+from covey.components.resources.local.registry_cache import Resource
+from covey.components.resources.local.validation import LocalClass
+from covey.components.resources.settings import Settings
+from covey.controllers.schema.classes import CLUSTER_SCOPE, ClassDescription, resource_id
+from covey.controllers.schema.queries import Row
+
 from .listings import Listing
 
 

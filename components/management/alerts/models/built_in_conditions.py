@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from .....config.utilities.suggestions import ranked_matches
+from covey.config.utilities.suggestions import ranked_matches
 
 MIN_MISSPELLING_SIMILARITY = 0.85
 """This is stricter than for a suggestion, because a name such as `disk-full` is valid and deliberate."""

@@ -6,20 +6,20 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Literal
 
+from covey.config.expressions.expression import parse
+from covey.config.expressions.predicate import FieldType, compile_predicate
+from covey.config.fields.field_types import Days, Hours, Name
+from covey.config.fields.quantities import Duration, between
+from covey.config.fields.setting_marks import PUBLIC, Setting
+from covey.config.fields.strict_model import StrictModel
+from covey.config.loading.conditional_defaults import ConditionalDefaults
+from covey.config.loading.error_messages import suggestion_hint, validation_error
+from covey.config.loading.findings import Finding, Problem, quoted, render_findings
+from covey.config.loading.loader import read_bytes
+from covey.config.loading.verbatim import Verbatim
+from covey.errors import BadExpression, InvalidFile
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, model_validator
 
-from .....config.expressions.expression import parse
-from .....config.expressions.predicate import FieldType, compile_predicate
-from .....config.fields.field_types import Days, Hours, Name
-from .....config.fields.quantities import Duration, between
-from .....config.fields.setting_marks import PUBLIC, Setting
-from .....config.fields.strict_model import StrictModel
-from .....config.loading.conditional_defaults import ConditionalDefaults
-from .....config.loading.error_messages import suggestion_hint, validation_error
-from .....config.loading.findings import Finding, Problem, quoted, render_findings
-from .....config.loading.loader import read_bytes
-from .....config.loading.verbatim import Verbatim
-from .....errors import BadExpression, InvalidFile
 from .built_in_conditions import misspelled_built_in, with_built_in_settings
 from .webhooks import WebhookSection
 

@@ -8,14 +8,14 @@ from collections.abc import Mapping
 from typing import Annotated, Any, Literal, Self
 from urllib.parse import urlsplit
 
+from covey.config.fields.field_types import SECRET_FILE_HINT, is_file_reference
+from covey.config.fields.setting_marks import PUBLIC, Setting
+from covey.config.fields.strict_model import StrictModel
+from covey.config.loading.error_messages import suggestion_hint, validation_error
+from covey.config.loading.findings import quoted
+from covey.config.loading.verbatim import KeepText
 from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema, model_validator
 
-from .....config.fields.field_types import SECRET_FILE_HINT, is_file_reference
-from .....config.fields.setting_marks import PUBLIC, Setting
-from .....config.fields.strict_model import StrictModel
-from .....config.loading.error_messages import suggestion_hint, validation_error
-from .....config.loading.findings import quoted
-from .....config.loading.verbatim import KeepText
 from .body_templates import FIELDS, FORM, JSON, PLACEHOLDER, template_text
 
 MAX_TEXT_CHARACTERS = 8192

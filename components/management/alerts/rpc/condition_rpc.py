@@ -10,21 +10,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
-from msgspec import UNSET
-
-from .....bus.messages import Role
-from .....bus.rpc.services.service import Request, verb
-from .....bus.wall_clock import current_timestamp
-from .....config.expressions.predicate import FieldType
-from .....config.utilities.suggestions import closest_match
-from .....controllers.schema.classes import ClassDescription
-from .....controllers.schema.key_notation import Key, names_resource, to_key_text
-from .....controllers.schema.queries import RowListing
-from .....controllers.schema.selection import field_types
-from .....errors import BadExpression, CoveyError, Denied, NotFound, Refused, UsageError
-from ....client.registry.listing import read_prefix
-from ....interfaces.cluster_file import Origin
-from ....interfaces.conditions import (
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.bus.wall_clock import current_timestamp
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.cluster_file import Origin
+from covey.components.interfaces.conditions import (
     Cleared,
     ClearedAlert,
     ConditionDetails,
@@ -37,33 +28,26 @@ from ....interfaces.conditions import (
     ResponseTrial,
     Undefined,
 )
-from ....interfaces.health import Finding
-from ....interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
-from ....interfaces.resources import Purged
-from ....interfaces.withheld import WITHHELD, may_see_data, withhold
-from ....resources.host import Classes, ResourcesHost
-from ....resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
-from ....resources.rpc.change_router import audit
-from ....resources.rpc.class_variants import Variant
-from ....resources.rpc.orphans import defined_nodes, delete_all
-from ....sections.plan import Stored
-from ....sections.service import commit_settings, read_stored, revision_of
-from ..conditions.abandoned_alerts import end_alerts
-from ..conditions.condition_sections import ConditionSections, definition_changes
-from ..conditions.definition_watch import decode_response
-from ..conditions.delivery import Attempt
-from ..conditions.dry_run import Sample, evaluate_rows, replay_recording
-from ..conditions.evaluation import Rule
-from ..conditions.response_checks import (
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
+from covey.components.interfaces.resources import Purged
+from covey.components.interfaces.withheld import WITHHELD, may_see_data, withhold
+from covey.components.management.alerts.conditions.abandoned_alerts import end_alerts
+from covey.components.management.alerts.conditions.condition_sections import ConditionSections, definition_changes
+from covey.components.management.alerts.conditions.definition_watch import decode_response
+from covey.components.management.alerts.conditions.delivery import Attempt
+from covey.components.management.alerts.conditions.dry_run import Sample, evaluate_rows, replay_recording
+from covey.components.management.alerts.conditions.evaluation import Rule
+from covey.components.management.alerts.conditions.response_checks import (
     check_local_files,
     destination_warnings,
     exposure_warnings,
     find_unusable_files,
     needs_admin,
 )
-from ..conditions.responses import Responder
-from ..conditions.transitions import AlertTracker
-from ..definitions import (
+from covey.components.management.alerts.conditions.responses import Responder
+from covey.components.management.alerts.conditions.transitions import AlertTracker
+from covey.components.management.alerts.definitions import (
     BUILT_IN_CONDITIONS,
     CLEARED_KEY,
     CONDITIONS_PREFIX,
@@ -76,7 +60,23 @@ from ..definitions import (
     Transition,
     Webhook,
 )
-from ..messages import Undecided
+from covey.components.management.alerts.messages import Undecided
+from covey.components.resources.host import Classes, ResourcesHost
+from covey.components.resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
+from covey.components.resources.rpc.change_router import audit
+from covey.components.resources.rpc.class_variants import Variant
+from covey.components.resources.rpc.orphans import defined_nodes, delete_all
+from covey.components.sections.plan import Stored
+from covey.components.sections.service import commit_settings, read_stored, revision_of
+from covey.config.expressions.predicate import FieldType
+from covey.config.utilities.suggestions import closest_match
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.key_notation import Key, names_resource, to_key_text
+from covey.controllers.schema.queries import RowListing
+from covey.controllers.schema.selection import field_types
+from covey.errors import BadExpression, CoveyError, Denied, NotFound, Refused, UsageError
+from msgspec import UNSET
+
 from .condition_status import ConditionStatus, find_incompatibilities, read_definition
 from .findings import (
     class_findings,
@@ -114,8 +114,8 @@ class ConditionHandlers(SilenceHandlers):
         Replaces existing definitions with the same names. Raises InvalidFile with all findings. `warnings` is present
         if a condition does not fit every node's class or may notify nobody, or a webhook has a problem.
         """
-        from ..conditions.review import review_definitions
-        from ..models.conditions import classes_in, load_conditions
+        from covey.components.management.alerts.conditions.review import review_definitions
+        from covey.components.management.alerts.models.conditions import classes_in, load_conditions
 
         data = text.encode()
         stored = await self._read_responses()

@@ -12,13 +12,9 @@ from itertools import compress
 from typing import Any, TypeVar
 
 import msgspec
-from msgspec import UNSET
-
-from .....bus import wall_clock
-from .....controllers.schema.classes import CLUSTER_SCOPE
-from .....errors import BadExpression, CoveyError
-from ....client.registry.listing import read_prefix
-from ....interfaces.conditions import (
+from covey.bus import wall_clock
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.conditions import (
     Alert,
     AlertHistory,
     AlertTransition,
@@ -32,15 +28,11 @@ from ....interfaces.conditions import (
     ResponseDefinition,
     Silence,
 )
-from ....interfaces.dcm import call_dcm
-from ....liveness.departures import read_departures
-from ....resources.host import ResourcesHost
-from ....resources.rpc.class_variants import Variant
-from ....resources.rpc.orphans import Orphan, defined_nodes
-from ....sections.service import read_stored
-from ..conditions.definition_watch import decode_response
-from ..conditions.evaluation import Rule
-from ..definitions import (
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.liveness.departures import read_departures
+from covey.components.management.alerts.conditions.definition_watch import decode_response
+from covey.components.management.alerts.conditions.evaluation import Rule
+from covey.components.management.alerts.definitions import (
     CLUSTER_RECORDS_PREFIX,
     CONDITIONS_PREFIX,
     EVERY_CLASS,
@@ -55,8 +47,16 @@ from ..definitions import (
     built_in_conditions,
     built_in_responses,
 )
-from ..messages import Undecided, call_alert_peer
-from ..silences import is_silenced
+from covey.components.management.alerts.messages import Undecided, call_alert_peer
+from covey.components.management.alerts.silences import is_silenced
+from covey.components.resources.host import ResourcesHost
+from covey.components.resources.rpc.class_variants import Variant
+from covey.components.resources.rpc.orphans import Orphan, defined_nodes
+from covey.components.sections.service import read_stored
+from covey.controllers.schema.classes import CLUSTER_SCOPE
+from covey.errors import BadExpression, CoveyError
+from msgspec import UNSET
+
 from .health_queries import HealthQueries
 from .silence_rpc import read_silences
 

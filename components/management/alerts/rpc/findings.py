@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
-from .....config.utilities.node_names import NodeNames
-from .....config.utilities.suggestions import format_some
-from .....controllers.schema.catalog import FILE_CLASS
-from .....controllers.schema.key_notation import key_text
-from .....plugins.discovery import YIELDING, find_plugins
-from ....interfaces.conditions import FailingResponse
-from ....interfaces.health import Finding
-from ....interfaces.resources import ClassSummary
-from ....resources.rpc.orphans import Orphan
-from ..definitions import BUILT_IN_CONDITIONS, EVERY_CLASS, Record
+from covey.components.interfaces.conditions import FailingResponse
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.resources import ClassSummary
+from covey.components.management.alerts.definitions import BUILT_IN_CONDITIONS, EVERY_CLASS, Record
+from covey.components.resources.rpc.orphans import Orphan
+from covey.config.utilities.node_names import NodeNames
+from covey.config.utilities.suggestions import format_some
+from covey.controllers.schema.catalog import FILE_CLASS
+from covey.controllers.schema.key_notation import key_text
+from covey.plugins.discovery import YIELDING, find_plugins
+
 from .condition_status import ConditionReport
 
 MAX_NAMED_RESOURCES = 3

@@ -5,19 +5,18 @@ from __future__ import annotations
 import asyncio
 
 import msgspec
-
-from .....controllers.schema.queries import ClassDetails, Row, RowListing
-from .....controllers.schema.selection import compile_selection
-from .....errors import CoveyError, ResourceNotFound, Unreachable
-from ....interfaces.resources import ClassSummary, LocalChanges
-from ....resources.host import ResourcesHost
-from ....resources.messages import WatchLocal
-from ....resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
-from ....resources.model.rows import find_row, sort_rows
-from ....resources.rpc.resource_rpc import HealthClassQueries
-from ..health.monitor import HealthMonitor
-from ..health.sources import DOCTOR_TIMEOUT_SECONDS
-from ..messages import call_alert_peer
+from covey.components.interfaces.resources import ClassSummary, LocalChanges
+from covey.components.management.alerts.health.monitor import HealthMonitor
+from covey.components.management.alerts.health.sources import DOCTOR_TIMEOUT_SECONDS
+from covey.components.management.alerts.messages import call_alert_peer
+from covey.components.resources.host import ResourcesHost
+from covey.components.resources.messages import WatchLocal
+from covey.components.resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
+from covey.components.resources.model.rows import find_row, sort_rows
+from covey.components.resources.rpc.resource_rpc import HealthClassQueries
+from covey.controllers.schema.queries import ClassDetails, Row, RowListing
+from covey.controllers.schema.selection import compile_selection
+from covey.errors import CoveyError, ResourceNotFound, Unreachable
 
 
 class HealthQueries(HealthClassQueries):

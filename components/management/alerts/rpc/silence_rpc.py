@@ -8,22 +8,21 @@ from datetime import timedelta
 from typing import Any
 
 import msgspec
-
-from .....bus.messages import Role
-from .....bus.rpc.client import Client
-from .....bus.rpc.services.service import Request, verb
-from .....config.utilities.timestamps import format_time
-from .....errors import NotFound, Refused, UsageError
-from ....client.registry.listing import read_prefix
-from ....client.trusted_clock import TrustedClock
-from ....interfaces.conditions import SILENCES_PREFIX, Silence
-from ....interfaces.health import Finding
-from ....interfaces.limits import check_limit
-from ....interfaces.registry import Comparison, Operation
-from ....interfaces.registry_keys import NODES_PREFIX
-from ....interfaces.withheld import WITHHELD, may_see_data
-from ....resources.model.health_classes import FAILOVER_SERVICE
-from ..silences import active_silences
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.services.service import Request, verb
+from covey.components.client.registry.listing import read_prefix
+from covey.components.client.trusted_clock import TrustedClock
+from covey.components.interfaces.conditions import SILENCES_PREFIX, Silence
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.limits import check_limit
+from covey.components.interfaces.registry import Comparison, Operation
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.interfaces.withheld import WITHHELD, may_see_data
+from covey.components.management.alerts.silences import active_silences
+from covey.components.resources.model.health_classes import FAILOVER_SERVICE
+from covey.config.utilities.timestamps import format_time
+from covey.errors import NotFound, Refused, UsageError
 
 MAX_SILENCES = 200
 MAX_SILENCE_DAYS = 30

@@ -7,9 +7,8 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Literal, TypeVar
 
 import msgspec
-
-from .....config.fields.quantities import format_seconds
-from .....config.utilities.suggestions import format_some
+from covey.config.fields.quantities import format_seconds
+from covey.config.utilities.suggestions import format_some
 
 Value = TypeVar("Value", bound=Hashable)
 

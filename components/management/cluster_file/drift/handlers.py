@@ -8,21 +8,21 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Protocol
 
+from covey.bus.messages import Role
+from covey.bus.rpc.calls.fan_out import call_each, without_errors
+from covey.bus.rpc.services.service import verb
+from covey.bus.rpc.typed.interface import Interface
+from covey.components.dcm.join_token import NONCE_BYTES
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.status.other_clusters import OtherClusters
+from covey.components.interfaces.cluster_file import Drift, NodeCorrection, NodeDifference
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.resources import call_resources
+from covey.components.management.cluster_file.hold import describe_hold
+from covey.errors import CoveyError
 from msgspec import UNSET
 from msgspec.structs import asdict
 
-from .....bus.messages import Role
-from .....bus.rpc.calls.fan_out import call_each, without_errors
-from .....bus.rpc.services.service import verb
-from .....bus.rpc.typed.interface import Interface
-from .....errors import CoveyError
-from ....dcm.join_token import NONCE_BYTES
-from ....dcm.node.state import LocalNode
-from ....dcm.status.other_clusters import OtherClusters
-from ....interfaces.cluster_file import Drift, NodeCorrection, NodeDifference
-from ....interfaces.health import Finding
-from ....interfaces.resources import call_resources
-from ..hold import describe_hold
 from .comparison import Difference, Report, compare_reports
 from .local_report import CHECK_TIMEOUT_SECONDS, LocalReporter, ResourceCheck
 

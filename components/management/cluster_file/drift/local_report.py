@@ -13,16 +13,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-from ..... import __version__
-from .....bus.transport.keys import load_keys
-from .....config.utilities.install_hints import CURRENT_RUNTIME, is_packaged
-from .....errors import CoveyError, InvalidFile, Refused, SecretFileError
-from .....plugins.discovery import Candidate
-from ....dcm.enrolment.local_state import LocalState
-from ....dcm.node.state import LocalNode
-from ....dcm.plugins.status import CONTROLLERS, PluginList
-from ....interfaces.dcm import call_dcm
-from ....interfaces.resources import call_resources
+from covey import __version__
+from covey.bus.transport.keys import load_keys
+from covey.components.dcm.enrolment.local_state import LocalState
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.plugins.status import CONTROLLERS, PluginList
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.resources import call_resources
+from covey.config.utilities.install_hints import CURRENT_RUNTIME, is_packaged
+from covey.errors import CoveyError, InvalidFile, Refused, SecretFileError
+from covey.plugins.discovery import Candidate
+
 from .comparison import Correction, Difference, Report, compare_runtimes, compare_servers, enumerate_some
 
 CHECK_TIMEOUT_SECONDS = 12.0

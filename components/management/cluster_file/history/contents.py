@@ -8,25 +8,25 @@ from collections.abc import Mapping
 from typing import Any
 
 import msgspec
+from covey.bus.rpc.client import Client
+from covey.components.client.registry.listing import read_prefix
+from covey.components.dcm.compare_and_swap import submit_transaction
+from covey.components.dcm.lifecycle.driver import Daemon
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.node_transactions import Transaction
+from covey.components.interfaces.cluster_file import Change
+from covey.components.interfaces.registry import call_registry
+from covey.components.interfaces.resources import call_resources
+from covey.components.management.declared.model.declaration import GUARD_KEY, PREFIX
+from covey.components.management.declared.rollouts.stored import CHANGES_KEY, decode_changes
+from covey.components.management.declared.store.content_store import COLLECTED_KEY, DATA_PREFIX, SIZES_PREFIX
+from covey.components.sections.service import read_stored, revision_of
+from covey.components.sections.versions import HEAD_KEY
+from covey.config.utilities.known_secrets import REDACTED
+from covey.config.utilities.secret_text import hide_private_keys, is_literal_secret
+from covey.controllers.schema.content import REFERENCE_PATTERN
+from covey.errors import CoveyError
 
-from .....bus.rpc.client import Client
-from .....config.utilities.known_secrets import REDACTED
-from .....config.utilities.secret_text import hide_private_keys, is_literal_secret
-from .....controllers.schema.content import REFERENCE_PATTERN
-from .....errors import CoveyError
-from ....client.registry.listing import read_prefix
-from ....dcm.compare_and_swap import submit_transaction
-from ....dcm.lifecycle.driver import Daemon
-from ....dcm.node.state import LocalNode
-from ....dcm.node_transactions import Transaction
-from ....interfaces.cluster_file import Change
-from ....interfaces.registry import call_registry
-from ....interfaces.resources import call_resources
-from ....sections.service import read_stored, revision_of
-from ....sections.versions import HEAD_KEY
-from ...declared.model.declaration import GUARD_KEY, PREFIX
-from ...declared.rollouts.stored import CHANGES_KEY, decode_changes
-from ...declared.store.content_store import COLLECTED_KEY, DATA_PREFIX, SIZES_PREFIX
 from .recorder import SettingsHistory
 
 log = logging.getLogger(__name__)

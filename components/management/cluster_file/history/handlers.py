@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import verb
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.interfaces.cluster_file import Change, Origin, VersionDiff, VersionSummary
+from covey.components.sections import versions
+from covey.components.sections.owners import list_affected
 from msgspec.structs import replace
 
-from .....bus.messages import Role
-from .....bus.rpc.services.service import verb
-from ....dcm.lifecycle.rpc_context import RpcContext
-from ....interfaces.cluster_file import Change, Origin, VersionDiff, VersionSummary
-from ....sections import versions
-from ....sections.owners import list_affected
 from .contents import show_contents
 from .recorder import SettingsHistory
 from .rollouts import with_rollouts

@@ -17,25 +17,22 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
-
-from .....bus.rpc.timing.retry_delay import RetryDelay
-from .....bus.wall_clock import current_timestamp
-from .....config.utilities.suggestions import closest_match, format_some
-from .....errors import Busy, ChangedMeanwhile, CoveyError, NotFound
-from ....client.registry.listing import read_prefix
-from ....client.registry.watch import RegistryBatch, RegistryWatch
-from ....dcm.compare_and_swap import submit_transaction
-from ....dcm.lifecycle.driver import Daemon
-from ....dcm.network.transactions import GUARD_KEY as NETWORKS_GUARD_KEY
-from ....dcm.node.cluster_queries import read_value
-from ....dcm.node.state import LocalNode
-from ....dcm.node_transactions import Transaction
-from ....dcm.settings import LONG_POLL_SECONDS, WATCH_BACKOFF_SECONDS
-from ....interfaces.cluster_file import Change, Origin, VersionSummary
-from ....sections import versions
-from ....sections.owners import OWNERS_KEY, Owners, follow_rename
-from ....sections.plan import GUARDS, OwnersUpdate
-from ....sections.versions import (
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.wall_clock import current_timestamp
+from covey.components.client.registry.listing import read_prefix
+from covey.components.client.registry.watch import RegistryBatch, RegistryWatch
+from covey.components.dcm.compare_and_swap import submit_transaction
+from covey.components.dcm.lifecycle.driver import Daemon
+from covey.components.dcm.network.transactions import GUARD_KEY as NETWORKS_GUARD_KEY
+from covey.components.dcm.node.cluster_queries import read_value
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.node_transactions import Transaction
+from covey.components.dcm.settings import LONG_POLL_SECONDS, WATCH_BACKOFF_SECONDS
+from covey.components.interfaces.cluster_file import Change, Origin, VersionSummary
+from covey.components.sections import versions
+from covey.components.sections.owners import OWNERS_KEY, Owners, follow_rename
+from covey.components.sections.plan import GUARDS, OwnersUpdate
+from covey.components.sections.versions import (
     CONTENTS_PREFIX,
     HEAD_KEY,
     SUMMARIES_PREFIX,
@@ -45,6 +42,8 @@ from ....sections.versions import (
     Operation,
     Settings,
 )
+from covey.config.utilities.suggestions import closest_match, format_some
+from covey.errors import Busy, ChangedMeanwhile, CoveyError, NotFound
 
 log = logging.getLogger(__name__)
 

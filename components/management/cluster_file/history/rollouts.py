@@ -8,18 +8,18 @@ from __future__ import annotations
 import asyncio
 
 import msgspec
+from covey.bus.rpc.client import Client
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.cluster_file import VersionSummary
+from covey.components.interfaces.resources import call_resources
+from covey.components.interfaces.rollouts import RolloutStatus
+from covey.components.management.declared.model.declaration import PREFIX, SECTION
+from covey.components.management.declared.model.endings import ENDINGS_KEY, Sources
+from covey.components.management.declared.store.removals import read_endings
+from covey.components.sections.plan import ClusterFile, Plan
+from covey.errors import CoveyError
 from msgspec.structs import replace
 
-from .....bus.rpc.client import Client
-from .....errors import CoveyError
-from ....client.registry.listing import read_prefix
-from ....interfaces.cluster_file import VersionSummary
-from ....interfaces.resources import call_resources
-from ....interfaces.rollouts import RolloutStatus
-from ....sections.plan import ClusterFile, Plan
-from ...declared.model.declaration import PREFIX, SECTION
-from ...declared.model.endings import ENDINGS_KEY, Sources
-from ...declared.store.removals import read_endings
 from .recorder import SettingsHistory
 
 

@@ -10,14 +10,13 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-
-from .....controllers.schema.catalog import FILE_CLASS
-from ....interfaces.declarations import attributes_by_node
-from ..model.declaration import SECTION, Declaration
-from ..model.references import walk
+from covey.components.interfaces.declarations import attributes_by_node
+from covey.components.management.declared.model.declaration import SECTION, Declaration
+from covey.components.management.declared.model.references import walk
+from covey.controllers.schema.catalog import FILE_CLASS
 
 if TYPE_CHECKING:
-    from .....config.loading.yaml_tree import Tree
+    from covey.config.loading.yaml_tree import Tree
 
 KEY_ORDER = "KeyOrder"
 """Declarations are compared as mappings, without their order. This attribute makes a reordering a change."""
@@ -31,8 +30,8 @@ def read_as_ansible(text: str, entries: dict[str, Any]) -> None:
 
     Their `Variables` are read again by the rules of YAML 1.1, and `KEY_ORDER` is computed anew.
     """
-    from .....config.loading.findings import Source
-    from .....config.loading.yaml_tree import CLUSTER_FILE_LIMITS, parse, subtree
+    from covey.config.loading.findings import Source
+    from covey.config.loading.yaml_tree import CLUSTER_FILE_LIMITS, parse, subtree
 
     names = [name for name, entry in entries.items() if _has_syntax(entry)]
     if not names:
@@ -83,8 +82,7 @@ def _with_yaml_1_1_scalars(value: Any, written: Tree | None) -> Any:
     Ansible reads YAML 1.1, in which `no` is false and `0644` is 420, while covey reads YAML 1.2.
     """
     import yaml
-
-    from .....config.loading.yaml_tree import Scalar, child_of
+    from covey.config.loading.yaml_tree import Scalar, child_of
 
     if isinstance(value, dict):
         return {key: _with_yaml_1_1_scalars(item, child_of(written, key)) for key, item in value.items()}

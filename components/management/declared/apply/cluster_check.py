@@ -6,19 +6,24 @@ import asyncio
 from collections.abc import Mapping, Sequence
 
 import msgspec
+from covey.bus.messages import Role
+from covey.components.management.declared.model.declaration import (
+    MAX_DECLARATIONS,
+    MAX_SECTION_BYTES,
+    SECTION,
+    Declaration,
+)
+from covey.components.management.declared.model.selectors import bind_selectors
+from covey.components.resources.actors.directory import ActorDirectory
+from covey.components.resources.change_roles import requires_admin
+from covey.components.sections.node_names import find_former_names, warn_of_former_names
+from covey.components.sections.section import excuse_missing
+from covey.config.loading.findings import Problem
+from covey.controllers.runtime.lifecycle import VALIDATION_SECONDS
+from covey.controllers.schema.classes import from_wire
+from covey.errors import CoveyError
 from msgspec.structs import replace
 
-from .....bus.messages import Role
-from .....config.loading.findings import Problem
-from .....controllers.runtime.lifecycle import VALIDATION_SECONDS
-from .....controllers.schema.classes import from_wire
-from .....errors import CoveyError
-from ....resources.actors.directory import ActorDirectory
-from ....resources.change_roles import requires_admin
-from ....sections.node_names import find_former_names, warn_of_former_names
-from ....sections.section import excuse_missing
-from ..model.declaration import MAX_DECLARATIONS, MAX_SECTION_BYTES, SECTION, Declaration
-from ..model.selectors import bind_selectors
 from .context import Apply
 from .parsing import Entries, problem_at
 from .resource_checks import ClassVersion, find_problems

@@ -7,17 +7,18 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from .....bus.rpc.client import Client
-from .....controllers.schema.classes import ClassDescription
-from .....controllers.schema.key_notation import key_text
-from ....resources.rpc.class_variants import ClassVariants
-from ....sections.plan import ClusterFile, Plan
-from ..model.actors import Actors, actor_definitions, assign_to_actors
-from ..model.declaration import Classes, Declaration, declared_key
-from ..model.removals import Removal
-from ..model.selectors import LabelsByNode, bind_selectors
-from ..rollouts.driver import list_online
-from ..rollouts.state import Change, Progress
+from covey.bus.rpc.client import Client
+from covey.components.management.declared.model.actors import Actors, actor_definitions, assign_to_actors
+from covey.components.management.declared.model.declaration import Classes, Declaration, declared_key
+from covey.components.management.declared.model.removals import Removal
+from covey.components.management.declared.model.selectors import LabelsByNode, bind_selectors
+from covey.components.management.declared.rollouts.driver import list_online
+from covey.components.management.declared.rollouts.state import Change, Progress
+from covey.components.resources.rpc.class_variants import ClassVariants
+from covey.components.sections.plan import ClusterFile, Plan
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.key_notation import key_text
+
 from .parsing import Entries, as_declarations
 
 Resource = tuple[str, str]

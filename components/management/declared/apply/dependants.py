@@ -14,15 +14,15 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
 
+from covey.components.interfaces.cluster_file import NodeChange
+from covey.components.interfaces.declarations import controller_of
+from covey.components.interfaces.fates import Cause
+from covey.components.management.declared.model.declaration import SECTION
+from covey.components.management.declared.model.references import walk
+from covey.components.management.declared.model.removals import Removal
+from covey.config.utilities.suggestions import format_some
 from msgspec.structs import replace
 
-from .....config.utilities.suggestions import format_some
-from ....interfaces.cluster_file import NodeChange
-from ....interfaces.declarations import controller_of
-from ....interfaces.fates import Cause
-from ..model.declaration import SECTION
-from ..model.references import walk
-from ..model.removals import Removal
 from .context import Apply, PlacedResource, declared_resources
 
 

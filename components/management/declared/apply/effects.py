@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from ....interfaces.cluster_file import Effect, NodeChange
-from ..model.declaration import Declaration
+from covey.components.interfaces.cluster_file import Effect, NodeChange
+from covey.components.management.declared.model.declaration import Declaration
 
 INTERRUPTING_ACTIONS = {"Restart": "restart", "Stop": "stop"}
 """The `Effect.action` of each action that interrupts a resource. That of any other action is `run`."""

@@ -8,17 +8,17 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from covey.components.interfaces.cluster_file import NodeChange
+from covey.components.interfaces.fates import Fate
+from covey.components.interfaces.resources import DeclaredChange
+from covey.components.management.declared.model.declaration import Classes, is_built_in_file
+from covey.components.management.declared.model.fate import Circumstances, ability_of, decide_fate
+from covey.components.management.declared.model.selectors import bind_selectors
+from covey.components.sections.plan import ClusterFile
+from covey.errors import ChangedMeanwhile, Refused
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from .....errors import ChangedMeanwhile, Refused
-from ....interfaces.cluster_file import NodeChange
-from ....interfaces.fates import Fate
-from ....interfaces.resources import DeclaredChange
-from ....sections.plan import ClusterFile
-from ..model.declaration import Classes, is_built_in_file
-from ..model.fate import Circumstances, ability_of, decide_fate
-from ..model.selectors import bind_selectors
 from .context import Apply, PlacedResource, declared_resources
 
 

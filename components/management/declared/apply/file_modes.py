@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from .....config.loading.findings import Problem
-from ....interfaces.cluster_file import ContentSource
-from ....interfaces.declarations import PRIVATE_KEY_PATTERN, Place, list_places
-from ..model.declaration import has_secret_file
+from covey.components.interfaces.cluster_file import ContentSource
+from covey.components.interfaces.declarations import PRIVATE_KEY_PATTERN, Place, list_places
+from covey.components.management.declared.model.declaration import has_secret_file
+from covey.config.loading.findings import Problem
+
 from .parsing import Entries
 
 

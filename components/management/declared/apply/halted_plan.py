@@ -10,22 +10,22 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.cluster_file import NodeChange
+from covey.components.interfaces.fates import Cause, Fate
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.management.declared.model.actors import actor_definitions
+from covey.components.management.declared.model.declaration import SECTION
+from covey.components.management.declared.model.halts import HaltedStep, Verdict
+from covey.components.management.declared.model.removals import Removal
+from covey.components.management.declared.store.actors import fetch_actors
+from covey.components.management.declared.store.halts import plan_verdicts, read_halted
+from covey.components.resources.change_roles import requires_admin
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from .....bus.messages import Role
-from .....bus.rpc.client import Client
-from ....client.registry.listing import read_prefix
-from ....interfaces.cluster_file import NodeChange
-from ....interfaces.fates import Cause, Fate
-from ....interfaces.registry_keys import NODES_PREFIX
-from ....resources.change_roles import requires_admin
-from ..model.actors import actor_definitions
-from ..model.declaration import SECTION
-from ..model.halts import HaltedStep, Verdict
-from ..model.removals import Removal
-from ..store.actors import fetch_actors
-from ..store.halts import plan_verdicts, read_halted
 from .context import Apply, declared_resources
 from .pending_plan import decide_pending
 from .removal_plan import RemovalUpdate

@@ -9,12 +9,17 @@ from __future__ import annotations
 from collections.abc import Collection
 
 import msgspec
+from covey.components.management.declared.model.declaration import GUARD_KEY, SECTION
+from covey.components.management.declared.rollouts.stored import MAX_CHANGES_BYTES
+from covey.components.management.declared.store.leftovers import (
+    LEFTOVERS_KEY,
+    Leftovers,
+    pack_declarations,
+    read_leftovers,
+)
+from covey.components.sections.owners import entry_path
 from msgspec.structs import replace
 
-from ....sections.owners import entry_path
-from ..model.declaration import GUARD_KEY, SECTION
-from ..rollouts.stored import MAX_CHANGES_BYTES
-from ..store.leftovers import LEFTOVERS_KEY, Leftovers, pack_declarations, read_leftovers
 from .context import Apply, PlacedResource
 
 

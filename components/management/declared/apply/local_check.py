@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
-from .....config.loading.findings import Finding, Problem
-from .....controllers.schema.classes import ClassDescription, from_wire
-from .....controllers.schema.queries import AssignedResource
-from ....sections.plan import ClusterFile
-from ....sections.section import unverified
-from ..model.declaration import Declaration
-from ..store.content_values import resolve_contents, warn_about_secrets
+from covey.components.management.declared.model.declaration import Declaration
+from covey.components.management.declared.store.content_values import resolve_contents, warn_about_secrets
+from covey.components.sections.plan import ClusterFile
+from covey.components.sections.section import unverified
+from covey.config.loading.findings import Finding, Problem
+from covey.controllers.schema.classes import ClassDescription, from_wire
+from covey.controllers.schema.queries import AssignedResource
+
 from .file_modes import find_private_sources
 from .parsing import as_declarations, parse_section
 from .reference_checks import with_near_misses, with_sources

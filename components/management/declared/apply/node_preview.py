@@ -15,25 +15,25 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
+from covey.bus.messages import Role
+from covey.bus.rpc.typed.interface import Interface
+from covey.components.interfaces.cluster_file import NodeChange
+from covey.components.interfaces.declarations import controller_of
+from covey.components.interfaces.fates import Fate
+from covey.components.interfaces.resources import DeclaredChange, Origin
+from covey.components.management.declared.model.declaration import SECTION, Classes, Declaration, is_built_in_file
+from covey.components.management.declared.model.references import Reading, Reference
+from covey.components.management.declared.model.released_rows import read_released_fields
+from covey.components.management.declared.store.content_store import ContentStore
+from covey.components.resources.actors.directory import ActorDirectory
+from covey.components.resources.change_roles import requires_admin
+from covey.components.resources.messages import SERVICE
+from covey.config.utilities.suggestions import format_some
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.content import is_content_reference
+from covey.errors import BadAttribute, CoveyError, ResourceNotFound, Timeout
 from msgspec.structs import replace
 
-from .....bus.messages import Role
-from .....bus.rpc.typed.interface import Interface
-from .....config.utilities.suggestions import format_some
-from .....controllers.schema.classes import ClassDescription
-from .....controllers.schema.content import is_content_reference
-from .....errors import BadAttribute, CoveyError, ResourceNotFound, Timeout
-from ....interfaces.cluster_file import NodeChange
-from ....interfaces.declarations import controller_of
-from ....interfaces.fates import Fate
-from ....interfaces.resources import DeclaredChange, Origin
-from ....resources.actors.directory import ActorDirectory
-from ....resources.change_roles import requires_admin
-from ....resources.messages import SERVICE
-from ..model.declaration import SECTION, Classes, Declaration, is_built_in_file
-from ..model.references import Reading, Reference
-from ..model.released_rows import read_released_fields
-from ..store.content_store import ContentStore
 from .context import Apply, declared_resources
 from .fates import Fates
 from .reference_plan import Values, describe_values, predict_values

@@ -9,16 +9,16 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from covey.components.management.declared.model.declaration import SECTION, Declaration
+from covey.components.management.declared.model.selectors import encode_selector
+from covey.components.sections.plan import ClusterFile
+from covey.config.loading.findings import Problem
+from covey.config.utilities.suggestions import closest_match
 
-from .....config.loading.findings import Problem
-from .....config.utilities.suggestions import closest_match
-from ....sections.plan import ClusterFile
-from ..model.declaration import SECTION, Declaration
-from ..model.selectors import encode_selector
 from .ansible_variables import read_as_ansible
 
 if TYPE_CHECKING:
-    from .....config.cluster_file import Sections
+    from covey.config.cluster_file import Sections
 
 Entries = Mapping[str, Any]
 """Declarations as plain data, by name and in the form that the registry stores."""
@@ -26,8 +26,8 @@ Entries = Mapping[str, Any]
 
 def parse_section(file: ClusterFile) -> tuple[Sections, dict[str, Any]]:
     """Return the parsed section, and its valid entries."""
-    from .....config.cluster_file import Sections
-    from ....sections.declaration_entry import DeclarationEntry
+    from covey.components.sections.declaration_entry import DeclarationEntry
+    from covey.config.cluster_file import Sections
 
     parsed = Sections(file.text, file.name, {SECTION: DeclarationEntry})
     models = parsed.entries[SECTION]

@@ -13,16 +13,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from covey.components.interfaces.cluster_file import NodeChange
+from covey.components.interfaces.fates import Cause, Fate
+from covey.components.interfaces.resources import DeclaredChange
+from covey.components.management.declared.model.declaration import SECTION
+from covey.components.management.declared.model.fate import Circumstances, ability_of, decide_fate
+from covey.components.management.declared.model.removals import Removal, Removals
+from covey.controllers.schema.catalog import FILE_CLASS
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from .....controllers.schema.catalog import FILE_CLASS
-from ....interfaces.cluster_file import NodeChange
-from ....interfaces.fates import Cause, Fate
-from ....interfaces.resources import DeclaredChange
-from ..model.declaration import SECTION
-from ..model.fate import Circumstances, ability_of, decide_fate
-from ..model.removals import Removal, Removals
 from .context import Apply, PlacedResource
 from .removal_plan import note_cancelled
 

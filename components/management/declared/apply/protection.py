@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from .....errors import Refused
+from covey.errors import Refused
+
 from .context import Apply, PlacedResource, declared_resources
 from .dependants import Dependants
 from .removal_plan import is_absent_on

@@ -8,9 +8,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
-from ....sections.service import read_stored
-from ....sections.versions import CONTENTS_PREFIX, decode_content
-from ..model.declaration import SECTION, Classes, Declaration
+from covey.components.management.declared.model.declaration import SECTION, Classes, Declaration
+from covey.components.sections.service import read_stored
+from covey.components.sections.versions import CONTENTS_PREFIX, decode_content
+
 from .context import Apply
 from .slips import list_resources
 

@@ -6,15 +6,23 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
+from covey.components.interfaces.declarations import Place, attributes_by_node, list_places
+from covey.components.management.declared.model.declaration import Classes, Declaration
+from covey.components.management.declared.model.references import (
+    ALL_NODES,
+    VARIABLES,
+    Path,
+    Reference,
+    find_mappings,
+    find_references,
+    parse_reference,
+)
+from covey.config.loading.findings import Problem
+from covey.config.utilities.suggestions import format_some
+from covey.controllers.schema.classes import NUMERIC, ClassDescription, Field
+from covey.errors import BadAttribute
 from msgspec.structs import replace
 
-from .....config.loading.findings import Problem
-from .....config.utilities.suggestions import format_some
-from .....controllers.schema.classes import NUMERIC, ClassDescription, Field
-from .....errors import BadAttribute
-from ....interfaces.declarations import Place, attributes_by_node, list_places
-from ..model.declaration import Classes, Declaration
-from ..model.references import ALL_NODES, VARIABLES, Path, Reference, find_mappings, find_references, parse_reference
 from .parsing import Entries, problem_at, suggest
 
 MAX_REFERRED_ATTRIBUTES = 200

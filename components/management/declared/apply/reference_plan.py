@@ -9,18 +9,19 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
-from .....config.utilities.known_secrets import scrub
-from .....config.utilities.secret_text import hide_private_keys
-from .....errors import CoveyError
-from ....client.registry.listing import read_prefix
-from ..model.declaration import Declaration, has_secret_file
-from ..model.linked_secrets import with_shared_rollouts
-from ..model.order import list_successors
-from ..model.references import Collected, Reading, Reference
-from ..rollouts.readings import collect, list_unfinished
-from ..rollouts.state import Node, Rollout
-from ..rollouts.stored import CLUSTER_PREFIXES, read_nodes
-from ..store.actors import with_actors
+from covey.components.client.registry.listing import read_prefix
+from covey.components.management.declared.model.declaration import Declaration, has_secret_file
+from covey.components.management.declared.model.linked_secrets import with_shared_rollouts
+from covey.components.management.declared.model.order import list_successors
+from covey.components.management.declared.model.references import Collected, Reading, Reference
+from covey.components.management.declared.rollouts.readings import collect, list_unfinished
+from covey.components.management.declared.rollouts.state import Node, Rollout
+from covey.components.management.declared.rollouts.stored import CLUSTER_PREFIXES, read_nodes
+from covey.components.management.declared.store.actors import with_actors
+from covey.config.utilities.known_secrets import scrub
+from covey.config.utilities.secret_text import hide_private_keys
+from covey.errors import CoveyError
+
 from .context import Apply
 
 KNOWN_AFTER_APPLY = "known after apply"

@@ -12,23 +12,29 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
+from covey.bus.messages import Role
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.cluster_file import CancelledRemoval, NodeChange
+from covey.components.management.declared.model.declaration import (
+    GUARD_KEY,
+    MAX_DECLARATIONS,
+    SECTION,
+    Declaration,
+    removal_group,
+)
+from covey.components.management.declared.model.order import list_successors
+from covey.components.management.declared.model.removals import CONTROLLERS_PREFIX, Removal, Removals
+from covey.components.management.declared.model.selectors import bind_to
+from covey.components.management.declared.rollouts.stored import Applied
+from covey.components.management.declared.store.removals import find_in_flight
+from covey.components.resources.messages import APPLIED_PREFIX
+from covey.components.sections.service import read_stored
+from covey.config.utilities.suggestions import format_some
+from covey.controllers.schema.file_declarations import ABSENT, is_absence
+from covey.errors import ChangedMeanwhile, Refused
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from .....bus.messages import Role
-from .....config.utilities.suggestions import format_some
-from .....controllers.schema.file_declarations import ABSENT, is_absence
-from .....errors import ChangedMeanwhile, Refused
-from ....client.registry.listing import read_prefix
-from ....interfaces.cluster_file import CancelledRemoval, NodeChange
-from ....resources.messages import APPLIED_PREFIX
-from ....sections.service import read_stored
-from ..model.declaration import GUARD_KEY, MAX_DECLARATIONS, SECTION, Declaration, removal_group
-from ..model.order import list_successors
-from ..model.removals import CONTROLLERS_PREFIX, Removal, Removals
-from ..model.selectors import bind_to
-from ..rollouts.stored import Applied
-from ..store.removals import find_in_flight
 from .context import Apply, DeclaredKey, PlacedResource, Resource, declared_resources
 
 

@@ -9,21 +9,22 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from .....config.labels import explain_no_match, matches
-from .....config.loading.findings import Problem
-from .....config.utilities.suggestions import format_some
-from .....controllers.schema.classes import ClassDescription, resource_id
-from .....controllers.schema.conformance import checked_arguments, unknown_action_error
-from .....controllers.schema.file_declarations import find_forbidden_overrides
-from .....controllers.schema.key_notation import OTHER_UNIT_SUFFIXES, UNIT_CLASS
-from .....controllers.schema.values import octal_warnings
-from .....errors import BadAttribute, CoveyError
-from ....interfaces.declarations import list_places
-from ..model.actors import Actors
-from ..model.declaration import Classes, Declaration, Trigger, split_by_node
-from ..model.order import find_cycle
-from ..model.selectors import LabelsByNode
-from ..node.reporting.controller_view import parse_key
+from covey.components.interfaces.declarations import list_places
+from covey.components.management.declared.model.actors import Actors
+from covey.components.management.declared.model.declaration import Classes, Declaration, Trigger, split_by_node
+from covey.components.management.declared.model.order import find_cycle
+from covey.components.management.declared.model.selectors import LabelsByNode
+from covey.components.management.declared.node.reporting.controller_view import parse_key
+from covey.config.labels import explain_no_match, matches
+from covey.config.loading.findings import Problem
+from covey.config.utilities.suggestions import format_some
+from covey.controllers.schema.classes import ClassDescription, resource_id
+from covey.controllers.schema.conformance import checked_arguments, unknown_action_error
+from covey.controllers.schema.file_declarations import find_forbidden_overrides
+from covey.controllers.schema.key_notation import OTHER_UNIT_SUFFIXES, UNIT_CLASS
+from covey.controllers.schema.values import octal_warnings
+from covey.errors import BadAttribute, CoveyError
+
 from .parsing import Entries, problem_at, suggest, warning_at
 from .reference_checks import check_references, find_actor
 
@@ -172,7 +173,7 @@ def _place_error(
 
 def _check_nodes(name: str, declaration: Declaration, nodes: Sequence[str]) -> Iterator[Problem]:
     """Report the entries of `nodes` that name no node, or that are repeated."""
-    from ....sections.declaration_entry import ALL_NODES_HINT
+    from covey.components.sections.declaration_entry import ALL_NODES_HINT
 
     for index, node in enumerate(declaration.named_nodes):
         if node not in nodes:

@@ -14,24 +14,31 @@ from functools import partial
 from typing import Any
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.declarations import attributes_by_node
+from covey.components.management.declared.model.declaration import SECTION, Declaration, declared_key, has_secret_file
+from covey.components.management.declared.model.selectors import decode_selector
+from covey.components.management.declared.model.units import (
+    NO_UNIT,
+    UNITS_PREFIX,
+    replace_quantities,
+    unit_of,
+    units_in_use,
+    with_units,
+)
+from covey.components.management.declared.store.removals import read_removals
+from covey.components.resources.change_roles import requires_admin
+from covey.components.resources.rpc.class_variants import ClassVariants
+from covey.components.sections.node_names import with_matching_nodes
+from covey.components.sections.plan import ClusterFile, Stored
+from covey.components.sections.service import read_stored
+from covey.config.loading.findings import Problem
+from covey.controllers.schema.classes import ClassDescription, Field, from_wire
+from covey.controllers.schema.file_declarations import is_absence, without_empty_bodies
+from covey.controllers.schema.key_notation import key_text
+from covey.controllers.schema.values import format_value
 
-from .....bus.messages import Role
-from .....bus.rpc.client import Client
-from .....config.loading.findings import Problem
-from .....controllers.schema.classes import ClassDescription, Field, from_wire
-from .....controllers.schema.file_declarations import is_absence, without_empty_bodies
-from .....controllers.schema.key_notation import key_text
-from .....controllers.schema.values import format_value
-from ....interfaces.declarations import attributes_by_node
-from ....resources.change_roles import requires_admin
-from ....resources.rpc.class_variants import ClassVariants
-from ....sections.node_names import with_matching_nodes
-from ....sections.plan import ClusterFile, Stored
-from ....sections.service import read_stored
-from ..model.declaration import SECTION, Declaration, declared_key, has_secret_file
-from ..model.selectors import decode_selector
-from ..model.units import NO_UNIT, UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
-from ..store.removals import read_removals
 from .context import Apply
 from .parsing import Entries, problem_at
 from .reference_checks import with_sources

@@ -10,23 +10,15 @@ import asyncio
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from contextlib import suppress
 
-from msgspec.structs import replace
-
-from .....config.utilities.suggestions import format_some
-from .....controllers.schema.classes import ClassDescription, resource_id
-from .....errors import BadAttribute, CoveyError, TooLarge
-from ....client.registry.listing import read_prefix
-from ....interfaces.cluster_file import NodeChange
-from ....interfaces.rollouts import FAILED_STATES
-from ....resources.rpc.class_variants import ClassVariants
-from ....sections.owners import entry_path
-from ....sections.plan import ClusterFile, Plan, Stored
-from ..model.declaration import SECTION, Declaration, source_name
-from ..model.linked_secrets import with_shared_rollouts
-from ..rollouts.driver import next_rollout, read_cluster
-from ..rollouts.state import Node, Rollout
-from ..rollouts.status import describe_rollout
-from ..rollouts.stored import (
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.cluster_file import NodeChange
+from covey.components.interfaces.rollouts import FAILED_STATES
+from covey.components.management.declared.model.declaration import SECTION, Declaration, source_name
+from covey.components.management.declared.model.linked_secrets import with_shared_rollouts
+from covey.components.management.declared.rollouts.driver import next_rollout, read_cluster
+from covey.components.management.declared.rollouts.state import Node, Rollout
+from covey.components.management.declared.rollouts.status import describe_rollout
+from covey.components.management.declared.rollouts.stored import (
     CHANGES_KEY,
     CLUSTER_PREFIXES,
     MAX_CHANGES_BYTES,
@@ -35,7 +27,15 @@ from ..rollouts.stored import (
     decode_progress,
     encode_rollout,
 )
-from ..store.actors import with_actors
+from covey.components.management.declared.store.actors import with_actors
+from covey.components.resources.rpc.class_variants import ClassVariants
+from covey.components.sections.owners import entry_path
+from covey.components.sections.plan import ClusterFile, Plan, Stored
+from covey.config.utilities.suggestions import format_some
+from covey.controllers.schema.classes import ClassDescription, resource_id
+from covey.errors import BadAttribute, CoveyError, TooLarge
+from msgspec.structs import replace
+
 from .context import Apply
 from .effects import action_effects
 from .removal_plan import RemovalUpdate

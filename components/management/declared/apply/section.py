@@ -24,33 +24,38 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.typed.interface import OneWay
+from covey.components.client.features import require_feature
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.cluster_file import Change, NodeChange
+from covey.components.interfaces.hold import REMOVALS_KEY
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.interfaces.rollouts import FAILED_STATES
+from covey.components.management.declared.model.actors import assign_to_actors
+from covey.components.management.declared.model.declaration import GUARD_KEY, PREFIX, SECTION
+from covey.components.management.declared.model.order import with_dependants
+from covey.components.management.declared.rollouts.driver import RolloutDriver
+from covey.components.management.declared.rollouts.stored import (
+    CHANGES_KEY,
+    PROGRESS_KEY,
+    decode_changes,
+    decode_progress,
+)
+from covey.components.management.declared.store.actors import fetch_actors, list_writes, with_present_scopes
+from covey.components.management.declared.store.content_store import ContentStore
+from covey.components.management.declared.store.removals import read_removals
+from covey.components.resources.actors.directory import ActorDirectory
+from covey.components.resources.rpc.class_variants import ClassVariants
+from covey.components.sections.plan import ClusterFile, Plan
+from covey.components.sections.section import Section, SectionPlanner
+from covey.components.sections.service import read_stored
+from covey.config.capabilities import PRIVATE_KEY_FILES, REFERENCES
+from covey.config.loading.findings import Problem
+from covey.errors import CoveyError, Refused
 from msgspec.structs import replace
 
-from .....bus.messages import Role
-from .....bus.rpc.client import Client
-from .....bus.rpc.typed.interface import OneWay
-from .....config.capabilities import PRIVATE_KEY_FILES, REFERENCES
-from .....config.loading.findings import Problem
-from .....errors import CoveyError, Refused
-from ....client.features import require_feature
-from ....client.registry.listing import read_prefix
-from ....interfaces.cluster_file import Change, NodeChange
-from ....interfaces.hold import REMOVALS_KEY
-from ....interfaces.registry_keys import NODES_PREFIX
-from ....interfaces.rollouts import FAILED_STATES
-from ....resources.actors.directory import ActorDirectory
-from ....resources.rpc.class_variants import ClassVariants
-from ....sections.plan import ClusterFile, Plan
-from ....sections.section import Section, SectionPlanner
-from ....sections.service import read_stored
-from ..model.actors import assign_to_actors
-from ..model.declaration import GUARD_KEY, PREFIX, SECTION
-from ..model.order import with_dependants
-from ..rollouts.driver import RolloutDriver
-from ..rollouts.stored import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
-from ..store.actors import fetch_actors, list_writes, with_present_scopes
-from ..store.content_store import ContentStore
-from ..store.removals import read_removals
 from .cluster_check import check_against_cluster
 from .context import Apply
 from .dependants import Dependants

@@ -11,13 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from .....bus.messages import Role
-from .....controllers.schema.key_notation import key_text
-from ....sections.owners import entry_path
-from ....sections.plan import Plan
-from ....sections.service import read_stored
-from ..model.declaration import SECTION, Classes, Declaration, declared_key
-from ..model.selectors import bind_to
+from covey.bus.messages import Role
+from covey.components.management.declared.model.declaration import SECTION, Classes, Declaration, declared_key
+from covey.components.management.declared.model.selectors import bind_to
+from covey.components.sections.owners import entry_path
+from covey.components.sections.plan import Plan
+from covey.components.sections.service import read_stored
+from covey.controllers.schema.key_notation import key_text
+
 from .context import Apply, Resource, declared_resources
 from .review import MAX_WARNINGS
 

@@ -11,17 +11,23 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from .....bus.rpc.client import Client
-from .....config.loading.findings import Problem
-from .....config.utilities.suggestions import format_some
-from .....controllers.runtime.interface import call_controller
-from .....controllers.runtime.lifecycle import VALIDATION_SECONDS, WARNING_PREFIX
-from .....controllers.schema.classes import ClassDescription
-from .....controllers.schema.file_declarations import UNKNOWN_VALUE
-from .....controllers.schema.queries import AssignedResource
-from .....errors import CoveyError, Timeout
-from ..model.declaration import Declaration, interpret, is_built_in_file, split_by_node
-from ..model.references import VARIABLES, find_references
+from covey.bus.rpc.client import Client
+from covey.components.management.declared.model.declaration import (
+    Declaration,
+    interpret,
+    is_built_in_file,
+    split_by_node,
+)
+from covey.components.management.declared.model.references import VARIABLES, find_references
+from covey.config.loading.findings import Problem
+from covey.config.utilities.suggestions import format_some
+from covey.controllers.runtime.interface import call_controller
+from covey.controllers.runtime.lifecycle import VALIDATION_SECONDS, WARNING_PREFIX
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.file_declarations import UNKNOWN_VALUE
+from covey.controllers.schema.queries import AssignedResource
+from covey.errors import CoveyError, Timeout
+
 from .parsing import problem_at, warning_at
 
 BATCH_SIZE = 100

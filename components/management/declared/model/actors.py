@@ -13,9 +13,9 @@ import zlib
 from collections.abc import Mapping
 from typing import Any
 
+from covey.components.interfaces.declarations import ACTOR_NAME_PREFIX
 from msgspec.structs import replace
 
-from ....interfaces.declarations import ACTOR_NAME_PREFIX
 from .declaration import Declaration
 
 ACTORS_PREFIX = "/declared-actors/"

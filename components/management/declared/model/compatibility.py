@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Any, Literal
 
 import msgspec
+from covey.controllers.schema.catalog import FILE_CLASS
 
-from .....controllers.schema.catalog import FILE_CLASS
 from .declaration import RolloutPolicy, Trigger
 from .units import Units
 

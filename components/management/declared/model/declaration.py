@@ -7,19 +7,19 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 import msgspec
+from covey.bus.messages import Role
+from covey.components.interfaces.declarations import ACTOR_NAME_PREFIX, DECLARATIONS_PREFIX, RESOURCES_SECTION
+from covey.components.resources.change_roles import requires_admin
+from covey.components.sections.plan import GUARDS
+from covey.config.fields.quantity_text import parse_seconds
+from covey.config.labels import NO_NODE
+from covey.controllers.schema.catalog import FILE_CLASS
+from covey.controllers.schema.classes import ClassDescription, Field
+from covey.controllers.schema.conformance import checked_definition, redact_attributes
+from covey.controllers.schema.values import from_text
+from covey.errors import BadAttribute, CoveyError
 from msgspec.structs import force_setattr, replace
 
-from .....bus.messages import Role
-from .....config.fields.quantity_text import parse_seconds
-from .....config.labels import NO_NODE
-from .....controllers.schema.catalog import FILE_CLASS
-from .....controllers.schema.classes import ClassDescription, Field
-from .....controllers.schema.conformance import checked_definition, redact_attributes
-from .....controllers.schema.values import from_text
-from .....errors import BadAttribute, CoveyError
-from ....interfaces.declarations import ACTOR_NAME_PREFIX, DECLARATIONS_PREFIX, RESOURCES_SECTION
-from ....resources.change_roles import requires_admin
-from ....sections.plan import GUARDS
 from .references import Path, Reference, find_references, parse_reference, put_at, walk
 from .units import parse_quantities
 

@@ -13,9 +13,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
+from covey.components.interfaces.cluster_file import VersionSummary
+from covey.components.interfaces.rollouts import FAILED_STATES, RolloutStatus
 
-from ....interfaces.cluster_file import VersionSummary
-from ....interfaces.rollouts import FAILED_STATES, RolloutStatus
 from .declaration import SECTION
 from .order import list_successors
 from .removals import Removal

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from covey.components.interfaces.fates import Cause, Fate
+from covey.components.interfaces.resources import Ability, DeclaredChange, Origin
+from covey.controllers.schema.key_notation import UNIT_CLASS
 from msgspec import UNSET
-
-from .....controllers.schema.key_notation import UNIT_CLASS
-from ....interfaces.fates import Cause, Fate
-from ....interfaces.resources import Ability, DeclaredChange, Origin
 
 
 class Circumstances(NamedTuple):

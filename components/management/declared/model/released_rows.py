@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from covey.components.interfaces.fates import TEXTS, Cause
+from covey.components.interfaces.resources import Ability, DeclaredChange, Origin
 from msgspec import UNSET
 from msgspec.structs import replace
-
-from ....interfaces.fates import TEXTS, Cause
-from ....interfaces.resources import Ability, DeclaredChange, Origin
 
 RETURNS_FROM_COPY = "it returns with the data that it had when covey deleted it"
 

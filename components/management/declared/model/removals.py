@@ -6,10 +6,10 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import msgspec
+from covey.bus.messages import Role
+from covey.components.resources.change_roles import requires_admin
+from covey.controllers.schema.classes import ClassDescription
 
-from .....bus.messages import Role
-from .....controllers.schema.classes import ClassDescription
-from ....resources.change_roles import requires_admin
 from .declaration import Declaration, RolloutPolicy, Tombstone, Trigger
 
 CONTROLLERS_PREFIX = "/cluster/controllers/"

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
+from covey.config.labels import NO_NODE, matches
 from msgspec.structs import replace
 
-from .....config.labels import NO_NODE, matches
 from .declaration import Declaration
 
 LabelsByNode = Mapping[str, Mapping[str, str]]

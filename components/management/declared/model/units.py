@@ -11,10 +11,9 @@ from functools import partial
 from typing import Any
 
 import msgspec
-
-from .....config.loading.yaml_scalars import resolve
-from .....controllers.schema.classes import NUMERIC, ClassDescription, Field
-from .....controllers.schema.values import from_text
+from covey.config.loading.yaml_scalars import resolve
+from covey.controllers.schema.classes import NUMERIC, ClassDescription, Field
+from covey.controllers.schema.values import from_text
 
 UNITS_PREFIX = "/declared-units/"
 """The `Units` of each class."""

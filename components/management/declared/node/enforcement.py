@@ -12,18 +12,19 @@ import logging
 from functools import partial
 from pathlib import Path
 
-from .....errors import Retry
-from ....interfaces.registry import Comparison
-from ....interfaces.resources import DeclaredDifference, DeclaredStatus
-from ....resources.actors.directory import ActorDirectory
-from ....resources.host import ResourcesHost
-from ....resources.messages import ClassesDeclared, Term
-from ..model.actors import actor_name, actor_number
-from ..model.declaration import source_name
-from ..model.removals import Removal
-from ..store.actors import fetch_actors, store_actors
-from ..store.content_store import ContentStore
-from ..store.removals import drop_removals
+from covey.components.interfaces.registry import Comparison
+from covey.components.interfaces.resources import DeclaredDifference, DeclaredStatus
+from covey.components.management.declared.model.actors import actor_name, actor_number
+from covey.components.management.declared.model.declaration import source_name
+from covey.components.management.declared.model.removals import Removal
+from covey.components.management.declared.store.actors import fetch_actors, store_actors
+from covey.components.management.declared.store.content_store import ContentStore
+from covey.components.management.declared.store.removals import drop_removals
+from covey.components.resources.actors.directory import ActorDirectory
+from covey.components.resources.host import ResourcesHost
+from covey.components.resources.messages import ClassesDeclared, Term
+from covey.errors import Retry
+
 from .execution.journal import FileJournal, RegistryJournal
 from .manager import DeclaredResources, Identity
 

@@ -11,17 +11,11 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
-from .....bus.rpc.timing.retry_delay import RetryDelay
-from .....bus.rpc.timing.wakeups import wait_for_event
-from .....controllers.api.base import Node
-from .....controllers.schema.classes import CLUSTER_SCOPE, ClassDescription
-from .....controllers.schema.queries import Row
-from .....errors import CoveyError
-from ....interfaces.catch_up import DECLARATIONS_GUARD_KEY, CaughtUp, Prerequisites
-from ....interfaces.registry import Comparison
-from ....interfaces.resources import (
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.components.interfaces.catch_up import DECLARATIONS_GUARD_KEY, CaughtUp, Prerequisites
+from covey.components.interfaces.registry import Comparison
+from covey.components.interfaces.resources import (
     ActionOutcome,
     DeclaredChange,
     DeclaredCorrection,
@@ -29,19 +23,25 @@ from ....interfaces.resources import (
     DeclaredStatus,
     DeclaredValues,
 )
-from ....resources.host import ResourcesHost
-from ....resources.messages import ChangeRequest
-from ..model.actors import actor_name
-from ..model.declaration import Declaration
-from ..model.halts import HaltedStep
-from ..model.references import Reading, Reference
-from ..model.removals import Removal
-from ..rollouts.driver import RolloutDriver
-from ..rollouts.mirror import MAX_EXPLAINED, MAX_MESSAGE_LENGTH, DeclarationMirror
-from ..rollouts.stored import Applied
-from ..store.content_store import ContentStore
-from ..store.removals import drop_removals
-from ..store.unit_record import UnitRecord
+from covey.components.management.declared.model.actors import actor_name
+from covey.components.management.declared.model.declaration import Declaration
+from covey.components.management.declared.model.halts import HaltedStep
+from covey.components.management.declared.model.references import Reading, Reference
+from covey.components.management.declared.model.removals import Removal
+from covey.components.management.declared.rollouts.driver import RolloutDriver
+from covey.components.management.declared.rollouts.mirror import MAX_EXPLAINED, MAX_MESSAGE_LENGTH, DeclarationMirror
+from covey.components.management.declared.rollouts.stored import Applied
+from covey.components.management.declared.store.content_store import ContentStore
+from covey.components.management.declared.store.removals import drop_removals
+from covey.components.management.declared.store.unit_record import UnitRecord
+from covey.components.resources.host import ResourcesHost
+from covey.components.resources.messages import ChangeRequest
+from covey.controllers.api.base import Node
+from covey.controllers.schema.classes import CLUSTER_SCOPE, ClassDescription
+from covey.controllers.schema.queries import Row
+from covey.errors import CoveyError
+from msgspec.structs import replace
+
 from .class_decisions import reports
 from .execution.change_sender import ChangeSender
 from .execution.class_reconciler import ClassReconciler

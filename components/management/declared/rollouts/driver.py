@@ -16,33 +16,33 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.bus.wall_clock import current_timestamp
+from covey.components.client.registry.listing import read_prefix
+from covey.components.client.registry.mirror import RegistryMirror
+from covey.components.client.registry.watch import RegistryWatch
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.declarations import controller_of
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.hold import HELD
+from covey.components.interfaces.registry import Comparison, Operation, call_registry
+from covey.components.interfaces.rollouts import FAILED_STATES, RolloutStatus
+from covey.components.management.declared.model.actors import Actors, actor_number, assign_to_actors, read_actors
+from covey.components.management.declared.model.declaration import GUARD_KEY, Declaration, source_name
+from covey.components.management.declared.model.halts import HaltedStep
+from covey.components.management.declared.model.linked_secrets import with_shared_rollouts
+from covey.components.management.declared.store.actors import list_writes, with_actors
+from covey.components.management.declared.store.halts import read_halted
+from covey.components.resources.actors.directory import ActorDirectory
+from covey.components.resources.messages import SERVICE
+from covey.components.resources.model.class_table import VersionTable
+from covey.components.resources.rpc.change_router import audit
+from covey.errors import Busy, CoveyError
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from .....bus.rpc.client import Client
-from .....bus.rpc.timing.retry_delay import RetryDelay
-from .....bus.rpc.timing.wakeups import wait_for_event
-from .....bus.wall_clock import current_timestamp
-from .....errors import Busy, CoveyError
-from ....client.registry.listing import read_prefix
-from ....client.registry.mirror import RegistryMirror
-from ....client.registry.watch import RegistryWatch
-from ....interfaces.dcm import call_dcm
-from ....interfaces.declarations import controller_of
-from ....interfaces.health import Finding
-from ....interfaces.hold import HELD
-from ....interfaces.registry import Comparison, Operation, call_registry
-from ....interfaces.rollouts import FAILED_STATES, RolloutStatus
-from ....resources.actors.directory import ActorDirectory
-from ....resources.messages import SERVICE
-from ....resources.model.class_table import VersionTable
-from ....resources.rpc.change_router import audit
-from ..model.actors import Actors, actor_number, assign_to_actors, read_actors
-from ..model.declaration import GUARD_KEY, Declaration, source_name
-from ..model.halts import HaltedStep
-from ..model.linked_secrets import with_shared_rollouts
-from ..store.actors import list_writes, with_actors
-from ..store.halts import read_halted
 from .blame import has_held_up_changes, needs_continuation
 from .mirror import DeclarationMirror
 from .readings import can_dequeue

@@ -11,30 +11,30 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import msgspec
+from covey.bus.rpc.client import Client
+from covey.components.client.registry.listing import read_prefix
+from covey.components.client.registry.mirror import RegistryMirror
+from covey.components.client.registry.watch import RegistryBatch, RegistryWatch
+from covey.components.interfaces import failover
+from covey.components.interfaces.catch_up import CAUGHT_UP_PREFIX, PREREQUISITES_PREFIX, CaughtUp, Prerequisites
+from covey.components.interfaces.hold import HOLD_KEY, REMOVALS_KEY, VERDICTS_KEY
+from covey.components.interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.management.declared.model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
+from covey.components.management.declared.model.assignment import Assignment
+from covey.components.management.declared.model.declaration import GUARD_KEY, PREFIX, Declaration
+from covey.components.management.declared.model.halts import read_verdicts
+from covey.components.management.declared.model.linked_secrets import with_shared_rollouts
+from covey.components.management.declared.model.references import Collected, Reading, Reference
+from covey.components.management.declared.model.removals import Removal, Removals
+from covey.components.management.declared.model.selectors import list_unmatched
+from covey.components.management.declared.store.leftovers import LEFTOVERS_KEY
+from covey.components.resources.messages import APPLIED_PREFIX
+from covey.components.sections.owners import OWNERS_KEY, entry_path
+from covey.components.sections.versions import HEAD_KEY, Head
+from covey.errors import ChangedMeanwhile, Timeout
 from msgspec.structs import replace
 
-from .....bus.rpc.client import Client
-from .....errors import ChangedMeanwhile, Timeout
-from ....client.registry.listing import read_prefix
-from ....client.registry.mirror import RegistryMirror
-from ....client.registry.watch import RegistryBatch, RegistryWatch
-from ....interfaces import failover
-from ....interfaces.catch_up import CAUGHT_UP_PREFIX, PREREQUISITES_PREFIX, CaughtUp, Prerequisites
-from ....interfaces.hold import HOLD_KEY, REMOVALS_KEY, VERDICTS_KEY
-from ....interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
-from ....interfaces.registry_keys import NODES_PREFIX
-from ....resources.messages import APPLIED_PREFIX
-from ....sections.owners import OWNERS_KEY, entry_path
-from ....sections.versions import HEAD_KEY, Head
-from ..model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
-from ..model.assignment import Assignment
-from ..model.declaration import GUARD_KEY, PREFIX, Declaration
-from ..model.halts import read_verdicts
-from ..model.linked_secrets import with_shared_rollouts
-from ..model.references import Collected, Reading, Reference
-from ..model.removals import Removal, Removals
-from ..model.selectors import list_unmatched
-from ..store.leftovers import LEFTOVERS_KEY
 from .readings import collect, with_readings
 from .services import values_under
 from .state import Node, Progress, Report, Rollout

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from ..model.assignment import Assignment
-from ..model.declaration import Declaration
-from ..model.order import list_successors
-from ..model.references import Collected, Reading, Reference
+from covey.components.management.declared.model.assignment import Assignment
+from covey.components.management.declared.model.declaration import Declaration
+from covey.components.management.declared.model.order import list_successors
+from covey.components.management.declared.model.references import Collected, Reading, Reference
+
 from .state import ACTIVE, HALTING, Change, Node, Rollout, concerns, may_precede_check
 
 

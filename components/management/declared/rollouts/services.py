@@ -9,10 +9,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Literal, NamedTuple
 
 import msgspec
-
-from .....controllers.schema.key_notation import to_key_text, value_text
-from ....interfaces.catch_up import CAUGHT_UP_PREFIX
-from ....interfaces.failover import (
+from covey.components.interfaces.catch_up import CAUGHT_UP_PREFIX
+from covey.components.interfaces.failover import (
     MEMBERS,
     SERVICES,
     STANDBY,
@@ -23,8 +21,9 @@ from ....interfaces.failover import (
     ServiceRecords,
     State,
 )
-from ....interfaces.label_states import read_label_states
-from ..model.declaration import Declaration, Trigger
+from covey.components.interfaces.label_states import read_label_states
+from covey.components.management.declared.model.declaration import Declaration, Trigger
+from covey.controllers.schema.key_notation import to_key_text, value_text
 
 SERVICE_PREFIXES = (SERVICES, STATES, MEMBERS, STANDBY, CAUGHT_UP_PREFIX)
 

@@ -25,13 +25,12 @@ from functools import cached_property
 from typing import Literal, NamedTuple
 
 import msgspec
+from covey.components.interfaces.declarations import ACTOR_NAME_PREFIX
+from covey.components.management.declared.model.assignment import Assignment, Turn
+from covey.components.management.declared.model.declaration import Declaration
+from covey.components.management.declared.model.references import Reading, Reference
+from covey.config.labels import matches
 from msgspec.structs import replace
-
-from .....config.labels import matches
-from ....interfaces.declarations import ACTOR_NAME_PREFIX
-from ..model.assignment import Assignment, Turn
-from ..model.declaration import Declaration
-from ..model.references import Reading, Reference
 
 RolloutState = Literal["none", "running", "stuck", "halted", "waiting", "complete"]
 """A *stuck* rollout has a node that keeps retrying, and a *halted* one has a turn that has failed for good.

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from covey.components.interfaces.rollouts import OwnerFailure, RolloutNode, RolloutStatus
+from covey.components.management.declared.model.declaration import source_name
+from covey.config.utilities.suggestions import format_some
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from .....config.utilities.suggestions import format_some
-from ....interfaces.rollouts import OwnerFailure, RolloutNode, RolloutStatus
-from ..model.declaration import source_name
 from .blame import find_failed_changes
 from .state import ACTIVE, HALTING, Node, Rollout, RolloutState, TurnRecord
 

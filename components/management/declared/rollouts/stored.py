@@ -8,14 +8,14 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 import msgspec
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.management.declared.model.actors import ACTORS_PREFIX, actor_definitions, read_actors
+from covey.components.management.declared.model.declaration import SECTION, Declaration
+from covey.components.management.declared.model.halts import HaltedStep
+from covey.components.management.declared.model.references import Reading
+from covey.components.resources.messages import APPLIED_PREFIX, ROLLOUT_KEY
+from covey.components.sections.owners import OWNERS_KEY, split_path
 
-from ....interfaces.registry_keys import NODES_PREFIX
-from ....resources.messages import APPLIED_PREFIX, ROLLOUT_KEY
-from ....sections.owners import OWNERS_KEY, split_path
-from ..model.actors import ACTORS_PREFIX, actor_definitions, read_actors
-from ..model.declaration import SECTION, Declaration
-from ..model.halts import HaltedStep
-from ..model.references import Reading
 from .services import SERVICE_PREFIXES, values_under
 from .state import Change, Node, Progress, Rollout
 

@@ -15,10 +15,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
+from covey.components.management.declared.model.declaration import Declaration, source_name
+from covey.components.management.declared.model.order import with_dependants
 from msgspec.structs import replace
 
-from ..model.declaration import Declaration, source_name
-from ..model.order import with_dependants
 from .blame import find_failed_changes, find_stopped_changes
 from .readings import find_queued, list_unfinished
 from .services import Service, services_of

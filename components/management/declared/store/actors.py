@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from .....bus.rpc.client import Client
-from .....controllers.schema.classes import from_wire
-from ....interfaces.registry import Operation, RegistryEntry, call_registry
-from ....resources.model.class_table import VersionTable
-from ....sections.plan import PlannedClass
-from ....sections.service import read_stored
-from ..model.actors import ACTORS_PREFIX, JOURNALS_PREFIX, Actors
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.registry import Operation, RegistryEntry, call_registry
+from covey.components.management.declared.model.actors import ACTORS_PREFIX, JOURNALS_PREFIX, Actors
+from covey.components.resources.model.class_table import VersionTable
+from covey.components.sections.plan import PlannedClass
+from covey.components.sections.service import read_stored
+from covey.controllers.schema.classes import from_wire
 
 
 async def fetch_actors(bus: Client) -> dict[str, str]:

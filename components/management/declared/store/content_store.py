@@ -20,23 +20,24 @@ from functools import partial
 from itertools import batched
 from typing import Any
 
-from .....bus.rpc.client import Client
-from .....controllers.schema.content import (
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.cluster_file import Change
+from covey.components.interfaces.declarations import TOO_LARGE, Place, list_places
+from covey.components.interfaces.registry import Consistency, Operation, call_registry
+from covey.components.interfaces.registry_keys import CONTENT_PREFIX
+from covey.components.management.declared.model.declaration import SECTION, Classes
+from covey.components.sections.plan import ClusterFile, Plan
+from covey.components.sections.service import read_stored, revision_of
+from covey.controllers.schema.content import (
     MAX_CONTENT_BYTES,
     MAX_STAGED_BYTES,
     as_text,
     content_reference,
     is_content_reference,
 )
-from .....controllers.schema.values import format_value
-from .....errors import BadAttribute, Busy, CoveyError, Failed, KeyNotFound, QuotaExceeded, TooLarge
-from ....interfaces.cluster_file import Change
-from ....interfaces.declarations import TOO_LARGE, Place, list_places
-from ....interfaces.registry import Consistency, Operation, call_registry
-from ....interfaces.registry_keys import CONTENT_PREFIX
-from ....sections.plan import ClusterFile, Plan
-from ....sections.service import read_stored, revision_of
-from ..model.declaration import SECTION, Classes
+from covey.controllers.schema.values import format_value
+from covey.errors import BadAttribute, Busy, CoveyError, Failed, KeyNotFound, QuotaExceeded, TooLarge
+
 from .content_values import Resolved, resolve_contents, warn_about_secrets
 
 DATA_PREFIX = CONTENT_PREFIX + "data/"

@@ -12,11 +12,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from .....config.loading.findings import Problem
-from .....controllers.schema.classes import ClassDescription
-from .....controllers.schema.content import MAX_CONTENT_BYTES, content_reference, is_content_reference
-from ....interfaces.cluster_file import ContentSource
-from ....interfaces.declarations import (
+from covey.components.interfaces.cluster_file import ContentSource
+from covey.components.interfaces.declarations import (
     PRIVATE_KEY_PATTERN,
     TOO_LARGE,
     Place,
@@ -24,8 +21,11 @@ from ....interfaces.declarations import (
     attributes_by_node,
     list_places,
 )
-from ..model.declaration import has_secret_file
-from ..model.references import parse_reference
+from covey.components.management.declared.model.declaration import has_secret_file
+from covey.components.management.declared.model.references import parse_reference
+from covey.config.loading.findings import Problem
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.content import MAX_CONTENT_BYTES, content_reference, is_content_reference
 
 _MODE_PATTERN = re.compile("[0-7]{3,5}")
 _READABLE_BY_OTHERS = 0o004

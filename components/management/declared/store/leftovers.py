@@ -11,11 +11,10 @@ import zlib
 from collections.abc import Mapping
 
 import msgspec
-
-from .....bus.messages import Role
-from .....bus.rpc.client import Client
-from ....sections.service import read_stored
-from ..model.declaration import Declaration
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.components.management.declared.model.declaration import Declaration
+from covey.components.sections.service import read_stored
 
 LEFTOVERS_KEY = "/declared-leftovers"
 

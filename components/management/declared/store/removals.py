@@ -11,21 +11,21 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.cluster_file import VersionSummary
+from covey.components.interfaces.declarations import controller_of
+from covey.components.interfaces.hold import REMOVALS_KEY
+from covey.components.interfaces.registry import Comparison, Operation, call_registry
+from covey.components.interfaces.resources import DeclaredDifference, KeptResource, call_resources
+from covey.components.management.declared.model.endings import ENDINGS_KEY, Endings
+from covey.components.management.declared.model.removals import Removal, Removals
+from covey.components.sections.service import read_stored
+from covey.components.sections.versions import SUMMARIES_PREFIX
+from covey.controllers.schema.classes import CLUSTER_SCOPE, resource_id
+from covey.controllers.schema.key_notation import names_resource
+from covey.errors import CoveyError, Denied, KeyNotFound, ResourceNotFound
 
-from .....bus.messages import Role
-from .....bus.rpc.client import Client
-from .....controllers.schema.classes import CLUSTER_SCOPE, resource_id
-from .....controllers.schema.key_notation import names_resource
-from .....errors import CoveyError, Denied, KeyNotFound, ResourceNotFound
-from ....interfaces.cluster_file import VersionSummary
-from ....interfaces.declarations import controller_of
-from ....interfaces.hold import REMOVALS_KEY
-from ....interfaces.registry import Comparison, Operation, call_registry
-from ....interfaces.resources import DeclaredDifference, KeptResource, call_resources
-from ....sections.service import read_stored
-from ....sections.versions import SUMMARIES_PREFIX
-from ..model.endings import ENDINGS_KEY, Endings
-from ..model.removals import Removal, Removals
 from .halts import read_halted, store_verdicts
 
 STATUS_TIMEOUT_SECONDS = 3.0

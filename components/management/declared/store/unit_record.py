@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from .....bus.rpc.client import Client
-from .....controllers.schema.classes import ClassDescription
-from ....interfaces.registry import Comparison, Operation, call_registry
-from ....resources.rpc.class_variants import ClassVariants
-from ....sections.service import read_stored
-from ..model.units import UNITS_PREFIX, Units, units_in_use
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.registry import Comparison, Operation, call_registry
+from covey.components.management.declared.model.units import UNITS_PREFIX, Units, units_in_use
+from covey.components.resources.rpc.class_variants import ClassVariants
+from covey.components.sections.service import read_stored
+from covey.controllers.schema.classes import ClassDescription
 
 
 class UnitRecord:

@@ -9,24 +9,24 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import msgspec
-
-from .....bus.rpc.calls.long_polls import MAX_LONG_POLLS
-from .....bus.server.local import open_files
-from .....config.utilities.host_port import host_of
-from .....config.utilities.suggestions import format_some
-from .....errors import Stranded
-from ....dcm.identity.join_check import REMEDIES
-from ....dcm.membership.preflight import (
+from covey.bus.rpc.calls.long_polls import MAX_LONG_POLLS
+from covey.bus.server.local import open_files
+from covey.components.dcm.identity.join_check import REMEDIES
+from covey.components.dcm.membership.preflight import (
     check_clock,
     check_probes,
     compare_versions,
 )
-from ....dcm.settings import FREE_SPACE_LIMITS_BYTES
-from ....interfaces.health import ClusterStatus, Finding, Health, ProbeResult, Severity
-from ....interfaces.limits import check_limit
-from ....interfaces.networks import Distance
-from ....interfaces.registry import find_slow_disks
-from ....registry.settings import MAX_LEASES
+from covey.components.dcm.settings import FREE_SPACE_LIMITS_BYTES
+from covey.components.interfaces.health import ClusterStatus, Finding, Health, ProbeResult, Severity
+from covey.components.interfaces.limits import check_limit
+from covey.components.interfaces.networks import Distance
+from covey.components.interfaces.registry import find_slow_disks
+from covey.components.registry.settings import MAX_LEASES
+from covey.config.utilities.host_port import host_of
+from covey.config.utilities.suggestions import format_some
+from covey.errors import Stranded
+
 from .link_checks import check_links, explains_failure
 
 DISK_USE_LIMITS = (0.9, 0.8)

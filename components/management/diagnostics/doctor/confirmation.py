@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from covey.bus.rpc.calls.fan_out import call_each
+from covey.components.interfaces.health import Health
 from msgspec.structs import replace
 
-from .....bus.rpc.calls.fan_out import call_each
-from ....interfaces.health import Health
 from .checks import Survey
 
 

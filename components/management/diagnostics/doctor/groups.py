@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from .....bus.rpc.client import Client
-from .....errors import CoveyError
-from ....dcm.settings import HEALTH_TIMEOUT_SECONDS
-from ....groups.settings import Settings
-from ....interfaces.groups import call_groups
-from ....interfaces.health import Finding
-from ....interfaces.limits import check_limit
+from covey.bus.rpc.client import Client
+from covey.components.dcm.settings import HEALTH_TIMEOUT_SECONDS
+from covey.components.groups.settings import Settings
+from covey.components.interfaces.groups import call_groups
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.limits import check_limit
+from covey.errors import CoveyError
 
 LIMITS = Settings()
 

@@ -8,30 +8,30 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
 import msgspec
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, verb
+from covey.bus.transport.prefix_table import Prefixes
+from covey.components.client.link_loads import fetch_own_loads
+from covey.components.daemon.dcm_service import DcmHost
+from covey.components.dcm.endpoints import peer_endpoints
+from covey.components.dcm.lifecycle.crash_records import find_crash_loops
+from covey.components.dcm.membership import preflight_probes
+from covey.components.dcm.network.routes import compute_paths
+from covey.components.dcm.node.cluster_queries import online_members
+from covey.components.dcm.plugins.declaration import YIELDING_SECTIONS
+from covey.components.dcm.settings import HEALTH_TIMEOUT_SECONDS, PROBED_NEIGHBOURS
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.health import DoctorReport, Finding, Health, NodeReport, call_finding_source
+from covey.components.interfaces.networks import Distance
+from covey.components.interfaces.queue import SERVICE as QUEUE_SERVICE
+from covey.components.interfaces.resources import call_resources
+from covey.components.interfaces.withheld import OPERATOR_HINT, WITHHELD, may_see_data
+from covey.components.management.cluster_file.drift.handlers import DriftHandlers
+from covey.components.sections.plan import APPLICATIONS_SECTION, FUNCTION, hidden_sections
+from covey.config.host.adapter_selection import is_fixed
+from covey.config.utilities.host_port import host_of
+from covey.errors import CoveyError, Timeout
 
-from .....bus.messages import Role
-from .....bus.rpc.services.service import Request, verb
-from .....bus.transport.prefix_table import Prefixes
-from .....config.host.adapter_selection import is_fixed
-from .....config.utilities.host_port import host_of
-from .....errors import CoveyError, Timeout
-from ....client.link_loads import fetch_own_loads
-from ....daemon.dcm_service import DcmHost
-from ....dcm.endpoints import peer_endpoints
-from ....dcm.lifecycle.crash_records import find_crash_loops
-from ....dcm.membership import preflight_probes
-from ....dcm.network.routes import compute_paths
-from ....dcm.node.cluster_queries import online_members
-from ....dcm.plugins.declaration import YIELDING_SECTIONS
-from ....dcm.settings import HEALTH_TIMEOUT_SECONDS, PROBED_NEIGHBOURS
-from ....interfaces.dcm import call_dcm
-from ....interfaces.health import DoctorReport, Finding, Health, NodeReport, call_finding_source
-from ....interfaces.networks import Distance
-from ....interfaces.queue import SERVICE as QUEUE_SERVICE
-from ....interfaces.resources import call_resources
-from ....interfaces.withheld import OPERATOR_HINT, WITHHELD, may_see_data
-from ....sections.plan import APPLICATIONS_SECTION, FUNCTION, hidden_sections
-from ...cluster_file.drift.handlers import DriftHandlers
 from . import checks, probes, systemd_unit, udp_paths
 from .black_holes import find_black_holes
 from .confirmation import confirm_failures

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from .....bus.counters import LinkLoad
-from .....config.utilities.suggestions import format_some
-from ....client.link_loads import format_rate, format_topics
-from ....interfaces.health import Finding, Health, ProbeResult
+from covey.bus.counters import LinkLoad
+from covey.components.client.link_loads import format_rate, format_topics
+from covey.components.interfaces.health import Finding, Health, ProbeResult
+from covey.config.utilities.suggestions import format_some
 
 MAX_LISTED = 4
 

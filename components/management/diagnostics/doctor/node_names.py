@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
-from .....bus.rpc.client import Client
-from .....config.utilities.suggestions import format_some
-from .....errors import CoveyError
-from ....dcm.definitions import NodeDefinition
-from ....dcm.membership.excluded_hosts import (
+from covey.bus.rpc.client import Client
+from covey.components.dcm.definitions import NodeDefinition
+from covey.components.dcm.membership.excluded_hosts import (
     ExcludedHost,
     StrandedHost,
     read_excluded_hosts,
     read_refused_addresses,
     read_stranded_hosts,
 )
-from ....dcm.membership.replacement import WAITING_PREFIX, Successor, read_successors
-from ....dcm.node.name_uses import read_settings_by_name
-from ....interfaces.health import Finding
+from covey.components.dcm.membership.replacement import WAITING_PREFIX, Successor, read_successors
+from covey.components.dcm.node.name_uses import read_settings_by_name
+from covey.components.interfaces.health import Finding
+from covey.config.utilities.suggestions import format_some
+from covey.errors import CoveyError
 
 
 async def check_node_names(

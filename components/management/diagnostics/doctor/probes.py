@@ -11,20 +11,20 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from covey.bus.rpc.calls.fan_out import call_each, without_errors
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.typed.interface import ping
+from covey.bus.server.interface import call_broker
+from covey.components.dcm.membership import preflight_probes
+from covey.components.dcm.network.path_mtu import measure_path_mtu
+from covey.components.dcm.settings import PROBE_TIMEOUT_SECONDS
+from covey.components.dcm.storage.layout import Layout
+from covey.components.dcm.storage.lock import lock_holder
+from covey.components.dcm.storage.store import Store, read_document
+from covey.components.interfaces.health import Finding, MtuMismatch, NodeReport, ProbeResult
+from covey.config.host import interfaces
+from covey.errors import LocalDamaged
 
-from .....bus.rpc.calls.fan_out import call_each, without_errors
-from .....bus.rpc.client import Client
-from .....bus.rpc.typed.interface import ping
-from .....bus.server.interface import call_broker
-from .....config.host import interfaces
-from .....errors import LocalDamaged
-from ....dcm.membership import preflight_probes
-from ....dcm.network.path_mtu import measure_path_mtu
-from ....dcm.settings import PROBE_TIMEOUT_SECONDS
-from ....dcm.storage.layout import Layout
-from ....dcm.storage.lock import lock_holder
-from ....dcm.storage.store import Store, read_document
-from ....interfaces.health import Finding, MtuMismatch, NodeReport, ProbeResult
 from .checks import check_disk_space, check_file_limit
 
 MAX_PACKET_BYTES = 65535

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from .....bus.messages import MAX_CLIENTS, MAX_SERVICES, MAX_SUBSCRIPTIONS, ROLE_SHARES, Role
-from .....bus.rpc.typed.interface import Caller
-from .....bus.server.interface import ClientStatus, call_broker
-from .....config.utilities.suggestions import format_some
-from .....errors import CoveyError
-from ....interfaces.health import Finding
-from ....interfaces.limits import check_limit
+from covey.bus.messages import MAX_CLIENTS, MAX_SERVICES, MAX_SUBSCRIPTIONS, ROLE_SHARES, Role
+from covey.bus.rpc.typed.interface import Caller
+from covey.bus.server.interface import ClientStatus, call_broker
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.limits import check_limit
+from covey.config.utilities.suggestions import format_some
+from covey.errors import CoveyError
 
 TIMEOUT_SECONDS = 1.5
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from .....bus.rpc.client import Client
-from .....errors import CoveyError
-from ....dcm.settings import HEALTH_TIMEOUT_SECONDS
-from ....interfaces.dcm import call_dcm
-from ....interfaces.health import Finding
-from ....interfaces.queue import PREFIX, SERVICE, call_queue, explain_plugin_fault
-from ....interfaces.registry import call_registry
+from covey.bus.rpc.client import Client
+from covey.components.dcm.settings import HEALTH_TIMEOUT_SECONDS
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.queue import PREFIX, SERVICE, call_queue, explain_plugin_fault
+from covey.components.interfaces.registry import call_registry
+from covey.errors import CoveyError
+
 from .checks import Survey
 
 

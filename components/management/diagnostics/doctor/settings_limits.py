@@ -5,20 +5,19 @@ from __future__ import annotations
 import asyncio
 
 import msgspec
-
-from .....bus.rpc.client import Client
-from .....errors import CoveyError
-from ....dcm.node.applications import APPLICATIONS_PREFIX
-from ....interfaces.health import Finding
-from ....interfaces.limits import check_limit
-from ....interfaces.registry_keys import MAX_VALUE_BYTES
-from ....sections.owners import OWNERS_KEY
-from ....sections.service import read_stored
-from ...cluster_file.application_section import MAX_APPLICATIONS
-from ...declared.model.actors import JOURNALS_PREFIX
-from ...declared.model.declaration import MAX_DECLARATIONS, MAX_SECTION_BYTES, PREFIX
-from ...declared.node.execution.journal import MAX_STORED_BYTES
-from ...declared.store.removals import read_removals
+from covey.bus.rpc.client import Client
+from covey.components.dcm.node.applications import APPLICATIONS_PREFIX
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.limits import check_limit
+from covey.components.interfaces.registry_keys import MAX_VALUE_BYTES
+from covey.components.management.cluster_file.application_section import MAX_APPLICATIONS
+from covey.components.management.declared.model.actors import JOURNALS_PREFIX
+from covey.components.management.declared.model.declaration import MAX_DECLARATIONS, MAX_SECTION_BYTES, PREFIX
+from covey.components.management.declared.node.execution.journal import MAX_STORED_BYTES
+from covey.components.management.declared.store.removals import read_removals
+from covey.components.sections.owners import OWNERS_KEY
+from covey.components.sections.service import read_stored
+from covey.errors import CoveyError
 
 READ_TIMEOUT_SECONDS = 8.0
 """The time for all reads together. On a faulty path, they must not use up the timeout of `covey doctor`."""

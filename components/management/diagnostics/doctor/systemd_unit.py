@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from .....config.host.systemd import show_own_unit
-from ....interfaces.health import Finding, Severity
+from covey.components.interfaces.health import Finding, Severity
+from covey.config.host.systemd import show_own_unit
 
 ORDERED_AFTER = ("network-online.target", "resource-agents-deps.target")
 """Units that must outlast the node at shutdown, because stopping a service can need them. So must D-Bus."""

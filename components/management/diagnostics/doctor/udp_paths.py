@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 
-from .....bus.rpc.client import Client
-from .....config.utilities.host_port import host_of
-from .....config.utilities.suggestions import format_some
-from .....errors import CoveyError
-from ....interfaces.health import Finding
-from ....interfaces.liveness import call_liveness
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.health import Finding
+from covey.components.interfaces.liveness import call_liveness
+from covey.config.utilities.host_port import host_of
+from covey.config.utilities.suggestions import format_some
+from covey.errors import CoveyError
+
 from .checks import Survey
 
 PATHS_TIMEOUT_SECONDS = 3.0

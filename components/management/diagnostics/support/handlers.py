@@ -9,16 +9,15 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-
-from .....bus.messages import Role
-from .....bus.rpc.services.service import verb
-from .....config.expressions.predicate import FieldType, compile_predicate
-from .....config.utilities.trace_ids import short_trace_id
-from .....errors import BadArguments, CoveyError
-from ....dcm.node.state import LocalNode
-from ....dcm.storage.audit_log import AuditLog
-from ....dcm.storage.node_log import LEVELS, read_log
-from ....interfaces.plugins import AuditEntries, AuditEntry, BrokenLink, LogLines, SupportReport
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import verb
+from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.storage.audit_log import AuditLog
+from covey.components.dcm.storage.node_log import LEVELS, read_log
+from covey.components.interfaces.plugins import AuditEntries, AuditEntry, BrokenLink, LogLines, SupportReport
+from covey.config.expressions.predicate import FieldType, compile_predicate
+from covey.config.utilities.trace_ids import short_trace_id
+from covey.errors import BadArguments, CoveyError
 
 AUDIT_FIELDS: Mapping[str, FieldType] = {
     "at": FieldType("time"),

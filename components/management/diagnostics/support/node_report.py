@@ -14,21 +14,21 @@ from typing import Any
 
 import msgspec
 import zmq
+from covey import __version__
+from covey.components.dcm.node.cluster_controllers import cached_controllers, with_cluster_controllers
+from covey.components.dcm.storage.audit_log import AuditLog
+from covey.components.dcm.storage.layout import Layout
+from covey.components.dcm.storage.node_log import read_log
+from covey.components.interfaces.failover import GUARD_DIRECTORY
+from covey.config.fields.quantities import AS_WRITTEN
+from covey.config.loading.drop_ins import list_drop_ins, parse_with_drop_ins
+from covey.config.loading.findings import Source
+from covey.config.loading.yaml_tree import plain
+from covey.config.node import NodeConfig, check_node, load_node
+from covey.config.overrides import leaf_settings
+from covey.config.utilities.known_secrets import REDACTED
+from covey.errors import CoveyError, InvalidFile, NotFound
 
-from ..... import __version__
-from .....config.fields.quantities import AS_WRITTEN
-from .....config.loading.drop_ins import list_drop_ins, parse_with_drop_ins
-from .....config.loading.findings import Source
-from .....config.loading.yaml_tree import plain
-from .....config.node import NodeConfig, check_node, load_node
-from .....config.overrides import leaf_settings
-from .....config.utilities.known_secrets import REDACTED
-from .....errors import CoveyError, InvalidFile, NotFound
-from ....dcm.node.cluster_controllers import cached_controllers, with_cluster_controllers
-from ....dcm.storage.audit_log import AuditLog
-from ....dcm.storage.layout import Layout
-from ....dcm.storage.node_log import read_log
-from ....interfaces.failover import GUARD_DIRECTORY
 from .redactor import Redactor
 from .settings import node_file_paths, redact_settings
 

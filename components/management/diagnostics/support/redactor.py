@@ -10,8 +10,8 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from .....config.utilities.known_secrets import REDACTED, spellings_of
-from ....dcm.join_token import TOKEN_PATTERN
+from covey.components.dcm.join_token import TOKEN_PATTERN
+from covey.config.utilities.known_secrets import REDACTED, spellings_of
 
 MIN_VALUE_LENGTH = 6
 """Shorter values are not searched for, because they occur in ordinary text."""

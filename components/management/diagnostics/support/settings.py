@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from .....config.fields.setting_marks import public_paths
-from .....config.node import ControllerSettings, NodeConfig
-from .....config.utilities.known_secrets import REDACTED
-from ....dcm.plugins.loading import public_section_paths, shipped_components
-from ....interfaces.cluster_file import Contributions
+from covey.components.dcm.plugins.loading import public_section_paths, shipped_components
+from covey.components.interfaces.cluster_file import Contributions
+from covey.config.fields.setting_marks import public_paths
+from covey.config.node import ControllerSettings, NodeConfig
+from covey.config.utilities.known_secrets import REDACTED
+
 from .redactor import Redactor
 
 Path = tuple[str, ...]
@@ -26,7 +27,7 @@ def _paths(texts: Iterable[str]) -> tuple[Path, ...]:
 
 
 def _controller_paths() -> list[str]:
-    from .....controllers.builtin.ocf.options import OcfOptions
+    from covey.controllers.builtin.ocf.options import OcfOptions
 
     return [*public_paths(ControllerSettings, "controllers.*"), *public_paths(OcfOptions, "controllers.ocf.options")]
 
@@ -38,9 +39,9 @@ def node_file_paths() -> tuple[Path, ...]:
 
 def cluster_file_paths(components: Iterable[Contributions]) -> tuple[Path, ...]:
     """Return the settings of the cluster file that are shown. Nothing in the first four sections is secret."""
-    from ....sections.declaration_entry import DeclarationEntry
-    from ...alerts.models.conditions import ResponseSection
-    from ...cluster_file.application_section import ApplicationEntry
+    from covey.components.management.alerts.models.conditions import ResponseSection
+    from covey.components.management.cluster_file.application_section import ApplicationEntry
+    from covey.components.sections.declaration_entry import DeclarationEntry
 
     paths = ["covey", "networks", "subnets", "conditions", *_controller_paths()]
     for section, entry in {

@@ -11,12 +11,9 @@ from typing import Any
 
 import covey
 import msgspec
-from msgspec.structs import asdict, replace
-
-from .....config.utilities.polling import Poll
-from ....interfaces.cluster_file import Effect
-from ....interfaces.dcm import call_dcm
-from ....interfaces.failover import (
+from covey.components.interfaces.cluster_file import Effect
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.failover import (
     SERVICES,
     STANDBY,
     STATES,
@@ -28,15 +25,15 @@ from ....interfaces.failover import (
     State,
     has_guard,
 )
-from ....interfaces.hold import HELD, ServiceStep
-from ....interfaces.limits import check_limit
-from ....interfaces.registry import call_registry
-from ....interfaces.resources import call_resources
-from ....interfaces.shutdown import Remainder
-from ....interfaces.withheld import may_see_data, withhold
-from ..host.check_command import run_check
-from ..host.watchdog import inspect_watchdog, is_watchdog_running
-from ..interface import (
+from covey.components.interfaces.hold import HELD, ServiceStep
+from covey.components.interfaces.limits import check_limit
+from covey.components.interfaces.registry import call_registry
+from covey.components.interfaces.resources import call_resources
+from covey.components.interfaces.shutdown import Remainder
+from covey.components.interfaces.withheld import may_see_data, withhold
+from covey.components.management.failover.host.check_command import run_check
+from covey.components.management.failover.host.watchdog import inspect_watchdog, is_watchdog_running
+from covey.components.management.failover.interface import (
     DeviceProblem,
     DeviceStatus,
     ExplainedService,
@@ -46,9 +43,12 @@ from ..interface import (
     UndefinedService,
     call_failover,
 )
-from ..model.messages import HISTORY, RECOVERIES, Device, Status
-from ..model.placement import Situation
-from ..model.settings import depends_on
+from covey.components.management.failover.model.messages import HISTORY, RECOVERIES, Device, Status
+from covey.components.management.failover.model.placement import Situation
+from covey.components.management.failover.model.settings import depends_on
+from covey.config.utilities.polling import Poll
+from msgspec.structs import asdict, replace
+
 from .commands import outcomes, planned_stops
 from .commands.effects import Prediction, predict, predict_relabelling, without_nodes
 from .commands.restart_pauses import RestartPauses, check_restartable, is_owner_ready

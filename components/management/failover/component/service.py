@@ -6,9 +6,9 @@ import asyncio
 from contextlib import nullcontext
 
 import covey
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.failover import has_guard
 
-from ....interfaces.dcm import call_dcm
-from ....interfaces.failover import has_guard
 from .commands.restart_pauses import RestartPauses
 from .fencing.fencer import Fencer
 from .rpc import FailoverService

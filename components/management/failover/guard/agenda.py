@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ....interfaces.failover import Definition, ResourceRef
-from ..model.steps import Step
+from covey.components.interfaces.failover import Definition, ResourceRef
+from covey.components.management.failover.model.steps import Step
 
 STANDBY_PROBE_SECONDS = 30.0
 """The time between probes of a stopped service."""

@@ -6,7 +6,8 @@ failure, is *stalled*: the service then counts as down.
 
 from __future__ import annotations
 
-from ....interfaces.failover import Definition
+from covey.components.interfaces.failover import Definition
+
 from .checks import STALLED_START_SECONDS
 from .stopping import StopSequence
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ....interfaces.failover import ResourceRef
-from ..model.steps import Operation, Outcome, Step
+from covey.components.interfaces.failover import ResourceRef
+from covey.components.management.failover.model.steps import Operation, Outcome, Step
 
 
 class Excuses:

@@ -13,9 +13,8 @@ from urllib.parse import quote
 
 import covey
 import msgspec
-
-from ....interfaces.failover import START_SUFFIX, ResourceRef, StartSummary, read_start_records
-from ..model.messages import Plan
+from covey.components.interfaces.failover import START_SUFFIX, ResourceRef, StartSummary, read_start_records
+from covey.components.management.failover.model.messages import Plan
 
 log = logging.getLogger("covey.failover.guard")
 

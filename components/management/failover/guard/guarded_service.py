@@ -20,17 +20,23 @@ from typing import Any
 
 import covey
 import psutil
+from covey.components.interfaces.failover import Phase, ResourceRef
+from covey.components.interfaces.resource_states import is_unit
+from covey.components.management.failover.host.processes import (
+    Targets,
+    find_leaders,
+    find_orphans,
+    find_processes,
+    find_sessions,
+)
+from covey.components.management.failover.model.messages import Hazard, Order, Plan, SlowStart, Source, Status
+from covey.components.management.failover.model.resources import observed_hazards
+from covey.components.management.failover.model.steps import Cancel, Effect, Kill, Outcome, Step
+from covey.components.management.failover.model.worker_messages import Observation, Result
+from covey.config.host.cgroups import cgroup_root
+from covey.controllers.commands.service_processes import service_tag
 from msgspec.structs import replace
 
-from .....config.host.cgroups import cgroup_root
-from .....controllers.commands.service_processes import service_tag
-from ....interfaces.failover import Phase, ResourceRef
-from ....interfaces.resource_states import is_unit
-from ..host.processes import Targets, find_leaders, find_orphans, find_processes, find_sessions
-from ..model.messages import Hazard, Order, Plan, SlowStart, Source, Status
-from ..model.resources import observed_hazards
-from ..model.steps import Cancel, Effect, Kill, Outcome, Step
-from ..model.worker_messages import Observation, Result
 from .files import GuardFiles
 from .instance_source import KEPT_SETTINGS, InstanceSource
 from .launcher import Launcher

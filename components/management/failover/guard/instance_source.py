@@ -7,9 +7,8 @@ copy for an empty one, and commits would wait for the clones.
 from __future__ import annotations
 
 import covey
+from covey.components.management.failover.model.messages import Hazard, Plan, Source
 from msgspec.structs import replace
-
-from ..model.messages import Hazard, Plan, Source
 
 RETRY_SECONDS = 5.0
 """The time between reads with settings that have not shown the running replica."""

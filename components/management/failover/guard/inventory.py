@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from ....interfaces.failover import ResourceRef
-from ..model.steps import Outcome
+from covey.components.interfaces.failover import ResourceRef
+from covey.components.management.failover.model.steps import Outcome
 
 ABSENT = ("stopped", "missing")
 """What is known about a resource that needs no stop."""

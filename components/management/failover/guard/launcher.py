@@ -11,10 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
-
-from .....config.utilities.thread_reserve import PoolWithReserve
-from ..host.processes import Targets, kill_targets, service_cgroup
-from ..model.worker_messages import FORK_OPTION, OWN_WORKER, SHARED_WORKER
+from covey.components.management.failover.host.processes import Targets, kill_targets, service_cgroup
+from covey.components.management.failover.model.worker_messages import FORK_OPTION, OWN_WORKER, SHARED_WORKER
+from covey.config.utilities.thread_reserve import PoolWithReserve
 
 KEEPER_MODULE = "covey.components.management.failover.keeper"
 

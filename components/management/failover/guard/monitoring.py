@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from ....interfaces.failover import Definition, ResourceRef
-from ..model.steps import Operation, Outcome, Step
+from covey.components.interfaces.failover import Definition, ResourceRef
+from covey.components.management.failover.model.steps import Operation, Outcome, Step
+
 from .checks import Check
 
 

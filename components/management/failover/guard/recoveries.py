@@ -7,7 +7,8 @@ service's state instead, and the next node to claim the service reports it.
 
 from __future__ import annotations
 
-from ..model.messages import FOUND_ACTIVE, NO_RENEWAL, Order, Recovery, Status
+from covey.components.management.failover.model.messages import FOUND_ACTIVE, NO_RENEWAL, Order, Recovery, Status
+
 from .runner import FOUND_FAILED, UNAVAILABLE
 
 UNPLANNED_STOP_CAUSES = (NO_RENEWAL, FOUND_FAILED, UNAVAILABLE)

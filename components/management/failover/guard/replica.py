@@ -14,12 +14,12 @@ from __future__ import annotations
 from typing import Literal, NamedTuple
 
 import covey
+from covey.components.interfaces.failover import ResourceRef
+from covey.components.management.failover.model.messages import Assignment, Instance
+from covey.components.management.failover.model.steps import Cancel, Operation, Step
+from covey.components.management.failover.model.worker_messages import Result
 from msgspec.structs import replace
 
-from ....interfaces.failover import ResourceRef
-from ..model.messages import Assignment, Instance
-from ..model.steps import Cancel, Operation, Step
-from ..model.worker_messages import Result
 from .streams import Replay, Streams
 
 Duty = Literal["replica", "primary", "observe"]

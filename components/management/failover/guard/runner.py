@@ -32,10 +32,10 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 import msgspec
+from covey.components.interfaces.failover import Definition, Phase, ResourceRef
+from covey.components.management.failover.model.messages import FOUND_ACTIVE, NO_RENEWAL, Order, Status, common_prefix
+from covey.components.management.failover.model.steps import Effect, Kill, Outcome, Step
 
-from ....interfaces.failover import Definition, Phase, ResourceRef
-from ..model.messages import FOUND_ACTIVE, NO_RENEWAL, Order, Status, common_prefix
-from ..model.steps import Effect, Kill, Outcome, Step
 from .agenda import Agenda
 from .checks import AdditionFailure, Failures, HoldDown
 from .downtime import PROMOTION_SECONDS, Outage, StopRecord

@@ -18,12 +18,12 @@ from pathlib import Path
 
 import covey
 import msgspec
+from covey.components.interfaces.failover import GUARD_SOCKET, VERSION
+from covey.components.management.failover.host.watchdog import FEED_INTERVAL_SECONDS, Watchdog, is_watchdog_running
+from covey.components.management.failover.lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, encode_line, read_lines
+from covey.components.management.failover.model.messages import Command, Order, Report
+from covey.config.utilities.thread_reserve import PoolWithReserve
 
-from .....config.utilities.thread_reserve import PoolWithReserve
-from ....interfaces.failover import GUARD_SOCKET, VERSION
-from ..host.watchdog import FEED_INTERVAL_SECONDS, Watchdog, is_watchdog_running
-from ..lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, encode_line, read_lines
-from ..model.messages import Command, Order, Report
 from .files import GuardFiles
 from .guarded_service import GuardedService
 from .launcher import Launcher

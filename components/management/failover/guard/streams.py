@@ -6,8 +6,7 @@ from collections import deque
 from collections.abc import Collection, Mapping
 
 import covey
-
-from ..model.messages import ASYNCHRONOUS_STALL_SECONDS
+from covey.components.management.failover.model.messages import ASYNCHRONOUS_STALL_SECONDS
 
 STALL_SECONDS = 0.8
 """How far a replica may fall behind. Commits wait for about this long when one is lost."""

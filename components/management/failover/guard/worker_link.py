@@ -12,12 +12,19 @@ from pathlib import Path
 
 import msgspec
 import psutil
+from covey.components.interfaces.failover import ResourceRef
+from covey.components.management.failover.lines import (
+    HEARTBEAT_SECONDS,
+    HUNG_HEARTBEATS,
+    MAX_LINE_BYTES,
+    PeerHung,
+    encode_line,
+    read_timely_lines,
+)
+from covey.components.management.failover.model.messages import Source
+from covey.components.management.failover.model.steps import Step
+from covey.components.management.failover.model.worker_messages import Heartbeat, Interrupt, LogLine, Perform, Result
 
-from ....interfaces.failover import ResourceRef
-from ..lines import HEARTBEAT_SECONDS, HUNG_HEARTBEATS, MAX_LINE_BYTES, PeerHung, encode_line, read_timely_lines
-from ..model.messages import Source
-from ..model.steps import Step
-from ..model.worker_messages import Heartbeat, Interrupt, LogLine, Perform, Result
 from .launcher import Launcher
 
 log = logging.getLogger("covey.failover.guard")

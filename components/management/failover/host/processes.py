@@ -22,11 +22,11 @@ from pathlib import Path
 
 import covey
 import psutil
+from covey.components.management.failover.model.worker_messages import KEEPER_NAME
+from covey.config.host.cgroups import delegated_cgroup
+from covey.controllers.commands.process_tags import find_by_tag_variable
+from covey.controllers.commands.service_processes import service_tag
 
-from .....config.host.cgroups import delegated_cgroup
-from .....controllers.commands.process_tags import find_by_tag_variable
-from .....controllers.commands.service_processes import service_tag
-from ..model.worker_messages import KEEPER_NAME
 from .mounts import find_mount_users
 
 log = logging.getLogger("covey.failover.guard")

@@ -16,8 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
-
-from .....config.host.cgroups import cgroup_root, read_cgroups
+from covey.config.host.cgroups import cgroup_root, read_cgroups
 
 V1_ROOT = Path("/sys/fs/cgroup/pids")
 

@@ -16,7 +16,8 @@ from dataclasses import dataclass, field
 from itertools import groupby, takewhile
 from typing import Literal
 
-from ....interfaces.failover import State
+from covey.components.interfaces.failover import State
+
 from .messages import Device
 from .placement import Situation
 

@@ -11,8 +11,7 @@ from itertools import takewhile
 from typing import Any, Literal
 
 import msgspec
-
-from ....interfaces.failover import PREFIX, Definition, MemberSummary, ResourceRef, StatusSummary
+from covey.components.interfaces.failover import PREFIX, Definition, MemberSummary, ResourceRef, StatusSummary
 
 RECOVERIES = PREFIX + "recoveries/"
 """For each service, the last `Event` of the kind `RECOVERED`."""

@@ -14,8 +14,9 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
-from ....interfaces.failover import ONLY_A_STOP, ServiceRecords
-from ....interfaces.shutdown import SHUTDOWN
+from covey.components.interfaces.failover import ONLY_A_STOP, ServiceRecords
+from covey.components.interfaces.shutdown import SHUTDOWN
+
 from .messages import Event, Member, Mode, Order, Status
 from .replication import Replication
 

@@ -54,9 +54,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
+from covey.components.interfaces.failover import Definition, Roster, State
 from msgspec.structs import replace
 
-from ....interfaces.failover import Definition, Roster, State
 from .messages import Assignment, Instance
 
 NOBODY = "nobody"

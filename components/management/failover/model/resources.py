@@ -4,8 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from ....interfaces.failover import OTHER_UNIT_SUFFIXES, Definition, ResourceRef
-from ....interfaces.resource_states import Values, evaluate_requirement, evaluate_running, is_unit, read_state
+from covey.components.interfaces.failover import OTHER_UNIT_SUFFIXES, Definition, ResourceRef
+from covey.components.interfaces.resource_states import (
+    Values,
+    evaluate_requirement,
+    evaluate_running,
+    is_unit,
+    read_state,
+)
+
 from .messages import Hazard, Source
 from .steps import Operation, Outcome
 from .worker_messages import Observation

@@ -6,7 +6,8 @@ import hashlib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from ....interfaces.failover import ResourceRef
+from covey.components.interfaces.failover import ResourceRef
+
 from .messages import Digests, Hazard
 from .resources import is_agent
 

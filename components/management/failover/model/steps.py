@@ -8,7 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from ....interfaces.failover import ResourceRef
+from covey.components.interfaces.failover import ResourceRef
+
 from .messages import Assignment
 
 InstanceOperation = Literal["inspect", "launch", "halt", "follow", "rejoin", "configure"]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import covey
 import msgspec
+from covey.components.interfaces.failover import ResourceRef
 
-from ....interfaces.failover import ResourceRef
 from .messages import Assignment, Digests, Hazard, Source
 from .steps import Operation, Outcome
 

@@ -6,9 +6,8 @@ import asyncio
 from contextlib import suppress
 
 import covey
-
-from ..model.messages import Assignment
-from ..model.worker_messages import Perform, Result
+from covey.components.management.failover.model.messages import Assignment
+from covey.components.management.failover.model.worker_messages import Perform, Result
 
 
 async def perform_on_instance(resource: covey.StandaloneResource, request: Perform, cancel: asyncio.Event) -> Result:

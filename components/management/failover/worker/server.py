@@ -17,16 +17,23 @@ from pathlib import Path
 
 import covey
 import msgspec
+from covey.components.interfaces.resource_states import is_unit
+from covey.components.management.failover.host.check_command import run_check
+from covey.components.management.failover.host.memory_shortage import count_oom_kills, is_near_commit_limit
+from covey.components.management.failover.host.processes import enter_cgroup
+from covey.components.management.failover.host.refused_forks import count_refused_forks, is_near_task_limit
+from covey.components.management.failover.lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, encode_line, read_lines
+from covey.components.management.failover.model.resources import interpret, mount_point, observe_unit
+from covey.components.management.failover.model.settings import digest_settings
+from covey.components.management.failover.model.worker_messages import (
+    Heartbeat,
+    Interrupt,
+    LogLine,
+    Observation,
+    Perform,
+    Result,
+)
 
-from ....interfaces.resource_states import is_unit
-from ..host.check_command import run_check
-from ..host.memory_shortage import count_oom_kills, is_near_commit_limit
-from ..host.processes import enter_cgroup
-from ..host.refused_forks import count_refused_forks, is_near_task_limit
-from ..lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, encode_line, read_lines
-from ..model.resources import interpret, mount_point, observe_unit
-from ..model.settings import digest_settings
-from ..model.worker_messages import Heartbeat, Interrupt, LogLine, Observation, Perform, Result
 from .instance import perform_on_instance
 
 log = logging.getLogger("covey.failover.worker")

@@ -5,27 +5,37 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from covey.components.interfaces.fates import Cause, Fate
+from covey.components.interfaces.resources import Origin
+from covey.components.management.declared.model.declaration import Secrets, Tombstone, resolve
+from covey.components.management.declared.model.fate import Circumstances, decide_fate
+from covey.components.management.declared.model.units import units_in_use
+from covey.components.management.declared.node.state.declared_class import DeclaredClass, Identity
+from covey.components.management.declared.node.state.entries import Assessment, Entry, ExpectedResult, Observation
+from covey.components.management.declared.node.state.lifecycle import Adopted, Created, Deleted
+from covey.components.management.declared.node.state.record import Record
+from covey.components.management.declared.node.state.states import (
+    Changing,
+    Failed,
+    Ineffective,
+    Restore,
+    SetBack,
+    Settled,
+    State,
+    Undefine,
+    Undo,
+)
+from covey.components.management.declared.node.state.transitions import TURN_FAILED
+from covey.components.resources.messages import ChangeRequest
+from covey.config.utilities.known_secrets import scrub
+from covey.controllers.api.abilities import SavePoint
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.conformance import checked_changes
+from covey.controllers.schema.content import is_content_reference
+from covey.controllers.schema.values import format_value
+from covey.errors import BadAttribute, CoveyError, OtherKey
 from msgspec.structs import replace
 
-from ......config.utilities.known_secrets import scrub
-from ......controllers.api.abilities import SavePoint
-from ......controllers.schema.classes import ClassDescription
-from ......controllers.schema.conformance import checked_changes
-from ......controllers.schema.content import is_content_reference
-from ......controllers.schema.values import format_value
-from ......errors import BadAttribute, CoveyError, OtherKey
-from .....interfaces.fates import Cause, Fate
-from .....interfaces.resources import Origin
-from .....resources.messages import ChangeRequest
-from ...model.declaration import Secrets, Tombstone, resolve
-from ...model.fate import Circumstances, decide_fate
-from ...model.units import units_in_use
-from ..state.declared_class import DeclaredClass, Identity
-from ..state.entries import Assessment, Entry, ExpectedResult, Observation
-from ..state.lifecycle import Adopted, Created, Deleted
-from ..state.record import Record
-from ..state.states import Changing, Failed, Ineffective, Restore, SetBack, Settled, State, Undefine, Undo
-from ..state.transitions import TURN_FAILED
 from .facts import collect_change_facts, collect_release_facts
 
 

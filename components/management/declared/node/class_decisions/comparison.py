@@ -15,20 +15,27 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from ......config.utilities.known_secrets import scrub
-from ......config.utilities.secret_text import hide_private_keys
-from ......config.utilities.text_diff import differing_excerpts
-from ......controllers.schema.classes import ClassDescription
-from ......controllers.schema.content import EXPOSED_PREFIX, FOUND_PREFIX, OUTDATED_PREFIX, is_content_reference
-from ......controllers.schema.key_notation import names_resource
-from ......controllers.schema.values import format_value
-from .....interfaces.fates import TEXTS, Cause
-from .....resources.rpc.failover_rules import ManagedResource, is_unit_class, unit_conflict
-from ...model.declaration import Secrets, Target
-from ..state.declared_class import DeclaredClass
-from ..state.entries import OUTSTANDING, Assessment, Entry, Observation, Obstacle
-from ..state.record import HALTED
-from ..state.states import Changing
+from covey.components.interfaces.fates import TEXTS, Cause
+from covey.components.management.declared.model.declaration import Secrets, Target
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import (
+    OUTSTANDING,
+    Assessment,
+    Entry,
+    Observation,
+    Obstacle,
+)
+from covey.components.management.declared.node.state.record import HALTED
+from covey.components.management.declared.node.state.states import Changing
+from covey.components.resources.rpc.failover_rules import ManagedResource, is_unit_class, unit_conflict
+from covey.config.utilities.known_secrets import scrub
+from covey.config.utilities.secret_text import hide_private_keys
+from covey.config.utilities.text_diff import differing_excerpts
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.content import EXPOSED_PREFIX, FOUND_PREFIX, OUTDATED_PREFIX, is_content_reference
+from covey.controllers.schema.key_notation import names_resource
+from covey.controllers.schema.values import format_value
+
 from .known_values import has_other_values
 
 MAX_WHOLE_TEXT_CHARACTERS = 75

@@ -13,9 +13,8 @@ from __future__ import annotations
 
 import math
 
-from ......errors import Failed
-from ..state.declared_class import DeclaredClass
-from ..state.entries import (
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import (
     CLOCK_TICK_SECONDS,
     OUTSTANDING,
     PATIENT_ATTEMPTS,
@@ -26,9 +25,18 @@ from ..state.entries import (
     Standing,
     Work,
 )
-from ..state.lifecycle import OnlyCopy
-from ..state.record import Record
-from ..state.states import Applying, Changing, DataStep, Ineffective, Settled, Verifying
+from covey.components.management.declared.node.state.lifecycle import OnlyCopy
+from covey.components.management.declared.node.state.record import Record
+from covey.components.management.declared.node.state.states import (
+    Applying,
+    Changing,
+    DataStep,
+    Ineffective,
+    Settled,
+    Verifying,
+)
+from covey.errors import Failed
+
 from .comparison import AWAITS_TURN, DRIFT_IS_REPORTED, MATCHES, assess, unsent_secrets
 from .known_values import note_known_values
 from .undo import APPEARED, review_records

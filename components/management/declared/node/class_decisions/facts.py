@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from .....interfaces.resources import DeclaredChange
-from ...model.fate import ability_of
-from ..state.declared_class import DeclaredClass, Identity
-from ..state.entries import Entry
+from covey.components.interfaces.resources import DeclaredChange
+from covey.components.management.declared.model.fate import ability_of
+from covey.components.management.declared.node.state.declared_class import DeclaredClass, Identity
+from covey.components.management.declared.node.state.entries import Entry
 
 
 def collect_change_facts(declared: DeclaredClass, name: str, entry: Entry, action: str) -> DeclaredChange:

@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ......controllers.schema.classes import Attribute
-from ...model.declaration import is_built_in_file
-from ..state.declared_class import DeclaredClass
-from ..state.entries import Entry, Observation, digest, is_comparable
-from ..state.states import Settled
+from covey.components.management.declared.model.declaration import is_built_in_file
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import Entry, Observation, digest, is_comparable
+from covey.components.management.declared.node.state.states import Settled
+from covey.controllers.schema.classes import Attribute
 
 
 def note_known_values(declared: DeclaredClass, resource_id: str, observation: Observation) -> None:

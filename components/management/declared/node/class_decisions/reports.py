@@ -9,18 +9,8 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from msgspec import UNSET
-from msgspec.structs import replace
-
-from ......config.utilities.known_secrets import scrub
-from ......config.utilities.secret_text import hide_private_keys
-from ......config.utilities.text_diff import is_long_text, unified_diff
-from ......controllers.schema.classes import ClassDescription
-from ......controllers.schema.key_notation import key_text
-from ......controllers.schema.queries import Row
-from ......controllers.schema.values import format_value
-from .....interfaces.hold import HELD
-from .....interfaces.resources import (
+from covey.components.interfaces.hold import HELD
+from covey.components.interfaces.resources import (
     NOT_REMOVED,
     REMOVING,
     ActionOutcome,
@@ -28,14 +18,24 @@ from .....interfaces.resources import (
     DeclaredCorrection,
     DeclaredDifference,
 )
-from .....resources.messages import ChangeRequest
-from ...model.declaration import Declaration, Target, source_name
-from ...model.halts import HaltedStep
-from ..state.declared_class import DeclaredClass, dropped_attributes
-from ..state.entries import Assessment, Entry, Observation
-from ..state.lifecycle import Created, OnlyCopy, Stayed
-from ..state.record import Record
-from ..state.states import Changing, Failed, GivenUp, RunningActions
+from covey.components.management.declared.model.declaration import Declaration, Target, source_name
+from covey.components.management.declared.model.halts import HaltedStep
+from covey.components.management.declared.node.state.declared_class import DeclaredClass, dropped_attributes
+from covey.components.management.declared.node.state.entries import Assessment, Entry, Observation
+from covey.components.management.declared.node.state.lifecycle import Created, OnlyCopy, Stayed
+from covey.components.management.declared.node.state.record import Record
+from covey.components.management.declared.node.state.states import Changing, Failed, GivenUp, RunningActions
+from covey.components.resources.messages import ChangeRequest
+from covey.config.utilities.known_secrets import scrub
+from covey.config.utilities.secret_text import hide_private_keys
+from covey.config.utilities.text_diff import is_long_text, unified_diff
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.key_notation import key_text
+from covey.controllers.schema.queries import Row
+from covey.controllers.schema.values import format_value
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from .change_requests import secret_problem
 from .comparison import AWAITS_TURN, KEY_CHANGES, assess
 from .facts import collect_change_facts, collect_release_facts

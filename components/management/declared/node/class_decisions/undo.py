@@ -10,17 +10,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from msgspec.structs import replace
-
-from ......controllers.schema.classes import ClassDescription
-from ......controllers.schema.file_declarations import is_absence
-from ......errors import CoveyError, ResourceStays
-from .....interfaces.fates import TEXTS, Cause
-from .....resources.messages import ChangeRequest
-from ...model.declaration import source_name
-from ...model.units import parse_quantities, units_in_use, with_units
-from ..state.declared_class import DeclaredClass
-from ..state.entries import (
+from covey.components.interfaces.fates import TEXTS, Cause
+from covey.components.management.declared.model.declaration import source_name
+from covey.components.management.declared.model.units import parse_quantities, units_in_use, with_units
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import (
     OUTSTANDING,
     PATIENT_ATTEMPTS,
     Entry,
@@ -30,9 +24,9 @@ from ..state.entries import (
     digest,
     is_comparable,
 )
-from ..state.lifecycle import Created
-from ..state.record import Record
-from ..state.states import (
+from covey.components.management.declared.node.state.lifecycle import Created
+from covey.components.management.declared.node.state.record import Record
+from covey.components.management.declared.node.state.states import (
     Applying,
     Changing,
     DataStep,
@@ -45,7 +39,12 @@ from ..state.states import (
     Settled,
     Undefine,
 )
-from ..state.transitions import TURN_FAILED
+from covey.components.management.declared.node.state.transitions import TURN_FAILED
+from covey.components.resources.messages import ChangeRequest
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.file_declarations import is_absence
+from covey.errors import CoveyError, ResourceStays
+from msgspec.structs import replace
 
 REPLACED = "the declaration was replaced before the change had succeeded"
 

@@ -12,14 +12,38 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import get_args
 
-from ......bus.wall_clock import current_timestamp
-from ......controllers.api.abilities import SavePoint
-from ......controllers.api.base import requested_pause
-from ......controllers.runtime.interface import call_controller
-from ......controllers.runtime.rpc import CALL_TIMEOUT_SECONDS
-from ......controllers.schema.key_notation import names_resource
-from ......controllers.schema.queries import AssignedResource, Row
-from ......errors import (
+from covey.bus.wall_clock import current_timestamp
+from covey.components.interfaces.fates import TEXTS, Cause
+from covey.components.interfaces.resources import DeclaredCorrection
+from covey.components.management.declared.model.declaration import source_name
+from covey.components.management.declared.model.removals import CONTROLLERS_PREFIX
+from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
+from covey.components.management.declared.node.class_decisions.comparison import assess
+from covey.components.management.declared.node.class_decisions.reports import status_item
+from covey.components.management.declared.node.class_decisions.undo import note_undo, note_undo_error, undo_request
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import Entry, Observation
+from covey.components.management.declared.node.state.lifecycle import NotRemoved
+from covey.components.management.declared.node.state.states import (
+    UNKNOWN_OUTCOME,
+    DataStep,
+    Restore,
+    Reverting,
+    SetBack,
+)
+from covey.components.management.declared.store.removals import is_from_rollback, note_declined
+from covey.components.resources.local.changes import was_unavailable
+from covey.components.resources.messages import SERVICE, ChangeRequest
+from covey.components.resources.rpc.change_router import audit
+from covey.components.resources.rpc.failover_rules import used_resources
+from covey.components.sections.service import revision_of
+from covey.controllers.api.abilities import SavePoint
+from covey.controllers.api.base import requested_pause
+from covey.controllers.runtime.interface import call_controller
+from covey.controllers.runtime.rpc import CALL_TIMEOUT_SECONDS
+from covey.controllers.schema.key_notation import names_resource
+from covey.controllers.schema.queries import AssignedResource, Row
+from covey.errors import (
     Busy,
     CoveyError,
     Failed,
@@ -31,24 +55,7 @@ from ......errors import (
     ServiceDied,
     Timeout,
 )
-from .....interfaces.fates import TEXTS, Cause
-from .....interfaces.resources import DeclaredCorrection
-from .....resources.local.changes import was_unavailable
-from .....resources.messages import SERVICE, ChangeRequest
-from .....resources.rpc.change_router import audit
-from .....resources.rpc.failover_rules import used_resources
-from .....sections.service import revision_of
-from ...model.declaration import source_name
-from ...model.removals import CONTROLLERS_PREFIX
-from ...store.removals import is_from_rollback, note_declined
-from ..class_decisions.change_requests import PlannedChange
-from ..class_decisions.comparison import assess
-from ..class_decisions.reports import status_item
-from ..class_decisions.undo import note_undo, note_undo_error, undo_request
-from ..state.declared_class import DeclaredClass
-from ..state.entries import Entry, Observation
-from ..state.lifecycle import NotRemoved
-from ..state.states import UNKNOWN_OUTCOME, DataStep, Restore, Reverting, SetBack
+
 from .surroundings import Surroundings, now
 
 log = logging.getLogger(__name__)

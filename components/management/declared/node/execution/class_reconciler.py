@@ -9,17 +9,18 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from ......bus.rpc.timing.retry_delay import RetryDelay
-from ......bus.rpc.timing.wakeups import wait_for_event
-from ......controllers.schema.content import is_content_reference
-from ......errors import Busy, CoveyError
-from .....interfaces.dcm import call_dcm
-from ..class_decisions.change_requests import PlannedChange, secret_problem
-from ..class_decisions.comparison import assess
-from ..node_decisions.convergence import Convergence
-from ..state.declared_class import DeclaredClass
-from ..state.entries import Entry, Observation
-from ..state.states import Failed
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange, secret_problem
+from covey.components.management.declared.node.class_decisions.comparison import assess
+from covey.components.management.declared.node.node_decisions.convergence import Convergence
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import Entry, Observation
+from covey.components.management.declared.node.state.states import Failed
+from covey.controllers.schema.content import is_content_reference
+from covey.errors import Busy, CoveyError
+
 from .change_sender import ChangeSender
 from .surroundings import RETRY_SECONDS, Surroundings, now
 

@@ -6,20 +6,21 @@ import asyncio
 import threading
 from pathlib import Path
 
-from ......bus.messages import Role
-from ......config.utilities.known_secrets import scrub
-from ......controllers.api.base import Node
-from ......controllers.commands.service_processes import service_tag
-from ......controllers.commands.subprocesses import CommandResult, environment, run_command
-from ......controllers.schema.key_notation import to_key_text
-from ......errors import CoveyError, Failed, Refused, ResourceNotFound, ServiceDied
-from .....interfaces.failover import GUARD_DIRECTORY
-from .....resources.local.changes import was_unavailable
-from .....resources.messages import SERVICE, ChangeRequest
-from .....resources.rpc.change_router import audit
-from ...model.declaration import Trigger, source_name
-from ..node_decisions.actions_and_checks import Job
-from ..state.entries import Observation
+from covey.bus.messages import Role
+from covey.components.interfaces.failover import GUARD_DIRECTORY
+from covey.components.management.declared.model.declaration import Trigger, source_name
+from covey.components.management.declared.node.node_decisions.actions_and_checks import Job
+from covey.components.management.declared.node.state.entries import Observation
+from covey.components.resources.local.changes import was_unavailable
+from covey.components.resources.messages import SERVICE, ChangeRequest
+from covey.components.resources.rpc.change_router import audit
+from covey.config.utilities.known_secrets import scrub
+from covey.controllers.api.base import Node
+from covey.controllers.commands.service_processes import service_tag
+from covey.controllers.commands.subprocesses import CommandResult, environment, run_command
+from covey.controllers.schema.key_notation import to_key_text
+from covey.errors import CoveyError, Failed, Refused, ResourceNotFound, ServiceDied
+
 from .surroundings import Surroundings, now
 
 TARGET_WAIT_SECONDS = 10.0

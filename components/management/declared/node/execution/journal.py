@@ -13,23 +13,28 @@ from pathlib import Path
 from typing import Final, Literal, TypeVar
 
 import msgspec
-
-from ......bus.rpc.client import Client
-from ......bus.rpc.timing.retry_delay import RetryDelay
-from ......config.utilities.atomic_files import write_atomic
-from ......controllers.schema.catalog import FILE_CLASS
-from ......controllers.schema.classes import resource_id
-from ......errors import ChangedMeanwhile
-from .....interfaces.registry import Comparison, Operation, call_registry
-from .....resources.messages import Term
-from .....sections.service import read_stored, revision_of
-from ...model.actors import JOURNALS_PREFIX
-from ...model.compatibility import ReleasedJournal, upgrade_journal
-from ...model.declaration import source_name
-from ...model.halts import HaltedStep
-from ..state.lifecycle import Created, NotRemoved, Stayed
-from ..state.record import Record, Records
-from ..state.states import UNKNOWN_OUTCOME, Applying, DataStep, Restore, Reverting
+from covey.bus.rpc.client import Client
+from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.components.interfaces.registry import Comparison, Operation, call_registry
+from covey.components.management.declared.model.actors import JOURNALS_PREFIX
+from covey.components.management.declared.model.compatibility import ReleasedJournal, upgrade_journal
+from covey.components.management.declared.model.declaration import source_name
+from covey.components.management.declared.model.halts import HaltedStep
+from covey.components.management.declared.node.state.lifecycle import Created, NotRemoved, Stayed
+from covey.components.management.declared.node.state.record import Record, Records
+from covey.components.management.declared.node.state.states import (
+    UNKNOWN_OUTCOME,
+    Applying,
+    DataStep,
+    Restore,
+    Reverting,
+)
+from covey.components.resources.messages import Term
+from covey.components.sections.service import read_stored, revision_of
+from covey.config.utilities.atomic_files import write_atomic
+from covey.controllers.schema.catalog import FILE_CLASS
+from covey.controllers.schema.classes import resource_id
+from covey.errors import ChangedMeanwhile
 
 log = logging.getLogger(__name__)
 

@@ -10,21 +10,22 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from ......bus.rpc.client import Client
-from ......controllers.schema.classes import ClassDescription, resource_path
-from ......controllers.schema.key_notation import names_resource
-from ......errors import BadAttribute, CoveyError
-from .....resources.effects import EffectRunner
-from .....resources.local.supervision import ControllerSupervisor
-from .....resources.machine import ResourcesMachine
-from .....resources.messages import DiscoverClass
-from .....resources.rpc.failover_rules import managed_resources
-from ...model.declaration import Secrets
-from ...rollouts.mirror import DeclarationMirror
-from ...store.content_store import ContentStore
-from ...store.unit_record import UnitRecord
-from ..state.declared_class import DeclaredClass
-from ..state.entries import Observation
+from covey.bus.rpc.client import Client
+from covey.components.management.declared.model.declaration import Secrets
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import Observation
+from covey.components.management.declared.rollouts.mirror import DeclarationMirror
+from covey.components.management.declared.store.content_store import ContentStore
+from covey.components.management.declared.store.unit_record import UnitRecord
+from covey.components.resources.effects import EffectRunner
+from covey.components.resources.local.supervision import ControllerSupervisor
+from covey.components.resources.machine import ResourcesMachine
+from covey.components.resources.messages import DiscoverClass
+from covey.components.resources.rpc.failover_rules import managed_resources
+from covey.controllers.schema.classes import ClassDescription, resource_path
+from covey.controllers.schema.key_notation import names_resource
+from covey.errors import BadAttribute, CoveyError
+
 from .journal import Journal
 
 RETRY_SECONDS = (1.0, 8.0)
@@ -187,7 +188,7 @@ def _read_secrets(paths: Collection[str]) -> tuple[Secrets, dict[str, str]]:
 
     A file that cannot be used has an error in place of its contents.
     """
-    from ......config.fields.field_types import read_secret_file
+    from covey.config.fields.field_types import read_secret_file
 
     secrets: dict[str, str | CoveyError] = {}
     stamps = {}

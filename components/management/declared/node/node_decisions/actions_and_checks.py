@@ -10,13 +10,14 @@ import math
 from collections.abc import Container
 from typing import NamedTuple
 
-from ......controllers.schema.key_notation import to_key_text
-from ...model.declaration import Trigger
-from ..state.declared_class import DeclaredClass
-from ..state.record import Record
-from ..state.states import Changing, Checking, GivenUp, RunningActions
-from ..state.transitions import Attempts
-from ..state.workload import Workload
+from covey.components.management.declared.model.declaration import Trigger
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.record import Record
+from covey.components.management.declared.node.state.states import Changing, Checking, GivenUp, RunningActions
+from covey.components.management.declared.node.state.transitions import Attempts
+from covey.components.management.declared.node.state.workload import Workload
+from covey.controllers.schema.key_notation import to_key_text
+
 from .turn_outcome import LocalTurn
 
 CHECK_INTERVAL_SECONDS = 1.0

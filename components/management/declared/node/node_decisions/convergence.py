@@ -16,16 +16,24 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from ...model.assignment import Assignment
-from ...model.declaration import source_name
-from ...rollouts.state import Report
-from ..class_decisions import due_changes
-from ..class_decisions.reports import KEEPS_CHANGING
-from ..state.declared_class import DeclaredClass
-from ..state.entries import CLOCK_TICK_SECONDS, Observation, Work
-from ..state.record import Records
-from ..state.states import Applying, Passed, Restore, Settled, Undefine, Verifying
-from ..state.workload import Workload
+from covey.components.management.declared.model.assignment import Assignment
+from covey.components.management.declared.model.declaration import source_name
+from covey.components.management.declared.node.class_decisions import due_changes
+from covey.components.management.declared.node.class_decisions.reports import KEEPS_CHANGING
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import CLOCK_TICK_SECONDS, Observation, Work
+from covey.components.management.declared.node.state.record import Records
+from covey.components.management.declared.node.state.states import (
+    Applying,
+    Passed,
+    Restore,
+    Settled,
+    Undefine,
+    Verifying,
+)
+from covey.components.management.declared.node.state.workload import Workload
+from covey.components.management.declared.rollouts.state import Report
+
 from .actions_and_checks import CHECK_INTERVAL_SECONDS, Job, JobScheduler
 from .sources import Sources
 from .turn_outcome import LocalTurn, blame

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from ..state.entries import Entry
-from ..state.workload import Workload
+from covey.components.management.declared.node.state.entries import Entry
+from covey.components.management.declared.node.state.workload import Workload
 
 
 def find_early_removals(workload: Workload, names_in_turn: Collection[str]) -> set[str]:

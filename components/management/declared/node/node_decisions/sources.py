@@ -12,16 +12,15 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 import msgspec
+from covey.components.management.declared.model.assignment import Assignment
+from covey.components.management.declared.model.declaration import Declaration, has_secret_file
+from covey.components.management.declared.model.order import list_successors
+from covey.components.management.declared.model.references import Collected, Reading, Reference
+from covey.components.management.declared.node.state.entries import CLOCK_TICK_SECONDS, Wait
+from covey.components.management.declared.node.state.states import Changing
+from covey.components.management.declared.node.state.workload import Workload
+from covey.components.management.declared.rollouts.readings import find_reading
 from msgspec.structs import replace
-
-from ...model.assignment import Assignment
-from ...model.declaration import Declaration, has_secret_file
-from ...model.order import list_successors
-from ...model.references import Collected, Reading, Reference
-from ...rollouts.readings import find_reading
-from ..state.entries import CLOCK_TICK_SECONDS, Wait
-from ..state.states import Changing
-from ..state.workload import Workload
 
 MAX_STORED_VALUE_BYTES = 4096
 """The size of a value as JSON that other nodes can get. All readings of a node share one registry value."""

@@ -20,14 +20,22 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from ......config.utilities.suggestions import format_some
-from ...model.assignment import Turn
-from ...model.declaration import Declaration, RolloutPolicy
-from ...rollouts.state import Report
-from ..class_decisions.reports import turn_warnings
-from ..state.record import Record
-from ..state.states import Applying, Changing, Failed, Failure, GivenUp, Passed, Undoing
-from ..state.workload import Workload
+from covey.components.management.declared.model.assignment import Turn
+from covey.components.management.declared.model.declaration import Declaration, RolloutPolicy
+from covey.components.management.declared.node.class_decisions.reports import turn_warnings
+from covey.components.management.declared.node.state.record import Record
+from covey.components.management.declared.node.state.states import (
+    Applying,
+    Changing,
+    Failed,
+    Failure,
+    GivenUp,
+    Passed,
+    Undoing,
+)
+from covey.components.management.declared.node.state.workload import Workload
+from covey.components.management.declared.rollouts.state import Report
+from covey.config.utilities.suggestions import format_some
 
 UNKNOWN_GRACE_SECONDS = 8.0
 """How long a turn keeps quiet about a resource that cannot be checked, since the next discovery may succeed."""

@@ -24,8 +24,9 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable
 
-from ..state.entries import Entry, Wait
-from ..state.workload import Workload
+from covey.components.management.declared.node.state.entries import Entry, Wait
+from covey.components.management.declared.node.state.workload import Workload
+
 from .removal_order import find_early_removals, find_late_removals
 from .turn_outcome import LocalTurn, is_rename
 

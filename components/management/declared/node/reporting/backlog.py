@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from .....interfaces.catch_up import Backlog
-from ..state.workload import Workload
+from covey.components.interfaces.catch_up import Backlog
+from covey.components.management.declared.node.state.workload import Workload
 
 MAX_LISTED = 20
 """The declarations that a backlog names for each service."""

@@ -13,19 +13,18 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
-
-from ......bus.messages import Role
-from ......bus.rpc.timing.wakeups import wait_for_event
-from ......controllers.schema.classes import ClassDescription
-from ......controllers.schema.conformance import checked_key
-from ......controllers.schema.key_notation import ID_PATTERN, key_text, to_key_text
-from ......controllers.schema.queries import AssignedResource, AssignedResources
-from ......controllers.schema.values import from_text
-from ......errors import CoveyError, Retry
-from .....resources.change_roles import requires_admin
-from ...model.declaration import Declaration
-from ...model.units import Units, with_units
-from ...store.unit_record import UnitRecord
+from covey.bus.messages import Role
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.components.management.declared.model.declaration import Declaration
+from covey.components.management.declared.model.units import Units, with_units
+from covey.components.management.declared.store.unit_record import UnitRecord
+from covey.components.resources.change_roles import requires_admin
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.conformance import checked_key
+from covey.controllers.schema.key_notation import ID_PATTERN, key_text, to_key_text
+from covey.controllers.schema.queries import AssignedResource, AssignedResources
+from covey.controllers.schema.values import from_text
+from covey.errors import CoveyError, Retry
 
 FIRST_LISTING_SECONDS = 1.0
 """How long a controller waits for the declarations at a join, since both are loaded at the same time."""

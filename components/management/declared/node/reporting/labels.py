@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from ......config.labels import matches
-from .....interfaces.catch_up import CaughtUp, Prerequisites
-from ..state.workload import Workload
+from covey.components.interfaces.catch_up import CaughtUp, Prerequisites
+from covey.components.management.declared.node.state.workload import Workload
+from covey.config.labels import matches
 
 
 def update_caught_up(

@@ -13,28 +13,28 @@ from contextlib import suppress
 from dataclasses import dataclass
 from dataclasses import replace as replace_fields
 
+from covey.bus.rpc.client import Client
+from covey.components.interfaces.resources import DeclaredChange, Origin
+from covey.components.management.declared.model.assignment import Assignment
+from covey.components.management.declared.model.declaration import Declaration, interpret
+from covey.components.management.declared.model.fate import ability_of
+from covey.components.management.declared.model.released_rows import COPY_UNKNOWN, add_released_fields
+from covey.components.management.declared.node.class_decisions import reports
+from covey.components.management.declared.node.class_decisions.known_values import note_known_values
+from covey.components.management.declared.node.execution.surroundings import Surroundings, now
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import CLOCK_TICK_SECONDS, Entry, Observation
+from covey.components.management.declared.node.state.workload import Workload
+from covey.components.resources.change_roles import requires_admin
+from covey.controllers.runtime.interface import ReportedPreview, call_controller
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.file_declarations import without_empty_bodies
+from covey.controllers.schema.key_notation import key_text
+from covey.controllers.schema.queries import AssignedResource
+from covey.errors import CoveyError
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ......bus.rpc.client import Client
-from ......controllers.runtime.interface import ReportedPreview, call_controller
-from ......controllers.schema.classes import ClassDescription
-from ......controllers.schema.file_declarations import without_empty_bodies
-from ......controllers.schema.key_notation import key_text
-from ......controllers.schema.queries import AssignedResource
-from ......errors import CoveyError
-from .....interfaces.resources import DeclaredChange, Origin
-from .....resources.change_roles import requires_admin
-from ...model.assignment import Assignment
-from ...model.declaration import Declaration, interpret
-from ...model.fate import ability_of
-from ...model.released_rows import COPY_UNKNOWN, add_released_fields
-from ..class_decisions import reports
-from ..class_decisions.known_values import note_known_values
-from ..execution.surroundings import Surroundings, now
-from ..state.declared_class import DeclaredClass
-from ..state.entries import CLOCK_TICK_SECONDS, Entry, Observation
-from ..state.workload import Workload
 from .controller_view import parse_key
 from .status import find_exempt
 

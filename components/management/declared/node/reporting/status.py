@@ -6,23 +6,22 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 import msgspec
-
-from ......bus.rpc.timing.wakeups import Signal
-from ......config.utilities.suggestions import format_some
-from ......controllers.schema.key_notation import key_text
-from .....client.registry.listing import read_prefix
-from .....interfaces.hold import HELD
-from .....interfaces.registry_keys import NODES_PREFIX
-from .....interfaces.resources import NOT_REMOVED, DeclaredCorrection, DeclaredDifference, DeclaredStatus
-from .....interfaces.rollouts import FAILED_STATES
-from ...model.declaration import source_name
-from ...rollouts.blame import is_held_up
-from ..class_decisions import reports
-from ..execution.surroundings import Surroundings, now
-from ..node_decisions.sources import Sources
-from ..state.declared_class import DeclaredClass
-from ..state.entries import Entry
-from ..state.workload import Workload
+from covey.bus.rpc.timing.wakeups import Signal
+from covey.components.client.registry.listing import read_prefix
+from covey.components.interfaces.hold import HELD
+from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.interfaces.resources import NOT_REMOVED, DeclaredCorrection, DeclaredDifference, DeclaredStatus
+from covey.components.interfaces.rollouts import FAILED_STATES
+from covey.components.management.declared.model.declaration import source_name
+from covey.components.management.declared.node.class_decisions import reports
+from covey.components.management.declared.node.execution.surroundings import Surroundings, now
+from covey.components.management.declared.node.node_decisions.sources import Sources
+from covey.components.management.declared.node.state.declared_class import DeclaredClass
+from covey.components.management.declared.node.state.entries import Entry
+from covey.components.management.declared.node.state.workload import Workload
+from covey.components.management.declared.rollouts.blame import is_held_up
+from covey.config.utilities.suggestions import format_some
+from covey.controllers.schema.key_notation import key_text
 
 MAX_LISTED_ADJUSTMENTS = 100
 """The values that a status lists because a controller has returned others than were declared."""

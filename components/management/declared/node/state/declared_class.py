@@ -6,14 +6,15 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from ......controllers.schema.classes import ClassDescription
-from ......controllers.schema.file_declarations import is_absence
-from ......controllers.schema.key_notation import key_text
-from ......errors import BadAttribute
-from ...model.assignment import Assignment
-from ...model.declaration import Declaration, Target, declared_key, is_built_in_file
-from ...model.halts import Verdict
-from ...model.units import Units, parse_quantities, with_units
+from covey.components.management.declared.model.assignment import Assignment
+from covey.components.management.declared.model.declaration import Declaration, Target, declared_key, is_built_in_file
+from covey.components.management.declared.model.halts import Verdict
+from covey.components.management.declared.model.units import Units, parse_quantities, with_units
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.file_declarations import is_absence
+from covey.controllers.schema.key_notation import key_text
+from covey.errors import BadAttribute
+
 from .entries import Entry, ExpectedResult, Wait, digest, is_comparable
 from .lifecycle import OnlyCopy
 from .record import Record

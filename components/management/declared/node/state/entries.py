@@ -9,14 +9,13 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 import msgspec
-
-from ......controllers.schema.classes import ClassDescription
-from ......controllers.schema.content import FOUND_PREFIX
-from ......controllers.schema.file_declarations import is_absence
-from ......controllers.schema.key_notation import key_text
-from ......errors import CoveyError
-from .....resources.rpc.failover_rules import ManagedResource
-from ...model.declaration import Declaration, Secrets, Target, list_secret_files
+from covey.components.management.declared.model.declaration import Declaration, Secrets, Target, list_secret_files
+from covey.components.resources.rpc.failover_rules import ManagedResource
+from covey.controllers.schema.classes import ClassDescription
+from covey.controllers.schema.content import FOUND_PREFIX
+from covey.controllers.schema.file_declarations import is_absence
+from covey.controllers.schema.key_notation import key_text
+from covey.errors import CoveyError
 
 ATTEMPT_MEMORY_SECONDS = 300.0
 """The back-off starts over after this long without an attempt. A success does not reset it, so that covey does not

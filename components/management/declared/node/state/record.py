@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from covey.components.interfaces.resources import Origin
+from covey.components.management.declared.model.declaration import Declaration, source_name
 from msgspec.structs import replace
 
-from .....interfaces.resources import Origin
-from ...model.declaration import Declaration, source_name
 from .entries import digest
 from .lifecycle import Created, Deleted, Foreign, OnlyCopy, Unclaimed
 from .states import Changing, DataStep, Failed, GivenUp, Passed, Reverting, SetBack, Settled, Undefine, Undoing

@@ -39,9 +39,9 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from covey.components.management.declared.model.declaration import RolloutPolicy, Trigger
+from covey.components.management.declared.model.units import Units
 
-from ...model.declaration import RolloutPolicy, Trigger
-from ...model.units import Units
 from .entries import ExpectedResult
 
 

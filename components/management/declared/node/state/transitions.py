@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
+from covey.components.management.declared.model.declaration import RolloutPolicy, Trigger
 from msgspec.structs import replace
 
-from ...model.declaration import RolloutPolicy, Trigger
 from .entries import ExpectedResult
 from .lifecycle import Lifecycle, OnlyCopy
 from .states import (

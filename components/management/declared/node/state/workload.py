@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 
-from ......controllers.schema.key_notation import names_resource, to_key_text
-from ...model.assignment import Assignment
-from ...model.declaration import Declaration, removal_group, source_name
-from ...model.order import sort_declarations
+from covey.components.management.declared.model.assignment import Assignment
+from covey.components.management.declared.model.declaration import Declaration, removal_group, source_name
+from covey.components.management.declared.model.order import sort_declarations
+from covey.controllers.schema.key_notation import names_resource, to_key_text
+
 from .declared_class import DeclaredClass
 from .entries import Entry, Observation
 from .record import Record, Records

@@ -9,11 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import covey
-
-from .....interfaces.failover import StartOutcome
-from .....interfaces.hold import HELD
-from ...model.placement import Situation
-from ..explanations import explain
+from covey.components.interfaces.failover import StartOutcome
+from covey.components.interfaces.hold import HELD
+from covey.components.management.failover.component.explanations import explain
+from covey.components.management.failover.model.placement import Situation
 
 # --- before a command ---------------------------------------------------------------------------------------------
 

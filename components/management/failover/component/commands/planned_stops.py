@@ -7,8 +7,7 @@ files. It goes on working until something needs either.
 from __future__ import annotations
 
 import covey
-
-from ...model.placement import Situation
+from covey.components.management.failover.model.placement import Situation
 
 
 def check_move(situation: Situation, target: str) -> None:

@@ -13,12 +13,11 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 import covey
-
-from ......bus.rpc.timing.wakeups import wait_for_event
-from ...model.placement import Situation
-from ..explanations import explain
-from ..shared_state.history import new_event, record_event
-from ..shared_state.mirror import RETRY, Mirror
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.components.management.failover.component.explanations import explain
+from covey.components.management.failover.component.shared_state.history import new_event, record_event
+from covey.components.management.failover.component.shared_state.mirror import RETRY, Mirror
+from covey.components.management.failover.model.placement import Situation
 
 log = logging.getLogger(__name__)
 

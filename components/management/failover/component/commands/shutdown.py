@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from .....interfaces.shutdown import Remainder
-from ...model.messages import Status
-from ...model.placement import Situation
+from covey.components.interfaces.shutdown import Remainder
+from covey.components.management.failover.model.messages import Status
+from covey.components.management.failover.model.placement import Situation
 
 
 def find_remainders(situation: Situation) -> Iterator[Remainder]:

@@ -10,9 +10,8 @@ import dataclasses
 from collections.abc import Iterator
 
 import covey
+from covey.components.management.failover.model.placement import Situation
 from msgspec.structs import replace
-
-from ...model.placement import Situation
 
 
 def exempting(situation: Situation, node: str) -> Situation:

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import covey
-
-from .....interfaces.failover import ServiceInstance, ServiceReplication
-from .....interfaces.health import Severity
-from ...interface import describe_loss
-from ...model.placement import Situation
-from ...model.replication import Replication
+from covey.components.interfaces.failover import ServiceInstance, ServiceReplication
+from covey.components.interfaces.health import Severity
+from covey.components.management.failover.interface import describe_loss
+from covey.components.management.failover.model.placement import Situation
+from covey.components.management.failover.model.replication import Replication
 
 ROLE_PHRASES = {
     "primary": "has the primary",

@@ -9,16 +9,16 @@ from typing import NamedTuple
 
 import covey
 import msgspec
+from covey.components.interfaces.failover import Service, ServiceResource
+from covey.components.interfaces.health import Severity
+from covey.components.interfaces.hold import HELD
+from covey.components.interfaces.shutdown import SHUTDOWN
+from covey.components.management.failover.model.messages import Hazard, SlowStart, Status, Wait
+from covey.components.management.failover.model.placement import ACTIVITY, Situation
+from covey.components.management.failover.model.resources import needs_fencing
+from covey.components.management.failover.model.settings import compare_settings
+from covey.config.labels import explain_no_match, format_labels
 
-from ......config.labels import explain_no_match, format_labels
-from .....interfaces.failover import Service, ServiceResource
-from .....interfaces.health import Severity
-from .....interfaces.hold import HELD
-from .....interfaces.shutdown import SHUTDOWN
-from ...model.messages import Hazard, SlowStart, Status, Wait
-from ...model.placement import ACTIVITY, Situation
-from ...model.resources import needs_fencing
-from ...model.settings import compare_settings
 from . import backlogs, copies
 
 WITNESS_HINT = (

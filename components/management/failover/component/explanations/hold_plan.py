@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 import msgspec
+from covey.components.interfaces.hold import ServiceStep
+from covey.components.interfaces.label_states import LabelState
+from covey.components.management.failover.model.messages import Status
+from covey.components.management.failover.model.placement import Situation
 
-from .....interfaces.hold import ServiceStep
-from .....interfaces.label_states import LabelState
-from ...model.messages import Status
-from ...model.placement import Situation
 from .explain import awaits_fencing, is_owner_lost, summarize_without_candidate, summary
 
 

@@ -12,11 +12,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from covey.components.interfaces.failover import Definition
+from covey.components.management.failover.model.fencing import Target
+from covey.components.management.failover.model.placement import Situation
 from msgspec.structs import replace
-
-from .....interfaces.failover import Definition
-from ...model.fencing import Target
-from ...model.placement import Situation
 
 SHARE_LEFT_AT_RENEWAL = 0.75
 """The share of the time from a renewal to the guard's deadline that is left when the next renewal is due."""

@@ -15,10 +15,9 @@ from pathlib import PurePath
 from xml.etree import ElementTree
 
 import covey
+from covey.components.management.failover.model.fencing import FenceCommand
+from covey.components.management.failover.model.messages import Device
 from pydantic import TypeAdapter, ValidationError
-
-from ...model.fencing import FenceCommand
-from ...model.messages import Device
 
 AGENT_DIRECTORIES = "/usr/sbin:/sbin"
 """Where agents are looked for after `PATH`."""

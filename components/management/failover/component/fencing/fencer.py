@@ -12,17 +12,25 @@ from typing import Any, TypeVar
 
 import covey
 import msgspec
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.failover import CHECKING, FENCED, FENCING, LOCKS, MEMBERS, Fenced
+from covey.components.interfaces.liveness import call_liveness
+from covey.components.interfaces.registry import call_registry
+from covey.components.management.failover.component.shared_state.history import new_event, record_event
+from covey.components.management.failover.component.shared_state.mirror import RETRY, Mirror
+from covey.components.management.failover.model.fencing import (
+    Attempt,
+    FenceCommand,
+    FenceMachine,
+    Level,
+    Method,
+    Target,
+    released_services,
+)
+from covey.components.management.failover.model.messages import Device
+from covey.config.utilities.polling import Poll
 
-from ......bus.rpc.timing.wakeups import wait_for_event
-from ......config.utilities.polling import Poll
-from .....interfaces.dcm import call_dcm
-from .....interfaces.failover import CHECKING, FENCED, FENCING, LOCKS, MEMBERS, Fenced
-from .....interfaces.liveness import call_liveness
-from .....interfaces.registry import call_registry
-from ...model.fencing import Attempt, FenceCommand, FenceMachine, Level, Method, Target, released_services
-from ...model.messages import Device
-from ..shared_state.history import new_event, record_event
-from ..shared_state.mirror import RETRY, Mirror
 from .fence import Metadata, read_metadata, run_agent, run_fence_command
 
 log = logging.getLogger(__name__)

@@ -9,17 +9,17 @@ from dataclasses import dataclass
 from functools import partial
 
 import covey
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.components.interfaces.failover import LOCKS, State
+from covey.components.interfaces.registry import call_registry
+from covey.components.management.failover.component.fencing.fencer import Fencer
+from covey.components.management.failover.component.shared_state.history import History
+from covey.components.management.failover.component.shared_state.mirror import RETRY, Mirror
+from covey.components.management.failover.component.shared_state.takers import Taker
+from covey.components.management.failover.model.fencing import RETRY_SECONDS
+from covey.components.management.failover.model.messages import RECOVERED, Order, Plan
 from msgspec.structs import replace
 
-from ......bus.rpc.timing.wakeups import wait_for_event
-from .....interfaces.failover import LOCKS, State
-from .....interfaces.registry import call_registry
-from ...model.fencing import RETRY_SECONDS
-from ...model.messages import RECOVERED, Order, Plan
-from ..fencing.fencer import Fencer
-from ..shared_state.history import History
-from ..shared_state.mirror import RETRY, Mirror
-from ..shared_state.takers import Taker
 from .guard_link import GuardLink
 from .machine import Decision, ServiceMachine
 

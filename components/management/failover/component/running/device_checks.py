@@ -7,12 +7,12 @@ import logging
 from functools import partial
 
 import covey
+from covey.components.interfaces.failover import CHECKING, DEVICE_PROBLEMS, LOCKS
+from covey.components.management.failover.component.fencing.fencer import LOCK_TTL_SECONDS, Fencer
+from covey.components.management.failover.component.shared_state.mirror import Mirror
+from covey.components.management.failover.interface import DeviceStatus
+from covey.components.management.failover.model.messages import Device
 
-from .....interfaces.failover import CHECKING, DEVICE_PROBLEMS, LOCKS
-from ...interface import DeviceStatus
-from ...model.messages import Device
-from ..fencing.fencer import LOCK_TTL_SECONDS, Fencer
-from ..shared_state.mirror import Mirror
 from .manager import MEMBER_TTL_SECONDS
 
 log = logging.getLogger(__name__)

@@ -11,16 +11,22 @@ from dataclasses import dataclass, replace
 
 import covey
 import msgspec
-
-from ......config.host.cgroups import cgroup_root, delegated_cgroup
-from .....interfaces.failover import Definition, ResourceRef
-from .....interfaces.resource_states import is_unit
-from .....interfaces.resources import call_resources
-from ...host.watchdog import inspect_watchdog
-from ...model.messages import Digests, Hazard, Status
-from ...model.placement import Situation
-from ...model.resources import is_address, is_delegated, is_mount, narrow_source, observe_unit, observed_hazards
-from ...model.settings import digest_settings
+from covey.components.interfaces.failover import Definition, ResourceRef
+from covey.components.interfaces.resource_states import is_unit
+from covey.components.interfaces.resources import call_resources
+from covey.components.management.failover.host.watchdog import inspect_watchdog
+from covey.components.management.failover.model.messages import Digests, Hazard, Status
+from covey.components.management.failover.model.placement import Situation
+from covey.components.management.failover.model.resources import (
+    is_address,
+    is_delegated,
+    is_mount,
+    narrow_source,
+    observe_unit,
+    observed_hazards,
+)
+from covey.components.management.failover.model.settings import digest_settings
+from covey.config.host.cgroups import cgroup_root, delegated_cgroup
 
 SHOW_TIMEOUT_SECONDS = 3.0
 

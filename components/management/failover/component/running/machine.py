@@ -18,12 +18,11 @@ import dataclasses
 from typing import Literal, NamedTuple
 
 import msgspec
+from covey.components.interfaces.failover import ONLY_A_STOP, State
+from covey.components.interfaces.shutdown import SHUTDOWN
+from covey.components.management.failover.model.messages import FOUND_ACTIVE, NO_RENEWAL, ORDERED, Member, Mode, Status
+from covey.components.management.failover.model.placement import Situation
 from msgspec.structs import replace
-
-from .....interfaces.failover import ONLY_A_STOP, State
-from .....interfaces.shutdown import SHUTDOWN
-from ...model.messages import FOUND_ACTIVE, NO_RENEWAL, ORDERED, Member, Mode, Status
-from ...model.placement import Situation
 
 PREPARE_TIMEOUT_SECONDS = 1.0
 """How long a healthy owner goes on serving while its successor loads the controllers."""

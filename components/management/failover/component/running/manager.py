@@ -12,17 +12,17 @@ from typing import Literal
 
 import covey
 import msgspec
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.failover import MEMBERS, VERSION
+from covey.components.interfaces.liveness import call_liveness
+from covey.components.management.failover.component.fencing.fencer import Fencer
+from covey.components.management.failover.component.shared_state.history import History, describe_change
+from covey.components.management.failover.component.shared_state.mirror import RETRY, Mirror
+from covey.components.management.failover.component.shared_state.takers import Taker
+from covey.components.management.failover.model.messages import ORDERED, Member, Status
 from msgspec.structs import replace
 
-from ......bus.rpc.timing.wakeups import wait_for_event
-from .....interfaces.dcm import call_dcm
-from .....interfaces.failover import MEMBERS, VERSION
-from .....interfaces.liveness import call_liveness
-from ...model.messages import ORDERED, Member, Status
-from ..fencing.fencer import Fencer
-from ..shared_state.history import History, describe_change
-from ..shared_state.mirror import RETRY, Mirror
-from ..shared_state.takers import Taker
 from .agent import Agent, Shared
 from .guard_link import GuardLink
 from .hazards import HostFacts, collect_hazards

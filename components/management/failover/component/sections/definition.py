@@ -6,12 +6,11 @@ from typing import Annotated, Any, Literal
 
 import covey
 import msgspec
+from covey.components.interfaces.failover import Definition, ResourceRef
+from covey.config.fields import strict_model
+from covey.config.fields.label_types import Selector, validate_selector
+from covey.config.labels import NO_NODE
 from pydantic import ConfigDict, Field, TypeAdapter, field_validator
-
-from ......config.fields import strict_model
-from ......config.fields.label_types import Selector, validate_selector
-from ......config.labels import NO_NODE
-from .....interfaces.failover import Definition, ResourceRef
 
 MAX_SERVICES = 100
 MAX_RESOURCES = 32

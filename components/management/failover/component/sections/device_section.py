@@ -9,14 +9,19 @@ from typing import Annotated, Any
 
 import covey
 import msgspec
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.failover import DEVICES, Definition
+from covey.components.management.failover.component.fencing.fence import (
+    Metadata,
+    node_parameters,
+    read_metadata,
+    read_secret,
+)
+from covey.components.management.failover.component.shared_state.mirror import Mirror
+from covey.components.management.failover.interface import DeviceProblem, call_failover
+from covey.components.management.failover.model.messages import Device
 from pydantic import Field
 
-from .....interfaces.dcm import call_dcm
-from .....interfaces.failover import DEVICES, Definition
-from ...interface import DeviceProblem, call_failover
-from ...model.messages import Device
-from ..fencing.fence import Metadata, node_parameters, read_metadata, read_secret
-from ..shared_state.mirror import Mirror
 from .definition import PUBLIC, StrictModel
 from .inspection import INSPECT_TIMEOUT_SECONDS, inspect_nodes
 from .protection import ProtectionCheck, fenceable_nodes

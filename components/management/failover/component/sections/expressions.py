@@ -7,10 +7,9 @@ from collections.abc import Mapping
 from typing import Any
 
 import covey
-
-from .....interfaces.failover import ResourceRef
-from .....interfaces.resource_states import RUNNING, STOPPED, is_unit, state_attribute
-from ...model.resources import is_agent
+from covey.components.interfaces.failover import ResourceRef
+from covey.components.interfaces.resource_states import RUNNING, STOPPED, is_unit, state_attribute
+from covey.components.management.failover.model.resources import is_agent
 
 UNIT_VALUES = {
     "ActiveState": (

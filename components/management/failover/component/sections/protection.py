@@ -8,15 +8,14 @@ from typing import Any
 
 import covey
 import msgspec
-
-from .....interfaces.failover import Definition
-from .....interfaces.resources import call_resources
-from ...interface import Inspection
-from ...model.messages import Device
-from ...model.placement import Situation
-from ...model.resources import needs_fencing
-from ..explanations.explain import UNFENCED
-from ..shared_state.mirror import Mirror
+from covey.components.interfaces.failover import Definition
+from covey.components.interfaces.resources import call_resources
+from covey.components.management.failover.component.explanations.explain import UNFENCED
+from covey.components.management.failover.component.shared_state.mirror import Mirror
+from covey.components.management.failover.interface import Inspection
+from covey.components.management.failover.model.messages import Device
+from covey.components.management.failover.model.placement import Situation
+from covey.components.management.failover.model.resources import needs_fencing
 
 
 def fenceable_nodes(devices: Mapping[str, Any]) -> frozenset[str]:

@@ -9,18 +9,23 @@ from typing import Any
 
 import covey
 import msgspec
+from covey.components.interfaces.failover import SERVICES, STATES, Definition, ResourceRef
+from covey.components.interfaces.resource_states import is_unit, state_attribute
+from covey.components.interfaces.resources import call_resources
+from covey.components.management.failover.component.commands.effects import predict, with_unmet
+from covey.components.management.failover.component.explanations.explain import (
+    describe_no_match,
+    majority_hint,
+    new_terms_hint,
+    old_terms,
+)
+from covey.components.management.failover.component.running.hazards import missing_check
+from covey.components.management.failover.component.shared_state.mirror import UNDEFINED, Mirror
+from covey.components.management.failover.interface import Inspection, describe_loss
+from covey.components.management.failover.model.messages import HISTORY, RECOVERIES, Hazard
+from covey.components.management.failover.model.resources import is_agent
+from covey.components.management.failover.model.settings import compare_settings
 
-from .....interfaces.failover import SERVICES, STATES, Definition, ResourceRef
-from .....interfaces.resource_states import is_unit, state_attribute
-from .....interfaces.resources import call_resources
-from ...interface import Inspection, describe_loss
-from ...model.messages import HISTORY, RECOVERIES, Hazard
-from ...model.resources import is_agent
-from ...model.settings import compare_settings
-from ..commands.effects import predict, with_unmet
-from ..explanations.explain import describe_no_match, majority_hint, new_terms_hint, old_terms
-from ..running.hazards import missing_check
-from ..shared_state.mirror import UNDEFINED, Mirror
 from .definition import MAX_SERVICES, ServiceEntry, as_file_entry, lease_fits, shortest_lease
 from .device_section import FencingSection
 from .expressions import find_misspelling

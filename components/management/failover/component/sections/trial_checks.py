@@ -9,11 +9,10 @@ from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
 import covey
-
-from .....interfaces.failover import Definition, ResourceRef
-from ...host.check_command import CHECK_TIMEOUT_SECONDS
-from ...interface import call_failover
-from ..shared_state.mirror import UNDEFINED, Mirror
+from covey.components.interfaces.failover import Definition, ResourceRef
+from covey.components.management.failover.component.shared_state.mirror import UNDEFINED, Mirror
+from covey.components.management.failover.host.check_command import CHECK_TIMEOUT_SECONDS
+from covey.components.management.failover.interface import call_failover
 
 TRIAL_TIMEOUT_SECONDS = 2 * CHECK_TIMEOUT_SECONDS
 """How long a node may take to run the new checks."""

@@ -10,10 +10,10 @@ from functools import partial
 
 import covey
 import msgspec
+from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.components.interfaces.failover import SERVICES
+from covey.components.management.failover.model.messages import HISTORY, RECOVERED, RECOVERIES, Event, Recovery, Status
 
-from ......bus.rpc.timing.wakeups import wait_for_event
-from .....interfaces.failover import SERVICES
-from ...model.messages import HISTORY, RECOVERED, RECOVERIES, Event, Recovery, Status
 from .mirror import RETRY
 
 log = logging.getLogger(__name__)

@@ -9,10 +9,9 @@ from typing import Any
 
 import covey
 import msgspec
-
-from .....interfaces.catch_up import DECLARATIONS_GUARD_KEY
-from .....interfaces.dcm import call_dcm
-from .....interfaces.failover import (
+from covey.components.interfaces.catch_up import DECLARATIONS_GUARD_KEY
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.failover import (
     DEVICES,
     FENCING,
     LOCKS,
@@ -26,14 +25,14 @@ from .....interfaces.failover import (
     ResourceRef,
     State,
 )
-from .....interfaces.health import ClusterStatus, NodeStatus, main_address
-from .....interfaces.hold import HOLD_KEY, ROSTERS_KEY
-from .....interfaces.label_states import LABEL_PREFIXES, LabelState, read_label_states
-from .....interfaces.registry import Comparison, Operation, call_registry
-from .....interfaces.shutdown import SHUTDOWN_KEY
-from ...model.fencing import Target
-from ...model.messages import RECOVERIES, Device, Event, Member
-from ...model.placement import Restore, Situation
+from covey.components.interfaces.health import ClusterStatus, NodeStatus, main_address
+from covey.components.interfaces.hold import HOLD_KEY, ROSTERS_KEY
+from covey.components.interfaces.label_states import LABEL_PREFIXES, LabelState, read_label_states
+from covey.components.interfaces.registry import Comparison, Operation, call_registry
+from covey.components.interfaces.shutdown import SHUTDOWN_KEY
+from covey.components.management.failover.model.fencing import Target
+from covey.components.management.failover.model.messages import RECOVERIES, Device, Event, Member
+from covey.components.management.failover.model.placement import Restore, Situation
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ import logging
 from functools import partial
 
 import covey
+from covey.components.interfaces.failover import RESTORED_KEY
 
-from .....interfaces.failover import RESTORED_KEY
 from .mirror import RETRY, Mirror
 
 log = logging.getLogger(__name__)

@@ -13,10 +13,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import covey
-
-from .....interfaces.failover import GUARD_DIRECTORY, started_services
-from .....interfaces.registry import call_registry
-from ...model.messages import TAKERS
+from covey.components.interfaces.failover import GUARD_DIRECTORY, started_services
+from covey.components.interfaces.registry import call_registry
+from covey.components.management.failover.model.messages import TAKERS
 
 READ_TIMEOUT_SECONDS = 3.0
 
