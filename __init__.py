@@ -1,7 +1,5 @@
 """The public API of covey. Names are imported on first use, so `import covey` is cheap."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

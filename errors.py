@@ -5,8 +5,6 @@ hint)` and `from_wire` rebuilds them. An unknown code becomes a `CoveyError` wit
 may share its code with others, so it is also identified by name.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, Sequence
 from functools import cached_property

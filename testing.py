@@ -10,8 +10,6 @@ daemon that all tests share.
 addresses and port, so tests can run in parallel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import json

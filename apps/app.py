@@ -1,7 +1,5 @@
 """The application object, which only collects handlers. `copy` runs them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext

@@ -4,8 +4,6 @@ uvicorn only notes a signal until its lifespan has started, and it goes on servi
 has no message that stops a server, so in both cases this module ends the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

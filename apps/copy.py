@@ -11,8 +11,6 @@ The parts start in this order, and stop in the reverse one, so that each can use
 6. the schedulers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Hands the plain events of a topic to one function, in order, and one at a time unless a thread hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

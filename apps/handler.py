@@ -1,7 +1,5 @@
 """Gives an app's function its arguments: the body, the connection, and the job or the event."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from contextlib import closing

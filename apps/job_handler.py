@@ -1,7 +1,5 @@
 """The `put` that `@app.job` adds to a function, and the types that let a type checker see the body."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from contextlib import suppress

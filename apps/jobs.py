@@ -1,7 +1,5 @@
 """An app's queues: which function gets a job, and the worker that runs them."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """Lists jobs and subscriptions, with the methods that the manual describes for programs in any language."""
 
-from __future__ import annotations
-
 import covey
 import msgspec
 

@@ -1,7 +1,5 @@
 """Refuses, when it is declared, a handler whose parameters cannot take what `BodyHandler` passes."""
 
-from __future__ import annotations
-
 from inspect import Parameter
 
 import covey

@@ -1,7 +1,5 @@
 """Runs an app as a whole process: signals, systemd's notifications, and an exit that no handler can hold up."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

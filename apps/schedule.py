@@ -1,7 +1,5 @@
 """When a scheduled job is due. Each such moment is a *slot*, and is given as a Unix time."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable

@@ -13,8 +13,6 @@ copies with two schedules, they remove each other's jobs. But each adds its job 
 schedule lasts as long as its last copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

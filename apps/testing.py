@@ -1,7 +1,5 @@
 """Runs apps in a test, and waits for their events and jobs. `covey.testing` exports this."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

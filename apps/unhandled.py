@@ -7,8 +7,6 @@ An isolated job chooses its handler in a process that remembers nothing. So the 
 middleware, which runs in the app's own process, decides what becomes of the job.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import OrderedDict

@@ -4,8 +4,6 @@ The time is summed over the client, the service and the broker. All services sta
 that a change in the host's load affects them alike. An app's service is shared, so `serve` is measured both ways.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from contextlib import ExitStack

@@ -4,8 +4,6 @@ Each installation runs its own nodes and clients. Both clusters stay up and take
 change in the host's speed affects them alike. A ratio is this installation's figure divided by the other's.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

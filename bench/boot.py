@@ -4,8 +4,6 @@ Three times are taken from the start of the daemon: its bus responds, it reports
 online. The first round warms the page cache and is not counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -12,8 +12,6 @@ voluntary context switches and the same system calls for a round trip, so covey'
 about half of it in the broker.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

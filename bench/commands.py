@@ -4,8 +4,6 @@ The baseline is an interpreter that only imports the libraries that every comman
 that a change in the host's load affects them all.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

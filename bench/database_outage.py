@@ -5,8 +5,6 @@ namespaces on one bridge. The client tries to commit a row on each host every 20
 Patroni runs in synchronous mode with an etcd member on each host, with its default timers or its fastest documented.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -6,8 +6,6 @@ load with random kills, checks that it always ends in exactly one cluster, and c
 of another installation, such as a release, whose cluster runs at the same time.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

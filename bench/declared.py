@@ -9,8 +9,6 @@ those of another installation of covey, and the ratios of the CPU times are comp
 before 0.6.0 cannot load today's example, so give it its own with `--against-example`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 The nodes start in random order. The last is always a listed server, because the others cannot do anything without it.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -3,8 +3,6 @@
 Each service has one `exec` resource. The figures are the PSS of the standby's guard and workers.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

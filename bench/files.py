@@ -6,8 +6,6 @@ until all hosts have the new content, which is read from outside. Ansible runs `
 default of shared SSH connections, and no gathering of facts. covey rolls the change out as by default, one node first.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 Members run in this process, except those that are killed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -5,8 +5,6 @@ rounds, so that a change in the host's load affects them alike. Each call sets i
 a tenant's name, or to a distinct one, like a trace context.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -4,8 +4,6 @@ The figure is `write_bytes` in `/proc/PID/io`, summed over a node's processes. I
 node's log, but not the file system's journal. It is always 0 on tmpfs, so `TMPDIR` must be on a disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

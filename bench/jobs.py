@@ -14,8 +14,6 @@ the time of its start. All systems stay up and alternate in short rounds. The ro
 The CPU time is that of the callers, the worker and the servers. For `put` and `start`, it includes the pauses.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import json

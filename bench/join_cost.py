@@ -4,8 +4,6 @@ The nodes run in this process on a virtual clock, so the counts do not depend on
 medians over the nodes without a registry server. Probes and health checks, which run anyway, are left out.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 from collections import Counter, defaultdict

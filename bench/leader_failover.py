@@ -5,8 +5,6 @@ node's exit is acknowledged through one other node (`first`) or all of them (`ev
 before the next kill. Finally, every acknowledged value is checked by a linearizable read and on each replica.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

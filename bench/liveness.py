@@ -5,8 +5,6 @@ failure. Probes are counted on the idle cluster. CPU time is measured on the fir
 own process.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -3,8 +3,6 @@
 The node uses process isolation. Times are wall-clock seconds; `cpu` is the CPU time of all of the node's processes.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

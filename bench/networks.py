@@ -1,7 +1,5 @@
 """Measure the CPU time to order one address list, and to recompute all routes after a network table changes."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -5,8 +5,6 @@
 median time of an operation, and a ratio is the median of the rounds' ratios.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

@@ -9,8 +9,6 @@ longest one counts, from the signal until shortly after the server's exit. A fai
 that covey's client does so by itself. JetStream's worker repeats a fetch after 0.1 s without a response.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

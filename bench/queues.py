@@ -9,8 +9,6 @@ With `--events`, it compares durable events for one queue with `put`.
 With `--isolate`, it measures short jobs that each get a process, beside RQ's forking worker with as many processes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

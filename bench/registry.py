@@ -4,8 +4,6 @@ Both systems are started and loaded once, then measured in alternating rounds.
 docs/internals/performance.md describes the method.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,8 +4,6 @@ Both write 256-byte values, one at a time, to the same etcd member, in alternati
 primary's node, and the direct client is aetcd.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

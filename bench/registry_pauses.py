@@ -12,8 +12,6 @@ also holds a lock with a time to live of 3 s. Each phase reports its slowest rea
 whether the lock survived.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

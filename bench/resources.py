@@ -4,8 +4,6 @@ Nodes use inline isolation and a controller with a configurable number of resour
 and from the command line, including interpreter start-up.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -4,8 +4,6 @@ CPU seconds are those of the lab's daemons. The load from other programs is repo
 It fails unless the lab starts, keeps its view while idle, recovers from the overload, and removes the killed nodes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """Measure how long Prometheus waits for a scrape of `covey metrics`, with many resources on one node."""
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import statistics

@@ -5,8 +5,6 @@ keepalived moves only the address, with nginx running everywhere. A lost host is
 `covey-fenced` has a fence device with `after: 0s`, whose power-off takes half a second.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

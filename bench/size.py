@@ -4,8 +4,6 @@ Every key is written twice, so that the log is compacted. All nodes are then kil
 from the start of the last server process until linearizable reads succeed (phase 1).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -12,8 +12,6 @@ events    A far subscriber is offered twice the line's rate, while a far client 
 Bytes are those of all IP packets in both directions, until the line is quiet again.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

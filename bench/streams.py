@@ -4,8 +4,6 @@ Both use Unix sockets and carry bytes, for which gRPC needs no serialization. Th
 change in the host's load affects them alike.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

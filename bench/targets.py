@@ -4,8 +4,6 @@ The blocking client is compared with that of redis-py, an app with FastStream, a
 registry.py and dcm.py, and prints one table.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -4,8 +4,6 @@
 page, and needs Chromium. The node uses process isolation.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Evaluation of the annotations that covey needs at run time. Others may name what only a type checker imports."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from annotationlib import Format

@@ -1,7 +1,5 @@
 """Exponential back-off. Pure: no I/O."""
 
-from __future__ import annotations
-
 MAX_DOUBLINGS = 30
 """Keeps the power from overflowing after very many failures."""
 

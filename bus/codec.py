@@ -4,8 +4,6 @@ An item is msgpack; a body is one item or an array of them. Large bodies are lz4
 untrusted, so envelope size and decompressed size are bounded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate, pairwise

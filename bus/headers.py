@@ -3,8 +3,6 @@
 Headers travel in the envelope. They are the sender's claim, and nothing in the broker depends on their content.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The clock of lease deadlines. A test harness injects its own, for the whole process."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

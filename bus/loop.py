@@ -3,8 +3,6 @@
 Commands do not use uvloop, which loads slowly and delays a second Ctrl-C. Its clock counts whole milliseconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from importlib import import_module

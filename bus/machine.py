@@ -5,8 +5,6 @@ which. Messages are frozen structs, tagged by class name and addressed to `(serv
 trace id (`cause`) of its input.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple, Protocol
 
 import msgspec

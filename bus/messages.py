@@ -4,8 +4,6 @@ A message has two frames, envelope and body. The envelope is a msgpack array: po
 last with a default. The body holds one item or a batch. tests/unit/bus/test_wire_v2.py pins the encoding.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Iterator
 from typing import Annotated, Any

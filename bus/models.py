@@ -3,8 +3,6 @@
 pydantic and numpy are never imported here unless the program has already loaded them.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

@@ -5,8 +5,6 @@ node of 0.9.0. One node can therefore send a value that another cannot even skip
 much slower than msgspec, so it is not applied to every message, but only where such a value would harm others.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from covey.errors import Malformed

@@ -3,8 +3,6 @@
 A model is sent under its serialization aliases. If a field does not read that key, it silently gets its default.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

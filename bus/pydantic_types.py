@@ -5,8 +5,6 @@ msgspec ignores pydantic's constraints and refuses many unions, but it passes an
 stays as it is, and so does a model, for which msgspec calls the hook anyway.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import logging

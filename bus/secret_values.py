@@ -5,8 +5,6 @@ decoder reads that as the plain value, and no encoder writes it by itself. Decod
 queue decodes, has the header `SECRET_HEADER` instead.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 

@@ -1,7 +1,5 @@
 """Tells which lines of a program a thread runs or a coroutine waits at, leaving out covey and the standard library."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Iterable

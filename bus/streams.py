@@ -1,7 +1,5 @@
 """The names and bodies with which a stream is started and read. docs/reference/wire.md describes the calls."""
 
-from __future__ import annotations
-
 import msgspec
 
 START_SUFFIX = "/stream"

@@ -1,7 +1,5 @@
 """Work that an event loop hands to threads, and the policy for it. A test harness injects its own policy."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Periodic timers that fire together, because waking an idle process costs more than its periodic work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

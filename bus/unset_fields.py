@@ -6,8 +6,6 @@ MessagePack string with a 16-bit length, although a shorter form would do. Every
 Decoding loses the marks, so `restore` reads them from the encoded item, after the models are validated.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterable

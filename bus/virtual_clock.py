@@ -6,8 +6,6 @@ or for links between nodes must set `fastest`. While a client is connected to a 
 limit, but the clock waits for ZeroMQ's threads at least once in `MAX_UNCHECKED_SKIP_SECONDS`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -3,8 +3,6 @@
 The source is process-wide, so that threads which a controller starts see the same time.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 Commands import heavy libraries lazily, so `--help` and shell completion load only click.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

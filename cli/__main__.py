@@ -1,7 +1,5 @@
 """`python -m covey.cli`: equivalent to the `covey` script."""
 
-from __future__ import annotations
-
 from . import run
 
 if __name__ == "__main__":

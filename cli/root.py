@@ -1,7 +1,5 @@
 """The root command: loads subcommands lazily and converts exceptions to messages and exit codes."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

@@ -4,8 +4,6 @@ A cluster is upgraded one node at a time. A new setting or format that a node of
 a feature, as a constant here, and `require_feature` refuses it until every node announces that name.
 """
 
-from __future__ import annotations
-
 import re
 
 OLDEST_PEER_RELEASE = "0.9.0"

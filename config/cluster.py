@@ -1,7 +1,5 @@
 """The node file's `cluster:` section, and the defaults that make it a complete node file."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

@@ -3,8 +3,6 @@
 Each planner of sections reads the whole text and ignores the other sections, so findings keep their positions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """The file that holds a cluster's shared secret: one secret per line, and more than one only during a rotation."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shlex

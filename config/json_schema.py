@@ -3,8 +3,6 @@
 It accepts every valid file, including `${env:…}` in any value, but omits duration limits and cross-field rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

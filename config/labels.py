@@ -4,8 +4,6 @@ A label is a key and a value, both text, that a node's file gives to the node. A
 It matches the nodes that have all of its labels.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterable, Mapping

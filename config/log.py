@@ -1,7 +1,5 @@
 """The node file's section `log`."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Literal

@@ -4,8 +4,6 @@
 resolved against the file's directory without following symlinks.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

@@ -3,8 +3,6 @@
 Mappings are merged key by key. Any other value, including a list, replaces the cluster's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The node file's `registry:` section, which selects the registry's engine."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from importlib.util import find_spec

@@ -5,8 +5,6 @@ A leader that is cut off from the cluster stops before its successor starts.
 Run several copies on any nodes of a cluster, then stop one: python leader_election.py [NAME]
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -4,8 +4,6 @@ Start members with `python two_phase_switch.py` and propose with `python two_pha
 aborted if a member times out or rejects it (here, if the setting is not a number).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

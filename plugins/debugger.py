@@ -1,7 +1,5 @@
 """Lets an author stop a plugin in a debugger, on the node of `covey plugin dev --pdb`."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import os

@@ -4,8 +4,6 @@ Unreadable metadata affects only its own package. If names collide within a grou
 first by package name. The others are marked as shadowed. The controllers in `YIELDING` are exceptions.
 """
 
-from __future__ import annotations
-
 import re
 import site
 import sys

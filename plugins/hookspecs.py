@@ -4,8 +4,6 @@ An implementation that raises is marked as failed. Other plugins are not affecte
 receive the list of all results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

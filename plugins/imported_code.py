@@ -1,7 +1,5 @@
 """Tells whether a plugin's source files have changed since this process imported it. Python keeps the old code."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import ModuleType

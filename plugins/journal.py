@@ -1,7 +1,5 @@
 """Marks lines on standard error with their priority when it leads to systemd's journal; see sd-daemon(3)."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -4,8 +4,6 @@
 hook, so `restore` is called after a plugin's code has run and before its printed output is logged.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

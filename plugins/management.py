@@ -3,8 +3,6 @@
 Unlike a plugin, a feature that fails is not set aside. The node would seem healthy, and enforce or report nothing.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import AbstractAsyncContextManager
 from functools import cache

@@ -4,8 +4,6 @@ pluggy registers and validates hooks, but stops at the first failure, so loading
 raises anything but KeyboardInterrupt is unregistered and not called again in this process.
 """
 
-from __future__ import annotations
-
 import inspect
 import platform
 import typing

@@ -3,8 +3,6 @@
 Finding runs only the hooks. A middleware's own code is imported and run only by the process that creates it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Limits the time of a plugin's import or command without a thread, so that the daemon can still fork afterwards."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 This is the innermost frame in the plugin's top-level package or, for a built-in plugin, its entry point module.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ pluggy drives the wrapper, so both styles (`wrapper=True` and `hookwrapper=True`
 wrapper gets a plugin manager of its own, so that a failure can be attributed to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Mapping
 from types import SimpleNamespace
 from typing import Any

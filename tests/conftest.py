@@ -4,8 +4,6 @@
 output, and anyio's plugin runs each `async def` test and its fixtures on a new asyncio event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import gc

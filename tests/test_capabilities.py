@@ -1,7 +1,5 @@
 """The source serves no running node that is older than the previous release. See `config/capabilities.py`."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

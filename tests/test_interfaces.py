@@ -1,7 +1,5 @@
 """The interfaces that components call each other through match their handlers. `make check` runs this."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Declared resources, their commands and the client library never branch on the text of a message."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Collection, Iterator

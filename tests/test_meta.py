@@ -1,7 +1,5 @@
 """Structural checks of the repository: layers, purity, imports and packaging."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect

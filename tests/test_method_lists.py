@@ -1,7 +1,5 @@
 """Lists that name the methods of other modules or higher layers match the handlers. `make check` runs this."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache

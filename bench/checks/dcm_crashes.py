@@ -4,8 +4,6 @@ n1 bootstraps cluster A, n4 bootstraps cluster B, n2 is the subject and n3 obser
 After the restart, the operation must be fully applied or not applied at all, in the registry and on every node.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import signal

@@ -6,8 +6,6 @@ client and all nodes, without that restart. The small backlog runs before and af
 speed drifts.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

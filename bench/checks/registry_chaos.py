@@ -5,8 +5,6 @@ clients' history is checked for linearizability. `--seed` fixes the order of fau
 mount a small file system per server. With `--engine etcd`, etcd's members fail instead of the servers' files.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,8 +4,6 @@ One of three subscribers is paused twice and must learn exactly how many events 
 counts disagree or, in a long run, if the memory of the broker or of `covey top` grows.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

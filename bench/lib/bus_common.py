@@ -4,8 +4,6 @@ A worker is a child process. It prints `ready`, answers each JSON line on standa
 of input. Subscribers throttle publishers through shared memory, so the measured system carries no flow control.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

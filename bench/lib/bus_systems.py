@@ -3,8 +3,6 @@
 Each system is restarted for every round and listens on loopback only.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import json
 import select

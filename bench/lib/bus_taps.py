@@ -1,7 +1,5 @@
 """Measure how much an attached tap reduces request throughput."""
 
-from __future__ import annotations
-
 import argparse
 import statistics
 from contextlib import ExitStack

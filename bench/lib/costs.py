@@ -3,8 +3,6 @@
 Both are steadier than wall time on a busy host, because neither counts the time that a thread waits for a CPU.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 A handler appends the time of its start to a file. All processes read the same monotonic clock.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import struct

@@ -1,7 +1,5 @@
 """Three etcd members across a slow line, with the transfers that slow_line.py measures for covey."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

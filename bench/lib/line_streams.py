@@ -1,7 +1,5 @@
 """A stream from the near site to the far one, and small calls beside it: covey, NATS and plain TCP for slow_line.py."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """A covey cluster with one job queue, for queues.py, queue_pause.py and checks/queue_backlog.py."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

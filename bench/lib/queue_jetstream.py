@@ -1,7 +1,5 @@
 """A JetStream work queue with three replicas on disk, for queues.py and queue_pause.py."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable

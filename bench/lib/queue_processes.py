@@ -3,8 +3,6 @@
 A job only appends a byte to a file. The rate is taken from that file's growth, which leaves out the workers' start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import shutil

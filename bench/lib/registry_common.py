@@ -1,7 +1,5 @@
 """The keys, values and measurements that the covey and etcd clients of registry.py share."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """A covey cluster and its client, for the registry benchmarks."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 The client uses one grpcio channel. It needs only two small protobuf messages, which it encodes directly.
 """
 
-from __future__ import annotations
-
 import json
 import time
 import urllib.request

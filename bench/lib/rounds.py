@@ -1,7 +1,5 @@
 """Statistics for comparative benchmarks: per-round ratios, their medians, and the background load of the host."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

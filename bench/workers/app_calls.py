@@ -1,7 +1,5 @@
 """The services of app_calls.py: one method through an app, and the same through `serve`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import covey

@@ -3,8 +3,6 @@
 It has no headers, roles, deadlines, batching or encoding, so it shows the cost of Python and its event loop alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

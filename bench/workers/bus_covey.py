@@ -1,7 +1,5 @@
 """covey workers for bus.py and soak.py: broker, service, client, subscriber, publisher and tap holder."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Workers for bus.py and beside.py whose service and subscriber are apps with `async def` handlers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import covey

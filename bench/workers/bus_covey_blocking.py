@@ -1,7 +1,5 @@
 """Workers on covey's blocking client, for bus.py and beside.py: service, client, subscriber and publisher."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey import connect_sync

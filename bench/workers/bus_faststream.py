@@ -1,7 +1,5 @@
 """FastStream workers on NATS, for bus.py. They keep FastStream's defaults, but do not log each message."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ Requests pass through `monitored_queue` between two ROUTER sockets. Events pass 
 with XPUB_NODROP.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

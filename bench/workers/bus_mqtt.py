@@ -4,8 +4,6 @@ MQTT 3.1.1 has no request-reply, so requests carry a number and replies use a se
 request from the callback of the previous reply.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """NATS workers for bus.py, on nats-py with `request` and subscription callbacks."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

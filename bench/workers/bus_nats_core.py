@@ -3,8 +3,6 @@
 It writes at most every 5 ms, so its round trip is not measured, and its pipelined requests come in waves.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

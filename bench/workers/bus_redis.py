@@ -4,8 +4,6 @@ Requests and replies both use pub/sub; a request carries a number and its reply 
 iteration are sent as one pipeline.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

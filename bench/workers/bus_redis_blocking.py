@@ -3,8 +3,6 @@
 Each event is one `publish`, as with covey. Redis confirms it and covey does not; bus_redis.py uses pipelines.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import redis

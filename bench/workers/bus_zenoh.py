@@ -1,7 +1,5 @@
 """Zenoh workers for bus.py. Every message passes through a router, and no session scouts for others."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

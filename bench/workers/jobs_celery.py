@@ -3,8 +3,6 @@
 Celery keeps its defaults: a pool of processes, an acknowledgement before the task runs, and no stored result.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

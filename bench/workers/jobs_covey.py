@@ -1,7 +1,5 @@
 """The caller and the worker of jobs.py, on covey's blocking client."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey import connect_sync

@@ -1,7 +1,5 @@
 """The caller and the worker of jobs.py, on Dramatiq with the Redis that the option `url` names."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import dramatiq

@@ -1,7 +1,5 @@
 """The provider and the callers for operations.py. Each operation is written once for both of covey's clients."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import itertools

@@ -1,7 +1,5 @@
 """The client of queues.py as a worker, for beside.py."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import covey

@@ -1,7 +1,5 @@
 """The clients of registry_pauses.py, for covey and etcd: one does the bulk work, and the other reads a key."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Workers for soak.py: callers, publishers, and subscribers that count received and missed events."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

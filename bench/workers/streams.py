@@ -1,7 +1,5 @@
 """The providers and readers for streams.py."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from typing import Any

@@ -8,8 +8,6 @@ A body that is too large for Wireshark is all in the packet's `overflow`. A read
 sees a body that was not captured, and never a part of one.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

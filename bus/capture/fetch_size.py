@@ -3,8 +3,6 @@
 A reader fetches again as soon as it has a response. The time between the two therefore shows the rate that it gets.
 """
 
-from __future__ import annotations
-
 MIN_FETCH_BYTES = 16 * 1024
 MAX_FETCH_BYTES = 4 * 1024 * 1024
 """Bytes per fetch, so that the response fits into one message."""

@@ -13,8 +13,6 @@ copying, and only the bodies of routine errors are decoded.
 `config/utilities/routine.py` defines routine traffic and its faults.
 """
 
-from __future__ import annotations
-
 import heapq
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """A sequence of recorded messages, which are compressed and evicted in blocks."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import Any

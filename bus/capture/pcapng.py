@@ -4,8 +4,6 @@ It supports section headers, interfaces, and packets with direction and drop cou
 be concatenated. A truncated file yields its complete blocks, then `Cut`.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import BinaryIO, Literal, NamedTuple

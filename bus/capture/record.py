@@ -1,7 +1,5 @@
 """Captured messages and their items, as used by taps and recordings. Batches are split lazily, at most once."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Container
 from contextlib import suppress

@@ -9,8 +9,6 @@ The secrets of programs are marked by their senders, as `secret_values.py` descr
 declares its secret arguments, which covers the callers that send plain text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any

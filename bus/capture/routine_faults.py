@@ -1,7 +1,5 @@
 """Keeps the faults of routine traffic with their requests, for longer than that traffic itself."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict, deque
 

@@ -5,8 +5,6 @@ sampled_out + waiting` always holds; a slow reader only increases `dropped`. The
 headers, requires the admin role and is redacted. Filters cannot refer to it, since any operator can set and read them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -4,8 +4,6 @@ Its requests and events have the trace id in the W3C header `traceparent`. Respo
 recognized by the requests that came before them.
 """
 
-from __future__ import annotations
-
 import re
 
 from covey.bus.messages import FIRST_RECEIPT_ID

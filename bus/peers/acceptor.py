@@ -5,8 +5,6 @@ broken connection until it times out. Messages from an earlier connection are dr
 Ended sessions are forgotten: a dialer sends data only after ACCEPT, so reopening an id cannot repeat a message.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Every message is checked, because a key can be revoked after its handshake. Unti
 knows no keys, and tells peers to retry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping

@@ -9,8 +9,6 @@ so that none of them starves, and the flows of one priority take turns. An event
 those that must arrive before it have left (see `event_order`).
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator
 

@@ -12,8 +12,6 @@ A peer is *busy* if it does not respond although the path to it is known to work
 its handshake would add to the peer's load, so the dialer stays on the current one. The session's timeout still applies.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable

@@ -7,8 +7,6 @@ sides verify the other's node number, cluster and key.
 A link is `ready` only while it has recent traffic. Otherwise the component sends what is urgent through the brokers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 from collections import Counter

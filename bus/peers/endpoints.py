@@ -1,7 +1,5 @@
 """The broker's state for each connection: local clients, inbound peers and outbound links."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import lru_cache

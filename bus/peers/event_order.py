@@ -7,8 +7,6 @@ before them. A message can be in several sequences, and is *released* once it is
 Each subscription therefore receives exactly what it would if nothing overtook.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Container
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 A *flow* is a sequence of messages that must keep their order. Each flow has a priority.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ A small message is one frame, because CURVE encrypts each frame separately: the 
 with its length (8 bytes) and its pieces. Numbers are big-endian, and a receiver accepts any of these layouts.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Inbound links: one ROUTER socket on all adapters, which drives the `Acceptor` state machine."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

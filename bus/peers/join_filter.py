@@ -4,8 +4,6 @@ Each caller is renamed to `join-N@0`, and replies get its own name back. Numbers
 cannot reach another caller. Requests for other than the join methods are counted and not answered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable
 
 import msgspec

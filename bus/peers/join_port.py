@@ -1,7 +1,5 @@
 """The join port: the port above the peer port, where nodes outside the cluster can call the join methods."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence

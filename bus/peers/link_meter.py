@@ -5,8 +5,6 @@ up the bytes of each topic, and takes a *sample* of the kernel's counters every 
 when somebody asks, from the difference between the present counters and a sample.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import NamedTuple

@@ -9,8 +9,6 @@ can overtake. The limit is the lower of two bounds:
   router's oversized buffer, a tunnel that acknowledges on the peer's behalf, and a peer that reads slowly.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A piece has two frames, like a message. The first has the message's number and t
 last piece also its envelope. The second is the next part of the body.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass, field
 from typing import Any

@@ -15,8 +15,6 @@ nothing is unacknowledged. A path can fail in one direction, so the connecting s
 life.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from collections import deque

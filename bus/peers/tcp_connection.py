@@ -1,7 +1,5 @@
 """One TCP connection to another node, with a readable reason when it fails."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """A message that waits for its turn on a link. Pure: no I/O."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

@@ -5,8 +5,6 @@ another or in none. The broker enforces that, because the client learns of a mov
 `bus/server/routing/suspension.py`. This side makes a suspended client fail early, and tells it when to resume.
 """
 
-from __future__ import annotations
-
 import logging
 
 from covey.bus.messages import NodeInfo, suspension_error

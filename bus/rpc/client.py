@@ -4,8 +4,6 @@ The client reconnects after a broker restart. Calls in flight then raise `Connec
 unknown. Under load, what is sent to one destination in one loop iteration is batched into one message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

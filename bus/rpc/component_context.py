@@ -1,7 +1,5 @@
 """The context passed to a component: its connection, its local configuration and its calls to the DCM."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

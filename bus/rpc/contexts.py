@@ -1,7 +1,5 @@
 """Moves between contexts of context variables without a new task, so that cancellations and deadlines still apply."""
 
-from __future__ import annotations
-
 import types
 from collections.abc import Coroutine, Generator
 from contextvars import Context

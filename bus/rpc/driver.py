@@ -4,8 +4,6 @@ The driver steps the machine on each input and deadline, completes requests on `
 the service in order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

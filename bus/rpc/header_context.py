@@ -6,8 +6,6 @@ Requests carry both kinds. Events carry only explicit ones, because the publishe
 *Housekeeping* is what covey sends of its own accord, such as renewals and polls. It has no headers and no middleware.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from contextvars import Context, ContextVar, Token, copy_context

@@ -1,7 +1,5 @@
 """Finds the bus socket of a state directory."""
 
-from __future__ import annotations
-
 import os
 import socket as sockets
 from pathlib import Path

@@ -4,8 +4,6 @@ The context managers of one message run in a copy of the context variables that 
 in the context in which they were entered, whichever task ends the message, and nothing that they set outlives it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import warnings

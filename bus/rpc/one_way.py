@@ -3,8 +3,6 @@
 Every error is raised by the first step, so that the second loses a message only with the connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 

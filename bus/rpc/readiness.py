@@ -3,8 +3,6 @@
 A *refusal* is a transient error of an operation that certainly did not run. Nothing else is ever repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

@@ -4,8 +4,6 @@ The client's method passes itself as `operation`. In that inner call `skips_midd
 A helper method for sending would avoid the recursion, but would slow down every message of a plain connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from typing import Protocol, TypeVar

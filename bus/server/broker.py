@@ -4,8 +4,6 @@
 returns, and `Capture` records it all. Nothing else on the broker's event loop may block.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

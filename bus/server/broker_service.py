@@ -1,7 +1,5 @@
 """The `bus` service: status, configuration and taps. It runs as an ordinary client in the broker's process."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

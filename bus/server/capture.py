@@ -1,7 +1,5 @@
 """Passes a broker's messages to the flight recorder and the taps, after they have been forwarded."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Container
 from typing import Any

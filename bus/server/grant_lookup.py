@@ -1,7 +1,5 @@
 """`covey.fetch_grant`: how a component learns what `applications` allows its caller."""
 
-from __future__ import annotations
-
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.services.service import Request
 from covey.errors import NoService

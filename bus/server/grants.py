@@ -4,8 +4,6 @@ Only the broker of a user's own node knows its grant, because a uid has no meani
 read-only role, so whatever does not know about grants refuses it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Literal
 

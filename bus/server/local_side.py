@@ -1,7 +1,5 @@
 """The broker's side towards local clients: it determines their roles, and passes their messages to the router."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping

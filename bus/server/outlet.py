@@ -4,8 +4,6 @@ The outputs of a wake-up are queued and written together at its end, which saves
 response of a wake-up does not wait for that: the router writes it with `try_send`, and keeps its books afterwards.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """The broker's side towards other nodes: it authenticates them, and connects their sessions with the router."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress

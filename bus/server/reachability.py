@@ -1,7 +1,5 @@
 """Tells the components when the broker gains or loses its last path to another node."""
 
-from __future__ import annotations
-
 import logging
 
 from covey.bus.messages import (

@@ -4,8 +4,6 @@ A read-only connection calls these with its user's role, and all others with the
 services, so `tests/test_method_lists.py` compares the list with the handlers.
 """
 
-from __future__ import annotations
-
 READ_METHODS = {
     "backups": ("findings", "ls"),
     "bus": (

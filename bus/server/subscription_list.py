@@ -1,7 +1,5 @@
 """The result of `bus.subscriptions`. Events wait in the queues of the clients, which are therefore asked for them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ connections do. Nothing is dropped, because a session is reliable. A sender that
 messages wait longer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

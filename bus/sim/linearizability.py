@@ -8,8 +8,6 @@ A revision counts the transactions that changed something. A key's `mod_revision
 Unique values make the checks strongest. Times may have any unit, and intervals that touch overlap.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter, defaultdict
 from collections.abc import Container, Hashable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Random fault injection for the simulator. The world's seed determines the faults."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal
 

@@ -8,8 +8,6 @@ Each node's clock has its own offset, every message passes through the codec, an
 unsynced writes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 from collections import deque

@@ -9,8 +9,6 @@ sends their responses back on it. Each message says how far the client's own con
   then never is, so it cannot follow the thread's later messages.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from typing import Any

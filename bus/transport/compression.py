@@ -1,7 +1,5 @@
 """lz4 compression of bodies that leave the node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import lz4.block

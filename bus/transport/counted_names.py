@@ -4,8 +4,6 @@ Programs may use a new name for each job, so names must leave again. A broker kn
 served by one of its clients. It does not learn when a service ends on another node, and goes by the last use instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from typing import Generic, NamedTuple, TypeVar
 

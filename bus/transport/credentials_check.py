@@ -4,8 +4,6 @@ libzmq appends them to `Peer-Address`, but only if the C library's `getnameinfo`
 kernel about the message's descriptor is no substitute: the sender may have gone, and another user may have that number.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

@@ -4,8 +4,6 @@ libzmq's own reconnection would silently drop some queued messages and deliver o
 reconnects with a new `Dealer` instead, and decides what to resend.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import sys

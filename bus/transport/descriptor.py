@@ -5,8 +5,6 @@ does report each connection's file descriptor. A duplicate of that descriptor pr
 identity, byte counters and `shutdown`. covey never reads from it or writes to it.
 """
 
-from __future__ import annotations
-
 import fcntl
 import math
 import os

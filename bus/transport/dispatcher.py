@@ -1,7 +1,5 @@
 """In-process message queues that take turns on the loop. A handler is never called from within a send."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

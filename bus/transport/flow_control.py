@@ -3,8 +3,6 @@
 Events are limited first, then requests, then replies, so a slow client loses events while its calls still work.
 """
 
-from __future__ import annotations
-
 from covey.bus.messages import Kind
 
 WINDOW_MESSAGES = 10_000

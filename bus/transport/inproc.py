@@ -3,8 +3,6 @@
 Used with `isolation: inline`, by `covey.testing`, and by the broker's own service.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Protocol

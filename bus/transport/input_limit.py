@@ -5,8 +5,6 @@ until its last frame arrives. This module compares the bytes that arrived on eac
 received as messages, and disconnects the sender when the difference is too large. Other connections are not affected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 from collections import Counter

@@ -4,8 +4,6 @@ The broker numbers the messages of both sockets in one sequence, and they are ha
 precedes the updates to it, and an event that was published before a reply is seen before that reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

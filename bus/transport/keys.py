@@ -4,8 +4,6 @@ A missing or invalid file is an error and is never regenerated, because peers id
 opened once without following links, so it cannot be swapped between the checks and the read.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -5,8 +5,6 @@ matched with its messages by file descriptor when the first one arrives. Its end
 The sender's identity always comes from the message's own metadata, never from that match.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """Find the user behind a loopback TCP connection with sock_diag(7). Open mode has no other authentication."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Longest-prefix matching of IP addresses, in one step per distinct prefix length. Pure: no I/O."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Which messages go first when a link or a service cannot take them all. Pure: no I/O."""
 
-from __future__ import annotations
-
 import enum
 
 from covey.bus.messages import Envelope, Role

@@ -4,8 +4,6 @@ A message counts for the service in its topic, session frames for `bus`, and lar
 count again.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache

@@ -3,8 +3,6 @@
 The tables are bounded: many addresses or keys make them less precise, not larger.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ libzmq performs the handshake and the encryption. The client's verified public k
 messages. pyzmq's authenticator is not used because its callback does not receive the peer's address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

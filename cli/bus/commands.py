@@ -1,7 +1,5 @@
 """`covey bus`: inspect a node's broker."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 

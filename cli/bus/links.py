@@ -1,7 +1,5 @@
 """The load of a node's links, as `covey bus status` and `covey top` show it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`covey call` with `--node all` or `--label`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.cli.core.output import Block, Table, describe_error, to_json, to_plain

@@ -1,7 +1,5 @@
 """`covey call`, `covey publish` and `covey subscribe`: the bus from a shell."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """`covey ping`: measure round-trip time to a service."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Says where a service is, or what was probably meant, after a node has reported that it lacks the service."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from covey.cli.core.session import Session

@@ -1,7 +1,5 @@
 """The data of `covey bus services`: who provides each service, and how its requests fare."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """`covey call` for a method that returns a stream."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any

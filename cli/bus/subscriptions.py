@@ -1,7 +1,5 @@
 """The data of `covey bus subscriptions`: who listens to which events, and who would miss those of a topic."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """`covey cluster balance`: plan and apply node moves from a pool file."""
 
-from __future__ import annotations
-
 import datetime
 from typing import TYPE_CHECKING, TypedDict
 

@@ -1,7 +1,5 @@
 """`covey cluster check`: validate a cluster file without a cluster."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import redirect_stdout

@@ -1,7 +1,5 @@
 """`covey cluster`: create, inspect and manage clusters."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

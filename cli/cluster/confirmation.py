@@ -1,7 +1,5 @@
 """Asks before settings are applied, and then applies exactly what was shown."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """`covey cluster drift`: what differs between nodes, or between a node's file and what it runs."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """`covey group`: inspect and manage process groups. Only `join` makes the caller a member."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import click

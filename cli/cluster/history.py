@@ -1,7 +1,5 @@
 """`covey cluster history`, `diff` and `rollback`: the versions of the cluster's settings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any

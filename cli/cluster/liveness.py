@@ -1,7 +1,5 @@
 """`covey liveness`: inspect membership and failure detection."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

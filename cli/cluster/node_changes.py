@@ -1,7 +1,5 @@
 """What a cluster file changes on each node, and the option `--undefine`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 

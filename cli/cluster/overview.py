@@ -1,7 +1,5 @@
 """Renders the parts of `covey cluster status` that follow the nodes and the registry."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from covey.bus.rpc.typed.results import Result

@@ -1,7 +1,5 @@
 """Waits until all nodes are ready, for `covey cluster wait-for ready` and `covey lab up`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

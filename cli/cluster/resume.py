@@ -1,7 +1,5 @@
 """`covey cluster resume`: end the hold after a restore."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING

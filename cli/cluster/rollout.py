@@ -1,7 +1,5 @@
 """`covey cluster rollout`, and the output of the commands that wait for a rollout."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`covey cluster secret`: create and rotate the file that holds a cluster's shared secret."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

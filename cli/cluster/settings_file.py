@@ -1,7 +1,5 @@
 """`covey cluster apply` and `covey cluster dump`: the cluster's settings as a file."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

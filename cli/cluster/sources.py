@@ -1,7 +1,5 @@
 """The contents in a dump of the settings: as text, or as files beside it."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Controller names come from entry points. Plugins in the `covey` group are loaded to discover identity sources.
 """
 
-from __future__ import annotations
-
 from logging import WARNING
 from typing import TYPE_CHECKING, Any
 

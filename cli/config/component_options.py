@@ -1,7 +1,5 @@
 """Validates the options of plugin components for `covey config check`, by importing their models."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from contextlib import redirect_stdout

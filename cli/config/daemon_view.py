@@ -1,7 +1,5 @@
 """Lets a command judge a node file as its daemon would, which may run as another user and with systemd's variables."""
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd

@@ -1,7 +1,5 @@
 """`covey config check --deep`: check this host's id, addresses, ports, state directory and OCF agents."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """`covey reload`: reload a running node's configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import TYPE_CHECKING

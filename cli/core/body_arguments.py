@@ -1,7 +1,5 @@
 """The body of a message or a job, as it is written on the command line."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

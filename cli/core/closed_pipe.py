@@ -1,7 +1,5 @@
 """Ends a streaming command when the reader of its output has gone, even if there is nothing to print."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

@@ -1,7 +1,5 @@
 """Suggests what to run instead of a command that does not exist."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from covey.config.utilities.suggestions import closest_match

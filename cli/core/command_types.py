@@ -1,7 +1,5 @@
 """Click command and group classes that add global options, examples and spelling suggestions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 

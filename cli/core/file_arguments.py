@@ -1,7 +1,5 @@
 """Arguments that name a file, or standard input or output as `-`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any

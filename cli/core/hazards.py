@@ -1,7 +1,5 @@
 """The option that refuses or accepts the hazards of a command."""
 
-from __future__ import annotations
-
 import click
 
 if_safe_option = click.option(

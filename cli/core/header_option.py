@@ -1,7 +1,5 @@
 """The option --header, and the NAME=VALUE pairs in which headers and a call's arguments are written."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any

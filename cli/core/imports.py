@@ -1,7 +1,5 @@
 """Keeps the garbage collector away from imported modules, which live until the process exits anyway."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Labels on the command line, in the form in which covey prints them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Entries of the node log as text."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from covey.config.utilities.control_characters import indented_lines, one_line

@@ -1,7 +1,5 @@
 """Node arguments: their completion, and the lookups that only commands need."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 They are accepted at every command level, and the innermost value wins. Commands read them with `settings()`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

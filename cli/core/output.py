@@ -5,8 +5,6 @@ escaped, so that stored values cannot inject escape sequences. In a pipe they ar
 where a line break could pass for another record.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Finds the commands of plugins, and applies the global options to them. They are plain click commands."""
 
-from __future__ import annotations
-
 import copy
 import os
 import sys

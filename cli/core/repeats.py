@@ -4,8 +4,6 @@ click silently keeps the last value, which aliases and wrapper scripts rely on. 
 parsed once beforehand, level by level, with options that collect all their values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Converts the output formats in `schemas.yaml` to JSON Schema, for `covey explain` and the tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cache
 from pathlib import Path

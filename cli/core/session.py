@@ -3,8 +3,6 @@
 `--timeout` starts once the connection is open and covers all of the command's calls.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager

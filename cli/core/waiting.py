@@ -1,7 +1,5 @@
 """The options `--wait` and `--yes`, and confirmation prompts."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Write YAML that YAML 1.1 and 1.2 parsers both read back as the same values."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

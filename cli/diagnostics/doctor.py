@@ -1,7 +1,5 @@
 """`covey doctor`: diagnose problems in a node and its cluster."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from covey.cli.core.command_types import standalone_command

@@ -1,7 +1,5 @@
 """`covey explain`: offline reference for error codes, exit codes and JSON output schemas."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from typing import Any

@@ -4,8 +4,6 @@ Each node serves its own logs; `--node all` merges those of online nodes by time
 directly if the daemon is not running.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click

@@ -1,7 +1,5 @@
 """What `covey doctor` can see of the changelog's upgrade steps on a node of 0.9.0. The next release deletes this."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """`covey version`: print version information."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey import __version__

@@ -1,7 +1,5 @@
 """`covey failover`: define, inspect and move services. It only calls the failover component's RPC methods."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import nullcontext, suppress

@@ -1,7 +1,5 @@
 """The column "reason" of `covey failover ls` and `covey top`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

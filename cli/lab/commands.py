@@ -1,7 +1,5 @@
 """The `covey lab` commands."""
 
-from __future__ import annotations
-
 import shlex
 import signal
 from collections.abc import Coroutine, Iterator

@@ -1,7 +1,5 @@
 """Defines a lab's nodes, several at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ A host is a configuration file and a hardware id; its disk is the state director
 generated id in the state directory, so it is moved out during a swap.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Iterable

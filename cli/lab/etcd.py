@@ -1,7 +1,5 @@
 """Runs a lab's etcd members from the `etcd` program on PATH."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """The labels that `covey lab up --label` gives to new nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Node configurations and keys are written only once, so users can edit them.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

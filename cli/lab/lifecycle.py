@@ -1,7 +1,5 @@
 """Starts and stops a lab. Startup is idempotent: completed steps are skipped."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Checks that the host has enough memory for a lab."""
 
-from __future__ import annotations
-
 import psutil
 from covey.errors import Refused
 

@@ -1,7 +1,5 @@
 """Simulated network partitions. Both brokers drop the traffic, because each connects to the other."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any

@@ -3,8 +3,6 @@
 An abstract Unix socket reserves it against concurrent `lab up` commands until the nodes have bound it.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 import socket

@@ -3,8 +3,6 @@
 A pid file also records the process start time and the boot id, so a reused pid is not mistaken for a daemon.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The deadline of `covey lab up`, which moves on while nodes make progress, and its progress bar."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """`covey lab run`: the scenario file format and its runner."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Collects and displays a lab's status."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

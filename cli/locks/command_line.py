@@ -1,7 +1,5 @@
 """Finds where the command begins on the command line of `covey lock`, so that its words are not read as options."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

@@ -7,8 +7,6 @@ imports only the standard library, and is run as `python guard.py SOCKET GRACE D
 `started PID` and, once the whole group has ended, `exited CODE` or `expired CODE`; or else with `failed ERRNO`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

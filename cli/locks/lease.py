@@ -1,7 +1,5 @@
 """`covey lease`: grant, renew, revoke and inspect leases."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

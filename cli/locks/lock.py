@@ -1,7 +1,5 @@
 """`covey lock`, which runs a command under a lock, and `covey registry locks`."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Holds a lock while a guard process runs a command, and passes each new deadline and signal to the guard."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

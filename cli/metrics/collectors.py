@@ -1,7 +1,5 @@
 """The collectors of a scrape. Each has its own timeout and can fail alone."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import Counter

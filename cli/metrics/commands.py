@@ -1,7 +1,5 @@
 """`covey metrics`: a Prometheus exporter that queries the node on each scrape."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

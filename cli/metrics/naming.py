@@ -1,7 +1,5 @@
 """Derives the names, units and labels of metrics from class descriptions."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Collection, Iterable

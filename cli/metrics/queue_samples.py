@@ -1,7 +1,5 @@
 """The samples of the job queues."""
 
-from __future__ import annotations
-
 from covey.components.interfaces.queue import STATES, Stats
 
 from .series import Samples

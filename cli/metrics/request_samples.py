@@ -1,7 +1,5 @@
 """The series of a broker's requests."""
 
-from __future__ import annotations
-
 import math
 
 from covey.bus.server.routing.latencies import bucket_upper_bound, total_seconds

@@ -1,7 +1,5 @@
 """Converts a node's resources to samples, up to a limit on their number."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any

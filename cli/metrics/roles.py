@@ -1,7 +1,5 @@
 """The health checks with which a load balancer finds the primary and the replicas of a service."""
 
-from __future__ import annotations
-
 import asyncio
 
 from covey.cli.core.options import Settings

@@ -1,7 +1,5 @@
 """The fixed metrics, from which the manual's list is generated, and the text format of all metrics."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple

@@ -1,7 +1,5 @@
 """The exporter's HTTP server."""
 
-from __future__ import annotations
-
 import gzip
 import re
 import socket

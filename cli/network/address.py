@@ -1,7 +1,5 @@
 """`covey address`: manage node addresses."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -1,7 +1,5 @@
 """Runs the commands that change networks, subnets and addresses."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, TypeVar
 

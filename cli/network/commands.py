@@ -1,7 +1,5 @@
 """`covey network`: manage networks and per-service routing priorities."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import click

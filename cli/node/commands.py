@@ -1,7 +1,5 @@
 """`covey node`: set up, start and manage nodes."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from functools import partial

@@ -3,8 +3,6 @@
 Existing files are never overwritten. A missing key is regenerated only if no cluster has recorded it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """`covey node undefine`, `readmit` and `replace`: remove a node, or give its place to another host."""
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING
 

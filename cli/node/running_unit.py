@@ -1,7 +1,5 @@
 """Inspects and restarts the systemd unit that runs a node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from covey.bus.threads import run_detached

@@ -1,7 +1,5 @@
 """`covey node start`: runs the daemon, and reports the problems of its start in the format of its log."""
 
-from __future__ import annotations
-
 import logging
 
 from covey.cli.config.commands import load_with_warnings

@@ -1,7 +1,5 @@
 """`covey node install`: generate a systemd unit for a node."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The versions of covey that the nodes are running."""
 
-from __future__ import annotations
-
 import asyncio
 
 from covey.cli.core.session import Session

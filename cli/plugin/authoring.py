@@ -1,7 +1,5 @@
 """`covey plugin new`, `check`, `test`, `docs`, `types` and `schema`: offline tools for controller authors."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`covey plugin`: inspect, restart and block plugins."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING
 

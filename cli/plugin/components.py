@@ -1,7 +1,5 @@
 """`covey components`: show component dependencies."""
 
-from __future__ import annotations
-
 import click
 from covey.cli.core.command_types import standalone_command
 from covey.cli.core.session import run_query

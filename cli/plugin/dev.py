@@ -1,7 +1,5 @@
 """`covey plugin dev`: run a package on a throwaway node and restart it on save."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

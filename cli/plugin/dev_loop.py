@@ -1,7 +1,5 @@
 """The loop of `covey plugin dev`: watch a package's files, restart its plugins and report their states."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

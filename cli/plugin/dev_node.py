@@ -1,7 +1,5 @@
 """The throwaway node of `covey plugin dev`."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

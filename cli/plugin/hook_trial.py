@@ -1,7 +1,5 @@
 """Loads a package's hook plugins for `covey plugin check`, as commands and nodes do, in a short-lived process."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from importlib.metadata import EntryPoint

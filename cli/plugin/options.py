@@ -1,7 +1,5 @@
 """Options shared by the commands that restart plugins."""
 
-from __future__ import annotations
-
 import click
 
 RESTART_TIMEOUT_SECONDS = 75.0

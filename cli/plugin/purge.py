@@ -1,7 +1,5 @@
 """`covey plugin purge`: delete what an uninstalled plugin left in the registry."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -1,7 +1,5 @@
 """The calls behind `covey queue`. Only adding a job, an event, a subscription or a pause starts the component."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import shlex

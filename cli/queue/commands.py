@@ -1,7 +1,5 @@
 """`covey queue`: the arguments and help of its commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

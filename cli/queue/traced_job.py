@@ -1,7 +1,5 @@
 """The result of `covey queue show`."""
 
-from __future__ import annotations
-
 from covey.components.interfaces.queue import JobDetails
 
 

@@ -1,7 +1,5 @@
 """Queues and jobs as text."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, TypedDict
 
 from covey.cli.core.output import Block, Fields, Table, to_json, to_plain

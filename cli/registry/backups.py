@@ -1,7 +1,5 @@
 """`covey registry backups`, and the choice of a backup from a directory."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

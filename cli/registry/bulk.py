@@ -1,7 +1,5 @@
 """`covey registry txn`, `export` and `import`: operations on many keys."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`covey registry`: read, write and watch keys, and show the registry's status."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator, Mapping, Sequence

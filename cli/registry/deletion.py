@@ -1,7 +1,5 @@
 """`covey registry delete --prefix`: count the keys, ask, and delete those that were counted."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -6,8 +6,6 @@ would read as another type, so values round-trip exactly.
 Export format 2 ends with a count and a checksum of its keys. Format 1 has neither, and suits hand-written files.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

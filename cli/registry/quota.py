@@ -1,7 +1,5 @@
 """`covey registry quota`: show or change the limit on the registry's size."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, TypedDict
 
 import click

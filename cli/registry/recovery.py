@@ -1,7 +1,5 @@
 """`covey registry backup`, `restore`, `adopt`, `force` and `accept-rollback`."""
 
-from __future__ import annotations
-
 import io
 import os
 import pwd

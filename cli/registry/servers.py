@@ -1,7 +1,5 @@
 """`covey registry` commands that add, remove, start and stop registry servers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING, NamedTuple

@@ -1,7 +1,5 @@
 """`covey resource actions`, `wait` and `cancel`, and the progress display of `covey resource run`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING

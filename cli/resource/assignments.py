@@ -1,7 +1,5 @@
 """The values of `covey resource set`, `define` and `run`: from the command line, from files and from prompts."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

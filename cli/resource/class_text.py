@@ -1,7 +1,5 @@
 """The tables of `covey resource class`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

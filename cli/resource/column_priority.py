@@ -1,7 +1,5 @@
 """Decides which attributes `covey resource ls` keeps when the terminal is too narrow for all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import zip_longest
 

@@ -1,7 +1,5 @@
 """`covey resource`: inspect and manage resources."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any

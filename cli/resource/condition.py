@@ -1,7 +1,5 @@
 """`covey condition`: manage alert conditions."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Format attribute values. Where versions of a class differ, as during an upgrade, a column has the newest's unit."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Adds the names of nodes to the Resource Manager's results, which have only their numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Protocol
 

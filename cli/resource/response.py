@@ -1,7 +1,5 @@
 """`covey response`: manage the actions that conditions trigger."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

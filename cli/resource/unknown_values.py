@@ -1,7 +1,5 @@
 """Format attribute values that could not be read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

@@ -4,8 +4,6 @@ Keeps one `watch_local` long poll open per node and periodically looks for new n
 Events from different nodes are printed in arrival order.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

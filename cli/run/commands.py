@@ -1,7 +1,5 @@
 """`covey run`: imports an app, sets up its log, and runs it."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """`covey run --reload`: runs the app in a child process, and replaces that after each edit."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """The content of a support bundle, and its archive. All data passes through the redactor as it is packed."""
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile

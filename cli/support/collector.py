@@ -1,7 +1,5 @@
 """Fills a support bundle. A part that fails or is late is listed as missing, and never stops the others."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext

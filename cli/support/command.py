@@ -1,7 +1,5 @@
 """`covey support-bundle`: write one archive with what is needed to diagnose a cluster."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads the envelopes in the flight recorders for a support bundle. Bodies and headers are never requested."""
 
-from __future__ import annotations
-
 import tempfile
 from collections import deque
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """`covey tap` and its subcommands."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

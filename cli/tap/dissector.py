@@ -1,7 +1,5 @@
 """Generate the Wireshark dissector from `dissector.lua` and the current envelope definition."""
 
-from __future__ import annotations
-
 import enum
 import itertools
 import json

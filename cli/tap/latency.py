@@ -1,7 +1,5 @@
 """`covey tap hist`: request latency from the brokers' histograms."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Says why a filter has matched nothing: what came closest to it, or on which node to look."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

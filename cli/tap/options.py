@@ -1,7 +1,5 @@
 """Filter and display options shared by `covey tap` and `covey tap read`."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace

@@ -1,7 +1,5 @@
 """The `covey top` command and its plain-text output."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Samples the failover services for `covey top`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Fits the tables of `covey top` into the columns and lines of a terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from rich.cells import cell_len, set_cell_size

@@ -4,8 +4,6 @@ A recording's header holds the state when the file was created. Flight recorder 
 them the state is unknown until an event reports it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 

@@ -1,7 +1,5 @@
 """Samples the job queues for `covey top`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from covey.cli.core.session import Session

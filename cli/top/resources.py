@@ -1,7 +1,5 @@
 """The table of resources on the screen of `covey top`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

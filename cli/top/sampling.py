@@ -1,7 +1,5 @@
 """Samples a running node for `covey top`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The interactive screen of `covey top`. Requires textual."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Sequence
 from typing import Any, ClassVar, Literal

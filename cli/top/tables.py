@@ -1,7 +1,5 @@
 """A sample of `covey top` as text tables."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

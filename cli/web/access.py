@@ -1,7 +1,5 @@
 """Who may use the console: the listening address, the Host check and the token."""
 
-from __future__ import annotations
-
 import hmac
 import ipaddress
 import re

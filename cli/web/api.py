@@ -1,7 +1,5 @@
 """The handlers of `/api/…` and `/healthz`, for a live cluster and for a recording."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

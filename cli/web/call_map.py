@@ -4,8 +4,6 @@ An *edge* has the statistics of the calls from one caller to one service. A queu
 its workers: adding a job counts as a call to it, and an attempt as a call from it.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import Any

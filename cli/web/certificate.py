@@ -1,7 +1,5 @@
 """The console's TLS certificate, which follows its files when they are renewed."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """`covey web`: serve the console."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What the console shows of the cluster's settings beyond the output of commands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.cli.cluster.settings_file import render_changes

@@ -1,7 +1,5 @@
 """The console's bus connection, which has the role of the user who runs it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

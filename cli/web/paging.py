@@ -1,7 +1,5 @@
 """Paging for the API: slices of a list, and one level of the registry's keys."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs read-only CLI commands for `/api/NOUN/VERB`, so that the API returns exactly what `-o json` prints."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """HTTP responses: JSON, errors, server-sent events, and limits on concurrent requests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterator

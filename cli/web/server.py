@@ -1,7 +1,5 @@
 """The HTTP server: access checks, security headers, static files and the process's lifetime."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The cluster status that all open pages and `/healthz` share."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Tap views that collect bounded batches for a browser instead of printing."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any

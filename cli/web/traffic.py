@@ -1,7 +1,5 @@
 """Bus traffic for the console, from live taps or from a recording."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Plain words in a search field. They select the rows that contain them all, in upper or lower case."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ A node is online before its plugins have started, its resources are stored, the 
 probed the failover services. It is ready once all of that is done.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ asyncio logs a task's exception only when the task is garbage-collected, which a
 hook for a failure either, so a task factory gives the program tasks that tell whether anybody has asked for the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """`covey.connect`: the bus client, extended with the registry, resources, queues, groups, leases and locks."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

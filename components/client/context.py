@@ -1,7 +1,5 @@
 """`covey.ComponentContext`: what the `main` of a plugin component receives."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress

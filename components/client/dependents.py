@@ -1,7 +1,5 @@
 """Finds the failover services that a change of this node's controllers concerns."""
 
-from __future__ import annotations
-
 from covey.bus.rpc.typed.interface import Caller
 from covey.components.interfaces.failover import STATES, Dependent, State, query_failover
 from covey.errors import NoService

@@ -4,8 +4,6 @@ Nobody waits for such a function. So its error goes to the broker like that of a
 and only to be counted and captured. It is addressed to the publisher, which tells the two apart, but is not delivered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Refuse a new setting until all nodes support it, because a node without its feature would silently ignore it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress

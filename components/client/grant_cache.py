@@ -1,7 +1,5 @@
 """Keeps the grants of the users who read from a component, so that a read costs no call to the broker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ Events arrive through resumable long polls, so a restart of Group Services or a 
 them. A connection is one member of a group, regardless of how many `Group` objects it creates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """Reads a handler's parameters, and validates a body by the annotation of one of them."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Collects the load of a node's links from its broker and its registry server, and formats the figures."""
 
-from __future__ import annotations
-
 import asyncio
 
 from covey.bus.counters import LinkLoad

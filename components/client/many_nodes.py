@@ -3,8 +3,6 @@
 The nodes come from the local copy of the cluster's configuration, which needs neither a quorum nor another node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Finds the nodes that provide a service, for the hint of an error that says that this node lacks it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What a client does when `covey-queue` does not respond: a node starts that component only once queues are used."""
 
-from __future__ import annotations
-
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.header_context import housekeeping
 from covey.bus.rpc.typed.interface import Caller

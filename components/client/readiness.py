@@ -1,7 +1,5 @@
 """The parts of `wait_for_ready` that concern a whole connection. `bus/rpc/readiness.py` has the waiting."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any

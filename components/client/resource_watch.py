@@ -4,8 +4,6 @@ Dynamic attributes stay on their node, so each node is polled separately. A node
 asks for more, so a slow one falls behind and lists again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import weakref

@@ -1,7 +1,5 @@
 """`bus.resources`: list, change and watch resources, with typed results."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 

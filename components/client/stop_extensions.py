@@ -1,7 +1,5 @@
 """Keeps a caller's timeout from expiring while a component that is stopping has asked for more time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress

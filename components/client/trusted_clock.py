@@ -1,7 +1,5 @@
 """`covey.TrustedClock`: follows the verdicts of `components/liveness/clock_check.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The DCM's entry point: wires up its parts and serves the `dcm` RPC methods."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable

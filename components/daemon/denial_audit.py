@@ -1,7 +1,5 @@
 """Rate-limited auditing of denied requests. An entry's `times` is the number of requests it covers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Reports which of this node's controllers and plugin components are not ready, for `covey cluster wait-for ready`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 
 from covey.bus.messages import Role

@@ -6,8 +6,6 @@ are reloadable.
 `node/crash_points.py` defines the labels f1 to f5, which are logged steps and crash-injection points.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 Under systemd, the unit is restarted. Otherwise the supervisor stops the node and replaces itself with a new daemon.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

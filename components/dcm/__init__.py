@@ -1,7 +1,5 @@
 """The Distributed Configuration Manager (DCM): cluster membership of a node and supervision of its components."""
 
-from __future__ import annotations
-
 from covey.config.capabilities import FEATURES_OF_0_9, PRIVATE_KEY_FILES, REFERENCES
 from covey.plugins.hookspecs import Component, hookimpl
 

@@ -3,8 +3,6 @@
 The labels c1 to c3 are logged steps and crash-injection points; see `node/crash_points.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

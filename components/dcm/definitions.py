@@ -1,7 +1,5 @@
 """Cluster, node and network definitions, shared by local storage and the registry. Pure: no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

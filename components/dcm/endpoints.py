@@ -3,8 +3,6 @@
 In mode curve, trusted nodes call the peer port and all others the join port (peer port + 1). Mode open has one port.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from covey.config.utilities.host_port import join_host_port, split_host_port

@@ -4,8 +4,6 @@ A token is `covey1` plus 104 base32 characters that encode its id, secret, the n
 checksum. The secret is never sent between nodes: each side proves it with an HMAC of the handshake.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

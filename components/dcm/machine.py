@@ -12,8 +12,6 @@ The scenarios are defined by `SCENARIOS` in `identity/join_check.py`. The number
 boot log steps, defined by `STEPS` in `storage/boot_log.py`: 6 reads the global configuration, and 7 checks the id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ All carry the member's transaction id and are idempotent. The member resends una
 loses contact sends `Resolve`.
 """
 
-from __future__ import annotations
-
 import msgspec
 from covey.bus.machine import Message
 from covey.components.interfaces.health import NodeReport

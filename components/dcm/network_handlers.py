@@ -4,8 +4,6 @@ Changes are compare-and-set transactions in the registry, submitted once the nod
 result has `warnings` if some could not. Queries use the local copy, so they work offline.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """RPC methods that act on one node. Requests for another node (`number`) are forwarded; changes are audited."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -8,8 +8,6 @@ that lets the node erase its data. A define commits only at the revision where i
 later. `/index/token/<token id>` records which definition used a join token.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from typing import Any, TypedDict

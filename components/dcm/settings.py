@@ -1,6 +1,5 @@
 """The DCM's fixed timeouts and limits. Times are in seconds; a back-off is (initial, maximum) and doubles."""
 
-from __future__ import annotations
 
 # --- the lifecycle --------------------------------------------------------------------------------------------
 

@@ -11,8 +11,6 @@ on a node that has lost quorum or contact with the coordinator.
 `cause` is a trace id, and `INV-n` refers to the list in `docs/internals/invariants.md`.
 """
 
-from __future__ import annotations
-
 from covey.plugins.hookspecs import Component, hookimpl
 
 

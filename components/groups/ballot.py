@@ -5,8 +5,6 @@ The default vote applies to members that do not vote. Failures are never voted o
 expulsion. A vote exists only in memory and is abandoned if the coordinator fails before committing the outcome.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Any, Literal
 

@@ -9,8 +9,6 @@ nodes the fast messages that its predecessor sequenced (`fast_sequencer.py`).
 `forgetting.py` explains how empty groups are *forgotten*, and defines *floor*, *base* and *census*.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Literal, NamedTuple

@@ -4,8 +4,6 @@ Each node's proposals keep their order, so a leave can overtake only other nodes
 goes to `ballot.py` when it reaches the head of the queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Literal, NamedTuple
 

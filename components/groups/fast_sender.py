@@ -3,8 +3,6 @@
 Unlike a proposal, a fast message cannot be withdrawn: it may be delivered even after a timeout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from covey import errors

@@ -7,8 +7,6 @@ nor change views. The members of a node that does not report in time fail before
 fast message marks the group in the log, so that other groups never wait for a flush.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ poller sees the next view only when the current stream is complete (virtual sync
 messages if they were evicted, or if it received some in this view before this process restarted.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from itertools import islice

@@ -17,8 +17,6 @@ The *replica* is a node's copy of the committed groups. A *census* lists the flo
 group. A node compares its replica with a census to find the groups to delete.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable
 from enum import Enum, auto

@@ -4,8 +4,6 @@ A client becomes a voter by calling `await_vote`. One that has not done so by th
 it does, and the default vote applies. If this state is lost, the coordinator asks again.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from covey import errors

@@ -5,8 +5,6 @@ A dead coordinator's append can commit after its successor has read the log. Eac
 takeover that commits late is void as well.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 from typing import NamedTuple

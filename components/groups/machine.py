@@ -7,8 +7,6 @@ Empty groups are eventually *forgotten*, that is, deleted. The *floor* is the nu
 rises with each deletion. A *census* has the floor and lists the remaining groups. See `forgetting.py`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.bus.backoff import backoff

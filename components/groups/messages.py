@@ -10,8 +10,6 @@ liveness. A vote's `protocol` is its id, and a `phase` is one of its rounds. `ta
 on the wire, which must not change. `forgetting.py` defines *floor* and *base*.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -3,8 +3,6 @@
 Events are stored in the replica, so a poller can resume from any sequence number and is told how many it missed.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

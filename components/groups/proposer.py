@@ -5,8 +5,6 @@ only after the local replica has applied the decision. An abandoned proposal may
 `void`; only if it is settled as void is it known to have had no effect.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, Literal
 

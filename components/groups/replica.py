@@ -7,8 +7,6 @@ Empty groups are eventually *forgotten*, that is, deleted. A group's counters st
 base for new groups, and exceeds all counters of forgotten groups. See `forgetting.py`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from itertools import islice, takewhile

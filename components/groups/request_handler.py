@@ -1,7 +1,5 @@
 """Validates local clients' requests and answers them or turns them into proposals. Pure: no I/O."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey import errors

@@ -1,7 +1,5 @@
 """Client requests to the groups state machine. `outside` lets a non-member address a non-empty group."""
 
-from __future__ import annotations
-
 from typing import Generic, TypeVar
 
 import msgspec

@@ -1,7 +1,5 @@
 """Converts the group state to the results that clients receive. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

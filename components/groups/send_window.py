@@ -9,8 +9,6 @@ The coordinator retains few decisions, so a dropped announcement is usually lost
 therefore wait for as long as the node makes progress and memory allows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -4,8 +4,6 @@ The member is always the calling client on this node; no client can act for anot
 data in the API and bytes internally.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Timeouts and limits of Group Services. They cannot be set in the node's YAML."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

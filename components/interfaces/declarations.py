@@ -1,7 +1,5 @@
 """What clients and nodes both know about the section `resources` of a cluster file. Pure: no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple

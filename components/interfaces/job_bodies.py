@@ -1,7 +1,5 @@
 """What a put stores, and the limits of a job's body. Pure: no I/O."""
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import Any
 

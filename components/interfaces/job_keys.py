@@ -3,8 +3,6 @@
 A put creates a job's key, so the registry and the dispatcher both know this much of the format.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 QUEUES_PREFIX = "/queues/"

@@ -1,7 +1,5 @@
 """The warning of `covey doctor` about a fixed limit that fills over time. Each component checks its own limits."""
 
-from __future__ import annotations
-
 from .health import Finding
 
 WARNING_PERCENT = 80

@@ -1,7 +1,5 @@
 """The keys, values and lease arguments that the registry accepts. Clients and servers both check them. Pure: no I/O."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable

@@ -10,8 +10,6 @@ A member is *quorate* while it has recent contact with the leader, directly or t
 `number` is a node number, `cause` a trace id, and `INV-n` refers to the list in `docs/internals/invariants.md`.
 """
 
-from __future__ import annotations
-
 from covey.plugins.hookspecs import Component, hookimpl
 
 

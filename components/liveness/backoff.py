@@ -4,8 +4,6 @@ Only a node that was removed while running is delayed; it is recognized by its r
 (`RejoinDelay`) are written to the log, so the back-off survives a leader change.
 """
 
-from __future__ import annotations
-
 from covey.bus.backoff import backoff
 
 from .messages import RejoinDelay

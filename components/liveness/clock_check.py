@@ -7,8 +7,6 @@ A node compares its clock with its peers' when it starts, when its clock steps, 
 peer comes or goes. Until a comparison is conclusive, the last verdict stands.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from statistics import median_low

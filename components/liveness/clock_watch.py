@@ -1,7 +1,5 @@
 """Compares this node's wall clock with its peers' whenever `ClockCheck` asks, and acts on the verdict."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

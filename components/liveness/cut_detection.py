@@ -8,8 +8,6 @@ The search starts with all suspects and repeatedly drops the one with the weakes
 it is the isolated node, it cannot commit a view.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 
 from .failure_detector import Target

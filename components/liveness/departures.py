@@ -1,7 +1,5 @@
 """Why a node left the cluster. A view does not tell a planned departure from a failure."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Literal
 

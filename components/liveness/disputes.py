@@ -5,8 +5,6 @@ if the leader cannot reach it on any network and a majority of the observers agr
 blocking other removals indefinitely.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from .cut_detection import Observers, Reporters

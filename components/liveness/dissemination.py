@@ -4,8 +4,6 @@ The leader sends a view to the first `FAN_OUT` members by node number, and each 
 hops reach 16,512 members. A member that the tree misses is caught up by the next peer that it probes.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 

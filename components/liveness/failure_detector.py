@@ -5,8 +5,6 @@ A peer goes from `alive` to `probed` after `silent_intervals`, four losses in te
 including its own probes. After a local pause all peers reset to `alive`, so a slow node does not suspect others.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator
 from typing import Literal

@@ -4,8 +4,6 @@ Contact dates from when the heartbeat was sent, because an acknowledgement may h
 paused. Contact relayed by a peer is older by the age that the peer reports.
 """
 
-from __future__ import annotations
-
 from .settings import Settings
 
 MAX_TRACKED_HEARTBEATS = 64

@@ -7,8 +7,6 @@ An entry's id contains the epoch and view number, so the log accepts one view pe
 an epoch, an earlier proposal may still be in flight, so each leader reads its first entry back.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -4,8 +4,6 @@
 the lifecycle of a boot id. A node that left or was removed returns only under a new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple
 

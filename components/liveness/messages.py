@@ -9,8 +9,6 @@ heartbeat or retried until it takes effect. `tag` and `field(name=...)` give the
 change.
 """
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 import msgspec

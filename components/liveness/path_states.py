@@ -4,8 +4,6 @@ B's report decides whether traffic from A reaches B; without it, A's acknowledge
 `down`, or `unknown` if reports are missing. Only pairs in which one node observes the other are covered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Literal
 

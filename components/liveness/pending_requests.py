@@ -1,7 +1,5 @@
 """Client requests that wait for a view change. Pure: no I/O."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from covey.bus.machine import Asked, Reply

@@ -1,7 +1,5 @@
 """Builds the results of the liveness service from the state machine's state."""
 
-from __future__ import annotations
-
 from covey.components.interfaces.liveness import (
     CurrentView,
     LivenessStatus,

@@ -3,8 +3,6 @@
 Used when the leader's own node is not in the last view, and when the observers of a suspect do not report.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 
 from .settings import Settings

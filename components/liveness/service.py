@@ -4,8 +4,6 @@ Publishes `liveness.view` and `liveness.clock`. Because events can be missed, `l
 are repeated until the DCM stops this process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

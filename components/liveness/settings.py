@@ -3,8 +3,6 @@
 Users set only `interval` (`liveness: {interval: 1s}` in the node's YAML), which must be the same on all nodes.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 

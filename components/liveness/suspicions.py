@@ -4,8 +4,6 @@ Combines `cut_detection.py` (enough observers agree) and `disputes.py` (only som
 once per network.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 
 from .cut_detection import detect_cut

@@ -8,8 +8,6 @@ On each network, a node's *observers* are its predecessors on ten deterministic 
 Rapid, USENIX ATC 2018, section 4.1). Up to eleven nodes form a full mesh.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import math

@@ -11,8 +11,6 @@ replays cannot keep a dead node alive. In security mode `open` (loopback only), 
 authenticate anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

@@ -3,8 +3,6 @@
 Each hash covers the previous one, so equal hashes imply equal histories. Only recent views and departures are kept.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence

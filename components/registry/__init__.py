@@ -3,8 +3,6 @@
 This module only declares the component, so it is cheap to import. `create` is loaded on first use.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from covey.plugins.hookspecs import Component, hookimpl

@@ -4,8 +4,6 @@ Everything else goes through the `registry` service. `section` is the node file'
 `cluster_directory` is `<state>/<cluster id>`. All functions block.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Turns the puts of jobs into transactions. Each creates one key, unless the job's id is taken."""
 
-from __future__ import annotations
-
 import time
 
 import msgspec

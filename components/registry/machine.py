@@ -6,8 +6,6 @@ serves stale reads and redirects the rest. Time arrives as `now`; a `Persist` ef
 arrives.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -3,8 +3,6 @@
 An index counts log entries, a revision counts transactions that changed something, and an epoch is a Raft term.
 """
 
-from __future__ import annotations
-
 from mmap import mmap
 from typing import ClassVar, Generic, Literal, TypeVar
 

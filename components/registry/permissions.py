@@ -3,8 +3,6 @@
 An application may read what it may write. Every user may also read the hold, and what `status_keys.py` describes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

@@ -3,8 +3,6 @@
 Permissions are checked here, on the node that receives a request, because forwarded requests carry the component role.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence

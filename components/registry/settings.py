@@ -3,8 +3,6 @@
 Operators can change only the quota. The store's settings affect how entries are applied, so all servers must agree.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 KIB = 1024

@@ -3,8 +3,6 @@
 The hold is only a time. The other keys hold users' text, so a listing of them is reduced to status.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How liveness and groups use the registry: they append and read system entries, and read the node definitions."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any

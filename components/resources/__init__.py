@@ -1,7 +1,5 @@
 """The Resource Manager, which supervises controllers and serves their resources across the cluster."""
 
-from __future__ import annotations
-
 from covey.plugins.hookspecs import Component, hookimpl
 
 

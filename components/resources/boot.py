@@ -4,8 +4,6 @@ Broker events identify processes, not services. A process connects before it has
 controller's service is awaited separately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """The role that a class requires for `define`, `set`, `undefine` and its actions. Pure: no I/O."""
 
-from __future__ import annotations
-
 from covey.bus.messages import Role
 from covey.controllers.schema.classes import ClassDescription
 from covey.errors import Denied

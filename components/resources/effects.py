@@ -1,7 +1,5 @@
 """Execute the state machine's effects as bus calls, feeding back exactly one result or error per request."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial

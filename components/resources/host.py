@@ -1,7 +1,5 @@
 """One run of the Resource Manager: its parts, and what the management features add to them."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Coroutine, Mapping

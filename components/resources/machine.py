@@ -7,8 +7,6 @@ Invariants: 1. A controller is discovering exactly when a discovery call is in f
 Reads in flight stay within the limit. 4. Only this node's resources are written. 5. No request is pending twice.
 """
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Callable, Collection, Iterable
 from functools import partial

@@ -4,8 +4,6 @@ Calls to controllers and the registry are modelled as messages, so that both can
 `id` of its request. The state machine handles timeouts and ignores duplicate or stale responses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """The Resource Manager's entry point, which serves `resources` together with the management features."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any, cast

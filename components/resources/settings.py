@@ -1,7 +1,5 @@
 """Timeouts, intervals and limits of the Resource Manager."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

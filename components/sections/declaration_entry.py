@@ -1,7 +1,5 @@
 """The entries of the section `resources` of a cluster file."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from covey.config.fields.field_types import Name

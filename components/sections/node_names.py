@@ -4,8 +4,6 @@ Settings know a node by its name, in the keys `nodes` and `per_node` of an entry
 the cluster has had and none has now. Settings may go on using it, and it then stands for no node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 

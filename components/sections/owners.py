@@ -4,8 +4,6 @@ An *owner* is the name under the key `owner` of a cluster file, usually that of 
 stored in one registry key, so the entries keep their form, and a section needs no code for them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from covey.components.interfaces.cluster_file import Change, ChangeSummary

@@ -1,7 +1,5 @@
 """The request to the planner of a section, and the plan with which it responds. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Protocol
 

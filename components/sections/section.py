@@ -1,7 +1,5 @@
 """`covey.Section`: how a plugin component adds a section to the cluster file."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager

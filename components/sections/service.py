@@ -1,7 +1,5 @@
 """Both ends of the calls between the DCM and a planner of sections in another component."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 

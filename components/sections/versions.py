@@ -4,8 +4,6 @@ The key `/history/head` lists the retained versions. A version has a summary, an
 Every writer compares and rewrites the head, so the numbers follow the order of the changes.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """The closures that compiled expressions are built from. None stands for an unknown value, as in SQL."""
 
-from __future__ import annotations
-
 import operator
 import re
 from collections import ChainMap

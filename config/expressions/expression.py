@@ -6,8 +6,6 @@ position, a function name only before `(`, and `null` is a name, so no keyword h
 `predicate.py`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field

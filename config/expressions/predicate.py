@@ -5,8 +5,6 @@ result. A number without a unit takes the unit of the other operand. Patterns ma
 expressions are not supported because their running time is unbounded.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import operator
 import re

@@ -1,7 +1,5 @@
 """pydantic field types for names, paths, secrets, addresses, identities, days and hours."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

@@ -1,7 +1,5 @@
 """The field types for labels and selectors. Values keep the text of the file, so `rack: 01` is "01"."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from covey.config.labels import MAX_LABELS, key_problem, value_problem

@@ -1,7 +1,5 @@
 """Validation of names and host ids. Names appear in paths and arguments, so cannot start with a dot or dash."""
 
-from __future__ import annotations
-
 import re
 
 from covey.config.loading.findings import quoted

@@ -3,8 +3,6 @@
 `quantity_text` defines the accepted spellings.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from typing import Annotated, Any

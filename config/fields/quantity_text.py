@@ -3,8 +3,6 @@
 Only forms with one meaning are parsed. `5M` could be minutes or months, and `512M` could be MB or MiB.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from functools import lru_cache

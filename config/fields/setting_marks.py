@@ -1,7 +1,5 @@
 """`covey.Setting`: marks on the fields of a file's models, from which covey derives its lists. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Annotated, Any, get_args, get_origin

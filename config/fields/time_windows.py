@@ -1,7 +1,5 @@
 """Time windows such as `mon-fri` and `08:00-18:00`. An overnight window belongs to the day it starts on."""
 
-from __future__ import annotations
-
 import datetime
 import re
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 `m` means minutes in user input, but metres as the unit of an attribute.
 """
 
-from __future__ import annotations
-
 SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 BYTES = {
     "B": 1,

@@ -4,8 +4,6 @@ An entry is an ADDRESS/PREFIX, a subnet, or the name of an interface or host. Th
 addresses that identify this host over time: not those that another host has too, or that move between hosts.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Finds the control groups that this process may use."""
 
-from __future__ import annotations
-
 import os
 from functools import cache
 from pathlib import Path

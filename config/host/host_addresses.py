@@ -1,7 +1,5 @@
 """Looks up the host's addresses for `node.adapters`. `adapter_selection` decides which ones count."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

@@ -4,8 +4,6 @@ psutil is not used: it fails if any interface name is not UTF-8, and it files an
 resemble the name of its interface.
 """
 
-from __future__ import annotations
-
 import array
 import errno
 import fcntl

@@ -3,8 +3,6 @@
 A user takes precedence over a group of the same name. A group includes its primary and supplementary members.
 """
 
-from __future__ import annotations
-
 import grp
 import pwd
 

@@ -4,8 +4,6 @@ The systemd unit grants both, and every process inherits them. Giving them up ne
 does. So the processes that heartbeats, renewals and kills depend on do nothing, and all others call `drop_priority`.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

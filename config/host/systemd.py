@@ -1,7 +1,5 @@
 """Runs `systemctl` for covey itself. Controllers use `controllers/commands/systemctl.py`, which is cancellable."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Lets a model make required keys optional, depending on the rest of the file."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -3,8 +3,6 @@
 Mappings are merged, and setting a value twice is an error. Paths are relative to the main file.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -4,8 +4,6 @@ Each position gets one finding. A misspelled key suppresses the corresponding mi
 best-matching branches of a union are reported.
 """
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple, get_args, get_origin
 
 from covey.config.utilities.suggestions import closest_match

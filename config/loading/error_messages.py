@@ -3,8 +3,6 @@
 Errors from `validation_error` keep their code and text. A `ValueError` becomes `bad_value`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping

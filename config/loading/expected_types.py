@@ -3,8 +3,6 @@
 This applies only to values that the model rejected, so `no` stays a string wherever a string is valid.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import replace

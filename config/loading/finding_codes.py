@@ -1,7 +1,5 @@
 """Finding codes and their `covey explain` texts. Those of exceptions and plugin components are declared with them."""
 
-from __future__ import annotations
-
 # These exist once for each kind of file: `config.unknown_key` in a node's YAML, `description.unknown_key` in a
 # resource description.
 _ANY_FILE: dict[str, str] = {

@@ -4,8 +4,6 @@ Lines and columns are 1-based and count characters. The first hint line follows 
 `allowed:`. Other hint lines go below.
 """
 
-from __future__ import annotations
-
 import unicodedata
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence

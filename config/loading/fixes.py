@@ -1,7 +1,5 @@
 """Automatic fixes for findings. Ambiguous cases, such as anchors and multi-line values, get no fix."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any, Literal, NamedTuple

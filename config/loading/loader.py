@@ -6,8 +6,6 @@ cross-field rules, pass `check(data, context)`. It receives the plain data even 
 its text, and an `Expected` for each value whose type the model leaves open.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

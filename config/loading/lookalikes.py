@@ -3,8 +3,6 @@
 The parser and the model report only the consequences, often on another line, so these findings replace theirs.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from bisect import bisect_right

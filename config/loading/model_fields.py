@@ -1,7 +1,5 @@
 """Look up the keys that a pydantic model allows at a path. Unsupported annotations yield no keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin

@@ -1,7 +1,5 @@
 """Trace each setting to the file and line that set it."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ YAML reads `1.10`, `010`, `1e3` and `True` as numbers and booleans, which print 
 `Verbatim`, or a check yields a `VerbatimAt`, the loader takes the characters that were written instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Annotated, Any, NamedTuple

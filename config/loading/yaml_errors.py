@@ -1,7 +1,5 @@
 """Translate PyYAML syntax errors into findings with fixes. Unrecognized messages pass through."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

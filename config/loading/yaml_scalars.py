@@ -5,8 +5,6 @@ structure. Unquoted scalars are typed after expansion, except that an empty resu
 `${env:NAME:-default}` applies when NAME is unset or empty, and `$${env:` is a literal `${env:`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import NamedTuple

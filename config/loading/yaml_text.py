@@ -1,7 +1,5 @@
 """Prepare the text of a YAML file: its encoding, and tabs that PyYAML rejects although they mean nothing."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

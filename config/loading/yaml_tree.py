@@ -4,8 +4,6 @@ A file is one document of bounded size and depth with unique string keys. Anchor
 supported; tags are not. An invalid value becomes a null marked `broken`, so that it is reported only once.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress

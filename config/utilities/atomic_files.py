@@ -3,8 +3,6 @@
 A reader, or a process that starts after a crash, sees the old content or the new, and never a part of either.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds installed packages whose entry points cannot be read, and keeps them from breaking pydantic."""
 
-from __future__ import annotations
-
 import os
 import sys
 from dataclasses import dataclass

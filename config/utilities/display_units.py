@@ -1,7 +1,5 @@
 """Human-readable sizes, rates and durations. Units are UCUM codes, such as `By` for bytes."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

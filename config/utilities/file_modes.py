@@ -1,7 +1,5 @@
 """Who besides its owner may access a file that holds a key or a secret, and for which user that is judged."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import stat

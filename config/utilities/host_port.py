@@ -1,7 +1,5 @@
 """Reads and writes `HOST:PORT`, in which an IPv6 address has brackets."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 

@@ -3,8 +3,6 @@
 A hint names the libraries themselves. covey is not on a package index, where its name could belong to somebody else.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 from importlib.util import find_spec

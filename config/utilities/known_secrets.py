@@ -4,8 +4,6 @@ Secret options and `sensitive` values are registered where they enter a process.
 errors on the bus, log lines and failure reasons. Scrub text before truncating it, or part of a secret may survive.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import threading

@@ -1,7 +1,5 @@
 """How text for people refers to nodes. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Refuses other systems than Linux, where covey would otherwise fail on the first system call that they lack."""
 
-from __future__ import annotations
-
 import sys
 
 

@@ -1,7 +1,5 @@
 """The loop that repeats a check at an interval until a deadline, for coroutines and for blocking code."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What `/proc` says about the host and its processes."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -7,8 +7,6 @@ The flight recorder stores routine traffic apart, and `tap`, `top` and the conso
 This layer cannot import the services, so `tests/test_method_lists.py` compares the lists with the handlers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Recognises secrets in text that nobody has marked as sensitive. Pure: no I/O."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Wording for messages: the name that a user probably meant, and lists of names. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 MIN_SIMILARITY = 0.6

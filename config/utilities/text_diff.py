@@ -1,7 +1,5 @@
 """Shows how two texts differ, in a form that is safe on a terminal. Pure: no I/O."""
 
-from __future__ import annotations
-
 import difflib
 import io
 from itertools import islice

@@ -1,7 +1,5 @@
 """A thread pool that keeps working when the kernel refuses new threads, as it does at a limit of tasks."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The format of times in results, logs and stored records. Pure: no I/O."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 

@@ -1,7 +1,5 @@
 """The TLS settings for connections that covey opens."""
 
-from __future__ import annotations
-
 import ssl
 
 

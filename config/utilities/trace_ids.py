@@ -1,7 +1,5 @@
 """The short form of a trace id, which the tap, the log and `queue show` print and accept."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 

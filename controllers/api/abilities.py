@@ -3,8 +3,6 @@
 A controller gets an ability by also inheriting from its class. Each method may be plain or async.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import dataclass, field

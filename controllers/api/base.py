@@ -4,8 +4,6 @@ Raise `Retry` for a temporary failure and `Failed` for a permanent one. An excep
 reported as a controller bug, with its file and line.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Show names from the kernel, which are arbitrary bytes, as text."""
 
-from __future__ import annotations
-
 import re
 
 _AMBIGUOUS_BACKSLASH = re.compile(rb"\\(?=(?:x5c)*x[89a-f][0-9a-f])")

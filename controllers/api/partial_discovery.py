@@ -1,7 +1,5 @@
 """Lets a controller report that only part of a discovery failed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

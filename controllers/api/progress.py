@@ -4,8 +4,6 @@ The current operation is a context variable, so these functions work in the acti
 `asyncio.to_thread`. Elsewhere they do nothing, which lets a test call an action method directly.
 """
 
-from __future__ import annotations
-
 import time
 from typing import SupportsFloat, SupportsIndex
 

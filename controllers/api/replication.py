@@ -4,8 +4,6 @@ Failover decides which instance is the primary, and which replicas hold every ac
 acts on its node's instance, and says what it sees.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Reports that a controller pushes from any thread, coalesced per resource until the Resource Manager fetches them."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools

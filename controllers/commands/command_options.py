@@ -1,7 +1,5 @@
 """Options common to the controllers that run external commands."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from covey.config.fields.quantities import Size, between

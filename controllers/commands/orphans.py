@@ -3,8 +3,6 @@
 A process that has started its own session is meant to outlive its parent, and is left alone.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import signal

@@ -1,7 +1,5 @@
 """`pidfd_open`, with a fallback for Python builds that use headers older than Linux 5.3, such as conda-forge's."""
 
-from __future__ import annotations
-
 import os
 
 _PIDFD_OPEN = 434

@@ -4,8 +4,6 @@ A *tag* is the name of a cgroup beneath the daemon's, which each command enters.
 environment variable. A process can shed either, but it still descends from a tagged one; see `tag_keeper.py`.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

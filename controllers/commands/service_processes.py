@@ -1,7 +1,5 @@
 """How the core marks what it starts for a failover service, and how the guard finds it."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

@@ -6,8 +6,6 @@ dies, a watchdog shell sees its pipe close and kills the unfinished commands. No
 because other threads may hold locks.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import re

@@ -1,7 +1,5 @@
 """Runs `systemctl` for the built-in controllers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from covey.controllers.api.base import Failed

@@ -7,8 +7,6 @@ The arguments are a cgroup or "", and the command. The script's first process is
 command has ended, and killing it kills the command's process group. Only the standard library is available.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import select

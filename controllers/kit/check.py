@@ -1,7 +1,5 @@
 """Static checks of a plugin package, for `covey plugin check`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

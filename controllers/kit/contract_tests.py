@@ -5,8 +5,6 @@ author supplies their values. A resource that the author supplied is defined for
 after those of the classes that it depends on, and they are removed in the opposite order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import operator
 import warnings

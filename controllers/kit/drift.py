@@ -3,8 +3,6 @@
 An attribute is flagged as never reported only if the code could be analysed completely.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A stand-in for `self.node` in tests without a daemon."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

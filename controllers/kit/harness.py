@@ -1,7 +1,5 @@
 """Run a controller in a test without a node, using the production handlers and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Mapping

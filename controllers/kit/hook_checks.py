@@ -1,7 +1,5 @@
 """Static checks of how a package uses covey's API: its names, its hooks and thread-bound objects."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Create a package whose entry point is a module with hooks: a component or a middleware."""
 
-from __future__ import annotations
-
 import keyword
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Create a middleware package, for `covey plugin new middleware`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from .hook_scaffold import plan_package

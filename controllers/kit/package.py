@@ -3,8 +3,6 @@
 tomllib reports no positions, so they are found by searching the text.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator, Mapping

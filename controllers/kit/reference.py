@@ -1,7 +1,5 @@
 """Generate Markdown reference pages from class descriptions, for `covey plugin docs`."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ Every call goes to a new controller object, and most calls are made twice, becau
 process was killed.
 """
 
-from __future__ import annotations
-
 import tempfile
 import threading
 import time

@@ -1,7 +1,5 @@
 """Create or extend a controller package, for `covey plugin new controller`."""
 
-from __future__ import annotations
-
 import ast
 import keyword
 import re

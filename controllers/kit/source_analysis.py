@@ -1,7 +1,5 @@
 """Extract a controller's methods, actions and reported attributes from its AST, without importing it."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """File templates for `covey plugin new`."""
 
-from __future__ import annotations
-
 from string import Template
 
 _PROJECT = Template("""\

@@ -1,7 +1,5 @@
 """Emulate an editable install during tests by adding a package and its metadata to `sys.path` and PYTHONPATH."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

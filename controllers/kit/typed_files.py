@@ -1,7 +1,5 @@
 """Write a package's generated type modules, and find those that no longer match their descriptions."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Generate a module of typed dictionaries from a description file, for `covey plugin types`."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
@@ -88,9 +86,7 @@ def module_text(description: Description) -> str:
     imports = [(module, [name for name in names if name in used]) for module, names in _IMPORTS.items()]
     lines = "".join(f"from {module} import {', '.join(names)}\n" for module, names in imports if names)
     title = _docstring(f"Types for the classes in {Path(description.file).name}.")
-    return (
-        f"{first_line(description)}\n{title}\n\nfrom __future__ import annotations\n\n{lines}\nimport covey\n\n\n{body}"
-    )
+    return f"{first_line(description)}\n{title}\n\n{lines}\nimport covey\n\n\n{body}"
 
 
 class _Writer:

@@ -1,7 +1,5 @@
 """Statically detect missing modules and undefined names."""
 
-from __future__ import annotations
-
 import ast
 import builtins
 import sys

@@ -9,8 +9,6 @@ frozen or gone:
 - If one of them outlasts that, the kernel ends the process, before the lock can pass to another node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -3,8 +3,6 @@
 The entry point name overrides the name in the description, because it is known before import.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import sys

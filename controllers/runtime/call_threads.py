@@ -8,8 +8,6 @@ The ends of a burst's calls are announced together, after one such interval at t
 message, and the event loop does not compete with the threads for the interpreter after each call.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

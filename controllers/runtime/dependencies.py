@@ -1,7 +1,5 @@
 """Lets a controller's code read the resources that it depends on, its declarations, contents and the members."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress

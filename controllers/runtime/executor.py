@@ -11,8 +11,6 @@ Every method sees its caller's context variables, which hold the request's heade
 Exceptions are passed back as values: futures cannot carry StopIteration, and SystemExit would stop the loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import itertools

@@ -4,8 +4,6 @@ Sensitive values exist only here. The other persistent values also arrive with e
 which keeps them across restarts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -3,8 +3,6 @@
 Hooks are marked instead of named, so they cannot collide with a controller's own methods.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

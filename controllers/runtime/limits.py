@@ -4,8 +4,6 @@ They contain bugs and are not a security boundary. Memory is sampled, because ev
 resource limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import resource
 from pathlib import Path

@@ -3,8 +3,6 @@
 An operation holds its resource until its code really returns, even after the caller has been told of a timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

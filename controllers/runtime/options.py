@@ -1,7 +1,5 @@
 """Validate controller options against the pydantic model in the controller's `options` annotation."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import os

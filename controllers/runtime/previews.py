@@ -3,8 +3,6 @@
 A plan asks about up to 2,000 resources, and handing each one to another thread would cost more than a typical preview.
 """
 
-from __future__ import annotations
-
 import inspect
 import threading
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Identifies the files and options with which a controller was loaded, so that others can tell when they change."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ It validates arguments and results, redacts sensitive attributes and runs one di
 failed to load is still served, and its methods report the reason.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

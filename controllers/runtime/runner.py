@@ -6,8 +6,6 @@ busy loop, a blocked event loop or memory exhaustion, and the DCM restarts it wi
 that stays hung is restarted too. With `isolation: inline` it then gets a new instance, and the hung threads remain.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """`covey.StandaloneResources`: use a node's resources from a process that must work without the daemon."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Supervises a controller's background tasks: reports their failures and restarts them with back-off."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

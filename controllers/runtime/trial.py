@@ -4,8 +4,6 @@ A trial validates the options and describes the classes. It runs no set-up hook 
 options name, such as an OCF agent's `meta-data`, so only an admin may request one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ A class belongs to the first controller that registers it. Built-in classes are 
 a description is not trusted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from covey.config.utilities.suggestions import closest_match

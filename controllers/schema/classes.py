@@ -1,7 +1,5 @@
 """Resource class descriptions as immutable data, sent over the bus so that any node can decode resources."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ In format 2, timestamps become `datetime`, durations `timedelta` and binary valu
 receives the normal form. `values.normalize` is the inverse.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta

@@ -4,8 +4,6 @@ In format 1, a controller may report null for any attribute outside the key. In 
 null. Invalid values from a controller are dropped and reported. Invalid input from a caller rejects the whole request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any

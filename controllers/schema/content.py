@@ -1,7 +1,5 @@
 """The values of attributes of `type: content`: references to bytes that are stored once."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 

@@ -1,7 +1,5 @@
 """Load resource description files, run their cross-field checks and build `ClassDescription` objects."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os

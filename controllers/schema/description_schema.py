@@ -1,7 +1,5 @@
 """The pydantic model of resource description files. Cross-field checks are in `description.py`."""
 
-from __future__ import annotations
-
 import keyword
 import re
 from typing import Annotated, Any, Literal

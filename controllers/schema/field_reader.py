@@ -1,7 +1,5 @@
 """Build a `Field` from one entry of a description file, and find the errors that involve several of its keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

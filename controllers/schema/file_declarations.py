@@ -1,7 +1,5 @@
 """The rules of the class `File` that a plan needs without a running controller. Its validator checks all others."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

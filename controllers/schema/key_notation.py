@@ -1,7 +1,5 @@
 """How users write the key of a resource."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 That is its key, and the attributes that are numbers, booleans, times or states of an enum, also in records and maps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Register the sensitive values that pass into and out of a controller, so that text can be scrubbed of them."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Expressions over a class's attributes. Sensitive attributes are excluded because queries would leak them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from covey.bus import wall_clock

@@ -1,7 +1,5 @@
 """Find and redact the sensitive parts of values, including those inside records and maps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 Integers are accepted as floats, but not the reverse. Booleans are not numbers. Maps and records are objects.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json

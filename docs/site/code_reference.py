@@ -1,7 +1,5 @@
 """Generate the reference for the Python API, hooks, services and messages from their Markdown docstrings."""
 
-from __future__ import annotations
-
 import ast
 import enum
 import inspect

@@ -1,7 +1,5 @@
 """Markdown formatting for the reference generators."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterable, Iterator

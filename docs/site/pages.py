@@ -6,8 +6,6 @@ Links in the pages are relative to the repository. `SITE_PATHS` maps each page t
 rewritten to match.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -4,8 +4,6 @@ A name goes to the reader of the module that defines it. There is no default: a 
 stops `make reference`, so that its author has to choose.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase

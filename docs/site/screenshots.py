@@ -1,7 +1,5 @@
 """Renew the console's screenshots in docs/images: `python docs/site/screenshots.py`. Needs Chromium."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Generate the reference for commands, errors, file formats, resource classes, conditions and metrics from the code."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path

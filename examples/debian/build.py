@@ -3,8 +3,6 @@
 The interpreter that runs this needs pip and covey. The package runs on that interpreter, at its real path.
 """
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import hashlib

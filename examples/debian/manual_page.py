@@ -1,7 +1,5 @@
 """Render covey(1) from the help texts of the commands."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable, Iterator
 

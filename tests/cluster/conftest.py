@@ -4,8 +4,6 @@
 online again afterwards. `cluster(nodes)` and `nodes(number)` belong to one test.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from typing import Any

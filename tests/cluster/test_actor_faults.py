@@ -10,8 +10,6 @@ Each round applies new values, some of which fail their check. It fails if:
 The rounds share one cluster, and build a new one after a failure, whose logs are kept in `.venv/actor-logs`.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """An app inside a test: its handlers, middleware, lifespan and schedules, and the fixture `apps`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

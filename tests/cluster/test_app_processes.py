@@ -1,7 +1,5 @@
 """`covey run` as real processes: signals, systemd's notifications, several nodes, failures and `--reload`."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The benchmarks run and their counts are consistent. Speed is not asserted."""
 
-from __future__ import annotations
-
 import json
 import runpy
 import shutil

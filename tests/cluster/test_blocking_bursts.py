@@ -1,7 +1,5 @@
 """A blocking connection queues bursts of messages, reads events in batches, and makes plain calls without a task."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

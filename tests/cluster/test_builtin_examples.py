@@ -1,7 +1,5 @@
 """A built-in controller that the authors' guide offers as an example also works as a third party's."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

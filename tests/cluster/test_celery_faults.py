@@ -1,7 +1,5 @@
 """Long suite `celery`: 10,000 tasks with `acks_late` go through the queue's faults, judged by their own records."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

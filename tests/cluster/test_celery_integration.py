@@ -4,8 +4,6 @@ The tests come from the source distribution of the installed Celery, which the s
 reserves for a Redis backend also run.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from pathlib import Path

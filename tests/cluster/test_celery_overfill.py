@@ -1,7 +1,5 @@
 """Long suite `celery`: callers overfill the queues and the results, and each accepted workflow ends rightly."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

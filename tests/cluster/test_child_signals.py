@@ -1,7 +1,5 @@
 """The processes that a handler forks die of SIGTERM, and their parent goes on."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """How the clients of an application end, and the fixtures that test an application."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import subprocess

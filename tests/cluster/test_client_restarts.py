@@ -1,7 +1,5 @@
 """A program with `wait_for_ready` keeps calling while the processes that it depends on restart."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

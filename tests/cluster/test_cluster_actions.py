@@ -1,7 +1,5 @@
 """Long actions, secrets and the memory limit with a real daemon and the command line."""
 
-from __future__ import annotations
-
 import os
 import signal
 import tempfile

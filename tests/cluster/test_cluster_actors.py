@@ -1,7 +1,5 @@
 """A class with `scope: cluster` on real daemons. `make long-test SUITE=actor` has the long series of faults."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """What a webhook's receiver gets after a forced recovery of the registry, with real daemons."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """A real user without a role, whose uid the kernel reports, against real daemons."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """`covey cluster apply`, `dump`, the history and `--if-absent` on real daemons."""
 
-from __future__ import annotations
-
 import getpass
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Scheduled backups on real daemons, and the recovery from them that docs/operate/backups.md describes."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

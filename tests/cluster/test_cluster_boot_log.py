@@ -1,7 +1,5 @@
 """The boot log of a real boot holds every boot step, in dependency order."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

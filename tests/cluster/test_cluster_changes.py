@@ -1,7 +1,5 @@
 """Modifying nodes and a cluster, taking the whole cluster offline and online, and undefining it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

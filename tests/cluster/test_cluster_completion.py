@@ -1,7 +1,5 @@
 """Shell completion offers the node names that the daemon knows, and nothing without a daemon."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A condition on a real file system that is filled and emptied, while the processes that monitor it are killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """`node start` rejects the files that `config check` rejects, and starts with those that it accepts."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

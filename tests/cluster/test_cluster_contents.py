@@ -1,7 +1,5 @@
 """Sources and dumps of declared contents, through the command line and real daemons."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

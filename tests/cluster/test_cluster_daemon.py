@@ -1,7 +1,5 @@
 """The daemon and its processes: one daemon per state directory, graceful shutdown, and restarts after crashes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Removals and restorations of real PostgreSQL databases lose no row that a client has committed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

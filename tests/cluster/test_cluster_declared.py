@@ -1,7 +1,5 @@
 """Declared resources on real daemons: their interplay with failover, `--undefine`, and the hold after a restore."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Defining and undefining nodes: one of two conflicting requests wins, and a node learns at its join what it missed."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable

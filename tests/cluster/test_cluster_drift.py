@@ -1,7 +1,5 @@
 """`covey cluster drift` on real daemons."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 

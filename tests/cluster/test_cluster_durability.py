@@ -1,7 +1,5 @@
 """Acknowledged writes survive a crash of all processes. A corrupt file is reported with its path and never used."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

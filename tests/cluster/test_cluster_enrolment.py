@@ -1,7 +1,5 @@
 """Real daemons that form a cluster from their `cluster:` sections."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

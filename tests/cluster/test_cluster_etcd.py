@@ -1,7 +1,5 @@
 """Real nodes on etcd: the lab, covey's own large writes, faults as users see them, and moves between the engines."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

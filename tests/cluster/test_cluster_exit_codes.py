@@ -1,7 +1,5 @@
 """The exit codes that scripts rely on, checked against real daemons."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

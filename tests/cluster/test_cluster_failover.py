@@ -3,8 +3,6 @@
 Two nodes with their guards cost more to start than most scenarios do to run, so a test may run several in a row.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 A node is *cut off* by killing its daemon. Its guard then runs the service until shortly before the lease ends.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

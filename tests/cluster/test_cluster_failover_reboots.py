@@ -1,7 +1,5 @@
 """Hosts that reboot or freeze, and fencings that are cut short, with real daemons. Node 1 is the only server."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

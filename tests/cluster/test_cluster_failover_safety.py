@@ -1,7 +1,5 @@
 """Stops that hang, fail or have no effect, and changed settings, on real daemons."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

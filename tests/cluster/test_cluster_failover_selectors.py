@@ -1,7 +1,5 @@
 """A failover service that selects two real daemons by a label."""
 
-from __future__ import annotations
-
 import pytest
 from support.failover.flags import failover, handed
 

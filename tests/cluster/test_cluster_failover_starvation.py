@@ -1,7 +1,5 @@
 """What covey starts neither starves it nor escapes its guard, on a real daemon."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

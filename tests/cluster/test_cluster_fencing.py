@@ -1,7 +1,5 @@
 """Fencing with Debian's fence-agents and real daemons. Node 1 is the only registry server."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

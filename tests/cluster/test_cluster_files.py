@@ -1,7 +1,5 @@
 """Declared files on real daemons."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

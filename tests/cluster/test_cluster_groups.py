@@ -1,7 +1,5 @@
 """Groups on real daemons: the `covey group` subcommands, the example program and the benchmark."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """SIGHUP stops a node gracefully if it runs in a terminal. Elsewhere it reloads the node file."""
 
-from __future__ import annotations
-
 import os
 import pty
 import sys

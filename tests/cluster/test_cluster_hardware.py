@@ -1,7 +1,5 @@
 """The built-in controllers report the same hardware as the operating system, whichever node is queried."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """`covey.testing` with real daemons: the `Node` API that plugin authors use, and the detection of leaked processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Headers follow a request through the components to a controller, and appear in no other traffic of three nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Failures of real nodes reach a webhook's receiver once, and so does each recovery."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A killed node leaves no process behind, the others agree that it is gone, and it rejoins when restarted."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Liveness with real daemons: paths on both networks, a paused node, and a restart after all were killed."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """`covey lock`, `covey lease` and the election example on real daemons, with stopped and killed processes."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

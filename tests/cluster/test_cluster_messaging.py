@@ -1,7 +1,5 @@
 """The blocking client and `covey call`, `publish` and `subscribe`, against real nodes."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

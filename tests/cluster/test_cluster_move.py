@@ -1,7 +1,5 @@
 """A node with two clusters moves between them without restarting its processes, and survives kills on the way."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real daemons that return with other loopback addresses."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Text names the right node in a cluster whose nodes n1, n2 and n3 have the numbers 1, 3 and 2."""
 
-from __future__ import annotations
-
 import re
 from contextlib import closing
 

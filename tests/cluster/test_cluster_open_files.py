@@ -1,7 +1,5 @@
 """A broker that is short of file descriptors refuses new clients instead of letting them hang, and says why."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import shlex

@@ -1,7 +1,5 @@
 """Many concurrent commands and connections each get their own response and a unique client name."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack

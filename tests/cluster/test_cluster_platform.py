@@ -1,7 +1,5 @@
 """A node on a C library that keeps libzmq from identifying local clients, as musl does."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Callable

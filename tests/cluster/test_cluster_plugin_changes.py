@@ -1,7 +1,5 @@
 """Conditions and listings while a plugin is upgraded on one node, and then uninstalled everywhere."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Plugins on real daemons: components that hang or die, new code, reload, running actions and `plugin dev`."""
 
-from __future__ import annotations
-
 import os
 import queue
 import shutil

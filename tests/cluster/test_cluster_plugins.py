@@ -1,7 +1,5 @@
 """Faulty controllers are each reported with a reason, while the node and the other controllers keep running."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -4,8 +4,6 @@ Each place that holds data has a marker of its own. Real users try every way to 
 then tries the same ways and must find every marker, so that a wrong argument cannot pass for a refusal.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math

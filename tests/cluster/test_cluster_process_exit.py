@@ -1,7 +1,5 @@
 """Forked processes exit normally, so plugins keep their clean-up, and their parents stay safe to fork."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

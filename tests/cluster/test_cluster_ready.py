@@ -1,7 +1,5 @@
 """`covey cluster wait-for ready` and its counterparts in `covey.testing`, with real daemons."""
 
-from __future__ import annotations
-
 import os
 from functools import partialmethod
 from pathlib import Path

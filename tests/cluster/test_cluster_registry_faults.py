@@ -4,8 +4,6 @@ Clients on every node write, read and watch throughout, and their history is che
 bench/checks/registry_chaos.py.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

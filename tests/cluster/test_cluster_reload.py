@@ -1,7 +1,5 @@
 """Reloading the node file applies either all of its changes or none."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A node that was away while all other nodes were replaced finds its cluster again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

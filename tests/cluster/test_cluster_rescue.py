@@ -1,7 +1,5 @@
 """A backup can be restored on another host, and a forced recovery continues from a surviving replica."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

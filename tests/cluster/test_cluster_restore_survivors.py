@@ -1,7 +1,5 @@
 """A restore while other nodes still have the cluster's data, which is newer than the backup."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

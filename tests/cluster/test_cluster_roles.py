@@ -3,8 +3,6 @@
 Real users call real daemons. An audit hook in the daemons records whatever they open, run or send that has `CANARY`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Rollouts on real daemons: a halt with its reports, a rollback, and the loss of the first node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs every command with `-o json` on a real cluster and validates the output against its schema."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from collections.abc import Callable

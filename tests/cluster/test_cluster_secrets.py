@@ -1,7 +1,5 @@
 """A controller's secrets, in an option file or an attribute, appear in no output, log or crash record."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

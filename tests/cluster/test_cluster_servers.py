@@ -1,7 +1,5 @@
 """Three registry servers on real nodes: loss of the primary, a minority, membership changes and a lost replica."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

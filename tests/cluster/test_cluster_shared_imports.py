@@ -1,7 +1,5 @@
 """A node's processes share their modules. One that is imported after the fork costs each importer its own memory."""
 
-from __future__ import annotations
-
 import re
 from contextlib import closing
 

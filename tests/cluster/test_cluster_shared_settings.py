@@ -1,7 +1,5 @@
 """The cluster's controller settings and the node file, on real daemons."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 from pathlib import Path

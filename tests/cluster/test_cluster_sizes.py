@@ -1,7 +1,5 @@
 """Registry servers are added and removed on five real nodes, while clients on two of them write and read."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from typing import Any

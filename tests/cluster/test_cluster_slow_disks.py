@@ -1,7 +1,5 @@
 """Three real registry servers whose disks are all slow."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

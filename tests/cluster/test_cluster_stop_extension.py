@@ -1,7 +1,5 @@
 """Commands wait for a component that extends its stop on a real daemon."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`covey support-bundle` on real daemons, as a cluster with planted secrets breaks step by step."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

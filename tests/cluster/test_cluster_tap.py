@@ -1,7 +1,5 @@
 """The tap's brief view on real nodes, as a user at a terminal or a pipe sees it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Access control on a real daemon: every local user may read, and changes require a role."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Watches and deletion by prefix against real daemons that run each component in its own process."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Whatever is tested here runs in a new interpreter, because the test's own has imported the whole package.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Run both demos, to their end and interrupted: `make long-test SUITE=demo`."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

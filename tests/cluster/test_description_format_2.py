@@ -1,7 +1,5 @@
 """A controller moves from description format 1 to format 2 on a real node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

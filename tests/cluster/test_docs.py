@@ -1,7 +1,5 @@
 """Run the documentation's examples against real clusters, and check the files that it refers to."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

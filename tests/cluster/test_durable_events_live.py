@@ -1,7 +1,5 @@
 """Durable events with real daemons. `test_queue_faults.py` has all faults, on both engines."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

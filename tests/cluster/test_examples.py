@@ -1,7 +1,5 @@
 """Each package of examples/ is installed into an environment of its own and passes its tests without its sources."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A blocking connection that gunicorn opens before it forks, with workers on two nodes."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

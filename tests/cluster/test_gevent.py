@@ -1,7 +1,5 @@
 """A blocking connection in a program that gevent has patched."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

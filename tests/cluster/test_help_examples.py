@@ -4,8 +4,6 @@ The scripts in `help_examples/` have the examples word for word, between the lin
 at its first failure. `support/nodes/shell.py` defines the functions that they call.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `covey lab` commands, run against real daemons."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

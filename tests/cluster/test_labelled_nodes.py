@@ -1,7 +1,5 @@
 """Labels and `call_all` with real daemons that hang, die and restart."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """covey's main uses on one real cluster: nodes from files, a controller from an entry point, and the tap."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import closing

@@ -3,8 +3,6 @@
 They must arrive through Prometheus with the example's rules, and through covey's own webhook.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The slow stop of the primary goes unnoticed. `tests/ha/test_maintenance_cases.py` has the full form."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """An author debugs a controller in a terminal: breakpoints, log levels and secret arguments."""
 
-from __future__ import annotations
-
 import os
 import pty
 import select

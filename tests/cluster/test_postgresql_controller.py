@@ -1,7 +1,5 @@
 """The `postgresql` controller against real servers, without a daemon."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """The `postgresql` controller withstands an administrator's settings. `make long-test SUITE=ha` has the rarer cases."""
 
-from __future__ import annotations
-
 import pytest
 from covey.errors import Unsupported
 from support.postgresql import needs_postgresql

@@ -1,7 +1,5 @@
 """A PostgreSQL replica must not lose commits to routine database work. Long suite `ha` has many more such cases."""
 
-from __future__ import annotations
-
 from concurrent.futures import wait
 
 import pytest

@@ -1,7 +1,5 @@
 """The order in which a program's workers and services stop, and the end of a child that a handler has forked."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

@@ -1,7 +1,5 @@
 """Without `isolate`, a job that hangs, crashes or holds the GIL fails no other job. Workers are real processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections import Counter

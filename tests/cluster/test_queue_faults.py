@@ -4,8 +4,6 @@ Durable events go through the same faults. It also runs handlers that hang, cras
 ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

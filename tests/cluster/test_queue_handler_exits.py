@@ -1,7 +1,5 @@
 """Job handlers that exit or stall their worker's process, and signals that interrupt them."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`work(handler, isolate=True)`, with a real node and real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

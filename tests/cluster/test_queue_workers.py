@@ -1,7 +1,5 @@
 """Workers in processes of their own, through a restart of their node and SIGTERM."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The modules of docs/develop/recipes.md with the real libraries, in the cases that the page only describes."""
 
-from __future__ import annotations
-
 import re
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """Each argument that accepts `-` reads a real pipe, and each command that can ask copes with having no terminal."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -1,7 +1,5 @@
 """A user without a role sees that things fail, but not the errors, which quote settings and values."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The middleware `opentelemetry`: its spans, what it puts into headers, and when it exports."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import shutil

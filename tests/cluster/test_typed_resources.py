@@ -1,7 +1,5 @@
 """`bus.resources` on the blocking client, against real nodes and a real controller."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """examples/webapp under uvicorn and `covey run`. tests/netns/test_webapp_units.py runs it under systemd."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 import subprocess

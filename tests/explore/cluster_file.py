@@ -4,8 +4,6 @@ An edit changes `file` in place, and can take entries from the `initial` file, w
 declarations. It raises LookupError if it does not apply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

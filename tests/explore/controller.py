@@ -1,7 +1,5 @@
 """The controller of the simulated hosts, written as a third party would write one."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A controller for a backend that all simulated hosts share: a directory with one file for each entry."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Slow and full disks for the nodes of this process, made by wrapping the system calls that write."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """One episode: a new cluster, a list of steps with checks after each, and the wait for it to settle."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import traceback

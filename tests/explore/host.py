@@ -1,7 +1,5 @@
 """A simulated host. Its state is a directory, so that controllers in any process and the checks see the same facts."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterable

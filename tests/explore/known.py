@@ -1,7 +1,5 @@
 """The faults that are known and not yet fixed. Each is a strict expected failure, so its entry goes with its fix."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -11,8 +11,6 @@ several replays. On an overloaded host the virtual clock falls behind the real o
 response.
 """
 
-from __future__ import annotations
-
 import argparse
 import faulthandler
 import itertools

@@ -1,7 +1,5 @@
 """Where the nodes run: as tasks of this process on a virtual clock, or as real daemons."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -4,8 +4,6 @@ A step is drawn without looking at the cluster, and does nothing if it does not 
 same steps, and any part of them can be replayed.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import shlex

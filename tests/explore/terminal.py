@@ -1,7 +1,5 @@
 """Runs the real `covey` command while the event loop goes on."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

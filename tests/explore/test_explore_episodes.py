@@ -1,7 +1,5 @@
 """A short exploration, and a planted violation that shows that the checks can fail."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Keys, leases and watches of one node against a model. One node is deterministic, so failures can be shrunk."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import suppress

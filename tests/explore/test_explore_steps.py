@@ -1,7 +1,5 @@
 """The explorer's steps cover the command tree, and can be printed, replayed and shortened."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`make long-test SUITE=known-faults`: each known fault is a strict expected failure, and no fixed one comes back."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 

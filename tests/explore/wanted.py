@@ -1,7 +1,5 @@
 """What the declarations ask of each host, worked out independently of covey."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """What the areas of an episode share: the hosts, the active faults, the last known settings and the violations."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -10,8 +10,6 @@ Where a format has checksums or nested lengths, an input is a MessagePack array 
 them. Otherwise nearly every mutation would be refused before it reached the parser.
 """
 
-from __future__ import annotations
-
 import importlib
 import tarfile
 from collections.abc import Iterator

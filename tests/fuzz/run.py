@@ -3,8 +3,6 @@
 DIRECTORY/TARGET keeps the corpus between runs, and receives the input on which the target fails.
 """
 
-from __future__ import annotations
-
 import hashlib
 import resource
 import sys

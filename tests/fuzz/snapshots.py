@@ -1,7 +1,5 @@
 """Registry snapshots for the fuzz targets: seeds, and the repair of the state hash and the checksum."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

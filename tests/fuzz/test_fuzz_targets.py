@@ -1,7 +1,5 @@
 """Runs the targets of `make fuzz` on fixed inputs, without atheris."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

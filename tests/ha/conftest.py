@@ -1,7 +1,5 @@
 """The fixtures of `make long-test SUITE=ha`, and a table of the rounds that it has run."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from statistics import median

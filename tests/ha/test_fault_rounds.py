@@ -18,8 +18,6 @@ round are kept in `.venv/ha-logs`.
 a second version of PostgreSQL, whose programs are in the directory `COVEY_TEST_POSTGRESQL`.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The short version of `make long-test SUITE=ha`, and the proof that each of the checker's checks can fail."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -4,8 +4,6 @@ The hosts run calls, writes, locks, jobs, durable events, a schedule and two fai
 both services, of which one needs 50 s to stop. The first two hosts leave as the primary, and the third does not.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

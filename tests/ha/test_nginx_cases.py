@@ -3,8 +3,6 @@
 The tests judge by the hosts' own addresses and units.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`make long-test SUITE=ha`: hosts that pause or are cut off for a while, within the lease and beyond it."""
 
-from __future__ import annotations
-
 import math
 import os
 import random

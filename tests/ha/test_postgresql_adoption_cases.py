@@ -1,7 +1,5 @@
 """A running database is adopted as a replicated service, and loses its primary. Long suite `ha` runs this."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path

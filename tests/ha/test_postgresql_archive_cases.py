@@ -1,7 +1,5 @@
 """Long suite `ha`: the WAL archive across changes of the primary, with real PostgreSQL servers and no daemon."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Long suite `ha`: pgBackRest, set up by the manual's recipes, restores every commit after moves and host losses."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -4,8 +4,6 @@ Clients write throughout. Besides its own assertions, each case fails if an ackn
 afterwards, or if no client could commit for a minute and no alert said why. See `Case.finish` and `Checker`.
 """
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """What administrators and hosts do to a PostgreSQL server's start, stop, promotion and status. For long suite `ha`."""
 
-from __future__ import annotations
-
 import fcntl
 import functools
 import ipaddress

@@ -1,7 +1,5 @@
 """`make long-test SUITE=ha`: the manual's recipes for PostgreSQL, run as they are written, and its health routes."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 `make long-test SUITE=ha` runs these. The result of each case must be right, or safe and reported.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

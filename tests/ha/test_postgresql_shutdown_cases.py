@@ -1,7 +1,5 @@
 """Long suite `ha`: the manual's planned power cut, with a replicated PostgreSQL database and fence devices."""
 
-from __future__ import annotations
-
 import os
 import signal
 

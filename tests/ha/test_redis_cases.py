@@ -1,7 +1,5 @@
 """The tests of the example controller for Redis, which take minutes: `make long-test SUITE=ha CASES=redis`."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

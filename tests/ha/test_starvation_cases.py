@@ -1,7 +1,5 @@
 """Long suite `ha`: a replicated database runs in covey's unit, and must neither starve covey nor share its priority."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Celery's result backend on a real node. Most tests play the worker by calling the backend as Celery does."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import queue

@@ -1,7 +1,5 @@
 """Celery's workflows in an outage, with a real worker on one of three nodes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Celery's transport on a real node: through kombu in this process, and with one real worker for each pool."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -1,7 +1,5 @@
 """The manual's recipe for Django, on a PostgreSQL that drops its connections."""
 
-from __future__ import annotations
-
 import covey
 import pytest
 from support.postgresql import needs_postgresql, on_instances

@@ -1,7 +1,5 @@
 """Handlers of every kind use the libraries of real programs. With polars installed, they also use that."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 import covey

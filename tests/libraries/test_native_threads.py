@@ -1,7 +1,5 @@
 """Isolated jobs whose module has used a library with a pool of native threads."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Long suite `ansible`: the example playbook on four hosts that have the firewall rules of the deployment page."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Follows the manual on fresh Debian hosts: long suite `deb`. The tests share three hosts, and build on each other."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

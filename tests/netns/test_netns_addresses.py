@@ -1,7 +1,5 @@
 """Address detection, late addresses and renumbering, with real interfaces in network namespaces."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Three hosts with only the minimal node file get everything else from one cluster file."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import closing

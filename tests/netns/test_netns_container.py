@@ -1,7 +1,5 @@
 """A node as process 1 of a container, with a log in JSON."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The `filesystem`, `adapter` and `host` controllers with real mounts and interfaces, in namespaces of their own."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

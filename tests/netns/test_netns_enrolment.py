@@ -1,7 +1,5 @@
 """No host on a network forms a cluster by itself, because the cluster may exist already."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

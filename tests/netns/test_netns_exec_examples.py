@@ -1,7 +1,5 @@
 """The classes of examples/exec-host with the real programs, on a private /etc and in a network namespace."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

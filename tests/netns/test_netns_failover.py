@@ -1,7 +1,5 @@
 """A floating address and nginx on three hosts, through faults. `make long-test SUITE=failovers` runs 100 rounds."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """An IPv6 address on a link without IPv4 moves between hosts, and from one service to another."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import subprocess

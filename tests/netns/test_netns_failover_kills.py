@@ -1,7 +1,5 @@
 """What systemd and the users of a mount can do to a stop, on a host with a real systemd."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

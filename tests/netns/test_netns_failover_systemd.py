@@ -1,7 +1,5 @@
 """The manual's first example, with Debian's IPaddr2 and a unit of a real systemd, on a host in namespaces."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

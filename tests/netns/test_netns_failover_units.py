@@ -1,7 +1,5 @@
 """Failover of systemd units that stop badly, start slowly or run during a shutdown, under a real systemd."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

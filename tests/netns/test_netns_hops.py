@@ -1,7 +1,5 @@
 """Hop counts and path MTUs between hosts that are separated by routers, in network namespaces."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

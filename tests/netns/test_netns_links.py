@@ -1,7 +1,5 @@
 """Two brokers in network namespaces, whose link through a switch is interrupted and restored."""
 
-from __future__ import annotations
-
 import json
 import os
 import queue

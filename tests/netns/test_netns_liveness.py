@@ -1,7 +1,5 @@
 """Two nodes on two networks, which fail one after the other."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -3,8 +3,6 @@
 The steps share one cluster, because starting it takes most of the time. Each step builds on the previous one.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time

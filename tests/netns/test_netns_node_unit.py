@@ -1,7 +1,5 @@
 """The unit that `covey node install` writes, under a real systemd."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

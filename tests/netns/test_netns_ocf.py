@@ -1,7 +1,5 @@
 """The controller `ocf` with Debian's resource-agents, in network and mount namespaces of their own."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

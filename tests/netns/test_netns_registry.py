@@ -3,8 +3,6 @@
 Clients on every node write, read and watch throughout, and their history is checked for linearizability.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

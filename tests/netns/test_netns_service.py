@@ -1,7 +1,5 @@
 """The `service` controller and a node key passed as a credential, under a real systemd in its own namespaces."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The `Service` controller verifies what it does to the units of a real systemd."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Declared units of a real systemd."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

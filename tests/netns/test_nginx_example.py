@@ -1,7 +1,5 @@
 """examples/nginx on fresh hosts with the Debian package: long suite `nginx`. The tests build on each other."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Web hosts known only by a label, behind a load balancer: long suite `nginx`. The tests build on each other."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 The tests build on each other. They judge by what the clients and a webhook's receiver see.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 

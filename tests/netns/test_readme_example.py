@@ -1,7 +1,5 @@
 """The README's cluster file on fresh hosts with the Debian package: long suite `nginx`. The tests run in order."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

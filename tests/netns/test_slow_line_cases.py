@@ -1,7 +1,5 @@
 """No traffic starves a cluster that has a server behind a slow line. Long suite `network` runs these cases."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

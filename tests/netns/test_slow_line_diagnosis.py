@@ -1,7 +1,5 @@
 """The tools name what is wrong with a slow line, at either end of it."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Workers behind a slow line finish large jobs, although they have room for more than the line carries in one call."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The units of examples/webapp under a real systemd, with the example's apps and with one that the test can hold up."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

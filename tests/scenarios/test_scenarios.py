@@ -5,8 +5,6 @@ Each file starts with a new stage. Outside the expected output, a line that star
 intended change of behaviour, run pytest with `--rewrite` and review the diff.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path

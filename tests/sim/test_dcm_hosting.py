@@ -1,7 +1,5 @@
 """`HostMachine` under random crashes, blocks, restarts and joins: its invariants hold, and it recovers."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

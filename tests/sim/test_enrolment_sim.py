@@ -1,7 +1,5 @@
 """Enrolment in the simulator: a crash or a wiped disk at every step, lossy networks, and mutants."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

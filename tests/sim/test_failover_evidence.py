@@ -1,7 +1,5 @@
 """Rebuilt hosts and restores within a long lease, and what the commands report meanwhile. The hosts are the judge."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

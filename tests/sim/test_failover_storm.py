@@ -1,7 +1,5 @@
 """The failover state machines under random faults, and in chosen situations. `service_world.py` has the model."""
 
-from __future__ import annotations
-
 import pytest
 from covey.components.interfaces.failover import Definition, State
 from covey.components.interfaces.label_states import LabelState

@@ -4,8 +4,6 @@ The registry is one shared model, and a guard starts and stops at once. A device
 only cuts its storage, so that the host keeps its services until their deadlines.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """Fast messages in the simulator: one order within a view, and the same set for all who pass to the next."""
 
-from __future__ import annotations
-
 from itertools import count, takewhile
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Empty groups are forgotten, and their names can be used again."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from typing import Any

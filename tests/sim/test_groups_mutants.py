@@ -1,7 +1,5 @@
 """Mutants of the groups state machine, each with the scenario and the invariant that catch it."""
 
-from __future__ import annotations
-
 import runpy
 from collections.abc import Callable
 from pathlib import Path

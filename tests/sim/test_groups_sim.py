@@ -1,7 +1,5 @@
 """Groups in the simulator: all members see one sequence of events despite loss, crashes, partitions and elections."""
 
-from __future__ import annotations
-
 import pytest
 from covey.components.groups.requests import Broadcast, LeaveGroup, Show
 from covey.errors import CoordinatorChanged, Frozen, NotFound

@@ -1,7 +1,5 @@
 """A thousand members in one group, and a thousand groups."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Groups on the real registry and liveness state machines: the effect of crashes on members elsewhere."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

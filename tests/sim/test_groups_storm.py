@@ -1,7 +1,5 @@
 """Groups under random faults: members join, send and fail while coordinators change and messages are lost."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

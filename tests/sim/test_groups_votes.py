@@ -1,7 +1,5 @@
 """Votes in the simulator: rounds, defaults, failures, partitions, and a fault at every step of a vote."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count, takewhile
 from typing import Any

@@ -3,8 +3,6 @@
 The simulated line has a rate and an unlimited queue, which stands for those of libzmq, the kernel and a router.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 from functools import partial

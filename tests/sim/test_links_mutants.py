@@ -1,7 +1,5 @@
 """Mutants of the sessions between brokers, each with the scenario and the invariant that catch it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Over a faulty network, sessions deliver each message once and in order, or report its loss in time."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Removals that take several seconds to decide complete while other nodes keep changing the view."""
 
-from __future__ import annotations
-
 import pytest
 from covey.components.liveness.messages import LeaveRequest
 from covey.components.liveness.topology import observers

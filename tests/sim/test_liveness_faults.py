@@ -3,8 +3,6 @@
 COVEY_SIM_LONG=1, which `make sim MODEL=liveness` sets, runs more seeds and sizes.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

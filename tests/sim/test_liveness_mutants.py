@@ -1,7 +1,5 @@
 """Mutants of liveness, each with the scenario and the invariant that catch it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

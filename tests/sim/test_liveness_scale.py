@@ -4,8 +4,6 @@
 traffic per node must not grow with the cluster.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

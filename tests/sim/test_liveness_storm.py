@@ -1,7 +1,5 @@
 """Liveness under random faults: one chain at every step, convergence at the end, and reproducible traces."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Locks in the simulator: a few random seeds, scripted failures, and mutants. `make sim` runs 1,000 seeds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

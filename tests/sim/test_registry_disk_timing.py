@@ -1,7 +1,5 @@
 """The simulated disk syncs as often as the real store, and the registry makes progress on slow disks."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 COVEY_EXPLORE=1000000 explores more states than the default. `pytest -s` prints their number.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

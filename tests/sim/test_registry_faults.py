@@ -1,7 +1,5 @@
 """A single registry server under random faults: no acknowledged write is lost or repeated, and nodes find it again."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

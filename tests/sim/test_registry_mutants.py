@@ -3,8 +3,6 @@
 Four protocol rules have a name instead of an INV number: PreVote, CheckQuorum, Epoch fencing and Transfer catch-up.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Random schedules of single messages, timers and syncs."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

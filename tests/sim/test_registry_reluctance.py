@@ -1,7 +1,5 @@
 """A server that avoids the leadership still votes, and leads only while no other server can."""
 
-from __future__ import annotations
-
 from covey.components.registry import messages
 from covey.errors import Refused
 from support.registry.clients import SERVICE

@@ -1,7 +1,5 @@
 """Runs every scripted Raft schedule on the real state machines."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

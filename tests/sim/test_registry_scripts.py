@@ -1,7 +1,5 @@
 """Scripted faults on the simulated registry that random runs rarely reach."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

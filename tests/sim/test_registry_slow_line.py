@@ -1,7 +1,5 @@
 """Raft with the default settings, while server 3 is behind a slow line with a round trip of 80 ms."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

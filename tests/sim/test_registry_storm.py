@@ -3,8 +3,6 @@
 A failure prints its seed and its trace, and `make sim MODEL=registry FIRST=SEED SEEDS=1` repeats it.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

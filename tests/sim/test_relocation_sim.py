@@ -4,8 +4,6 @@ The `Relocator` that drives them in a daemon does I/O, so a small model stands i
 tested in network namespaces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 

@@ -1,7 +1,5 @@
 """A replicated service whose disks are reverted, whose copies are promoted by hand, or whose instances are slow."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import msgspec

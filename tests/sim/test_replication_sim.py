@@ -1,7 +1,5 @@
 """Replicated services under random faults, and for each rule of the engine a schedule that loses a write without it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

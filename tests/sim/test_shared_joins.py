@@ -1,7 +1,5 @@
 """Nodes that arrive together share views and the decisions of system groups. Nothing else waits for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

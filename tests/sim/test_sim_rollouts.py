@@ -3,8 +3,6 @@
 Every step goes through the stored form. A declaration whose value is negative fails on every node.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

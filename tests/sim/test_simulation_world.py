@@ -1,7 +1,5 @@
 """The simulator drops, delays, kills and restarts as configured, and the same seed gives the same trace."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A stream's state machine under lost, repeated and delayed messages, failing generators and readers that leave."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

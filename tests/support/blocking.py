@@ -1,7 +1,5 @@
 """Holds up a blocking connection's thread, or its whole node."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

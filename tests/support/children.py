@@ -1,7 +1,5 @@
 """Starts child processes in each usual way, and ends them with SIGTERM."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

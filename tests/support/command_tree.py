@@ -1,7 +1,5 @@
 """The commands of `covey`, and a parser that checks a shell command line against them without running it."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 

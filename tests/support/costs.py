@@ -7,8 +7,6 @@ test at a time, so a test's cost is the growth of that count. A shared fixture i
 A run with `--suite` prints its most expensive tests, and lists all of them in `.pytest_cache/d/costs/SUITE.txt`.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Generator, Iterator

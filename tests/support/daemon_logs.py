@@ -8,8 +8,6 @@ A test that provokes tracebacks says which: `@pytest.mark.logs_traceback("Runtim
 that contain one of the marker's texts.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager, suppress

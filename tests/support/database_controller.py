@@ -4,8 +4,6 @@ The environment names the server in `PGHOST`, `PGPORT` and `PGUSER`, its program
 directory of the copies in `DATABASE_COPIES`.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real PostgreSQL server for the controller in database_controller.py, and clients that see it from outside."""
 
-from __future__ import annotations
-
 import itertools
 import tempfile
 import threading

@@ -4,8 +4,6 @@ The registry log and liveness are small fakes, so that a test can force what a r
 long after its coordinator died, or never respond.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """An HTTP server on loopback that records the requests of webhooks."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import threading

@@ -3,8 +3,6 @@
 CONTRIBUTING.md describes the blocks, and the comments that hide waits and assertions from the reader.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

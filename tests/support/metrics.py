@@ -1,7 +1,5 @@
 """Checks of the output of `covey metrics` by Prometheus's own tools."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import urllib.error

@@ -3,8 +3,6 @@
 The arguments name extras. Without any, it prints the dependencies and the build requirements.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """Checks that a mutant is caught by the invariant that is meant to catch it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

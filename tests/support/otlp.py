@@ -1,7 +1,5 @@
 """Decodes the spans that an HTTP receiver has got as an OpenTelemetry collector."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """An app whose orders become jobs, which fail unless the item is tea: `covey run parcels:app`."""
 
-from __future__ import annotations
-
 import covey
 
 app = covey.App("orders")

@@ -1,7 +1,5 @@
 """Real PostgreSQL servers on loopback addresses, for the tests of the `postgresql` controller."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os

@@ -1,7 +1,5 @@
 """What an administrator does to PostgreSQL's replicas, for the tests of following and rejoining."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import threading

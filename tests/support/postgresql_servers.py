@@ -1,7 +1,5 @@
 """Instances of the `postgresql` controller that keep one controller object, as a worker of failover does."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from concurrent.futures import wait

@@ -1,7 +1,5 @@
 """Python programs that run beside a test's nodes, as the fixture `start`, and requests to those that serve HTTP."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """Exporters, Prometheus with the example's rules, Alertmanager and an HTTP receiver, all on loopback."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Responses of the queue component, as they are sent."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -1,7 +1,5 @@
 """Reads the modules of docs/develop/recipes.md, and runs a module in a process of its own."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tells whether a process still runs."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import psutil

@@ -1,7 +1,5 @@
 """A program that provides one service of the chain shop, stock, price: `python shop.py SERVICE`."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """Complete results about the nodes and the cluster as plain data, for fake buses. Keywords replace fields."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

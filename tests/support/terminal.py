@@ -1,7 +1,5 @@
 """Runs a `covey` command with a real terminal as its standard output."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

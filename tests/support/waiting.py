@@ -1,7 +1,5 @@
 """Polling for a state that has no event to wait for."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

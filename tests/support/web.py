@@ -1,7 +1,5 @@
 """Runs `covey web` for tests, and provides a controller whose texts look like markup."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import ssl

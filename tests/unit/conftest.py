@@ -1,7 +1,5 @@
 """Fixtures for temporary directories in memory, and for fake packages with real files and metadata."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """What an app's decorators accept, and when schedules are due."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import Any
 from unittest.mock import Mock, call

@@ -1,7 +1,5 @@
 """docs/operate/on-call.md covers each built-in alert and each state of a rollout."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

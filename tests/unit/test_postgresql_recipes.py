@@ -1,7 +1,5 @@
 """Each block of the manual's recipes for PostgreSQL stops at a failed step, also in a shell that would go on."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Restorable classes with data in memory, and a node in this process that can start from any release's files."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager

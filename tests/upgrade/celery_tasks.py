@@ -3,8 +3,6 @@
 `python -m upgrade.celery_tasks` prints the outcomes of the recorded tasks, once they all have one.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A real PostgreSQL database, replicated by the nodes of a test cluster of any release since 0.4.0."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

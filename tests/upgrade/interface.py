@@ -7,8 +7,6 @@ Each subject, such as a command or a function, has a set of features. A later ve
 the recorded ones. Requirements, which start with `!`, work the other way: they can be dropped, but not added.
 """
 
-from __future__ import annotations
-
 import enum
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """Record a node with labels, an owner's settings and a class that the cluster shares. See make_fixtures.py."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import chdir, closing
 from pathlib import Path

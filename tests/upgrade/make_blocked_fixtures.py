@@ -1,7 +1,5 @@
 """Record the keys of a service whose stop has failed, in a registry that is restored. See make_fixtures.py."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

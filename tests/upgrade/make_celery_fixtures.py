@@ -1,7 +1,5 @@
 """Record Celery's results, and a chord of which one part is still in its queue. See make_fixtures.py."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

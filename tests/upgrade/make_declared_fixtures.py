@@ -3,8 +3,6 @@
 While the file `refuse` is in the node file's directory, no note can be removed and the action `Publish` fails.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from contextlib import chdir, closing

@@ -7,8 +7,6 @@ make_removal_fixtures.py are run separately. The nodes have generated identities
 that no host data is stored. Their keys, passwords and secrets are throwaway values that protect nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Record a node that has a job in each state, with headers, a durable event, and an offer. See make_fixtures.py."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor

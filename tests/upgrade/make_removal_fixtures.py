@@ -9,8 +9,6 @@ last image of a story has its name. Those named STORY.N follow a write of a jour
 removals.txt lists them, so that tests are collected without unpacking the archive.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Record a replicated PostgreSQL database, for test_released_replication.py. See make_fixtures.py."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from contextlib import ExitStack, closing

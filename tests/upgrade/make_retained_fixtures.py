@@ -1,7 +1,5 @@
 """Record a snapshot of retained events and its journal, as a crash would leave them. See make_fixtures.py."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import closing

@@ -3,8 +3,6 @@
 This is a part of make_fixtures.py.
 """
 
-from __future__ import annotations
-
 import shutil
 from contextlib import chdir, closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Record the calls with which a stream is read, and their results. See make_fixtures.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clusters of real daemons that run the releases and this checkout. Long suite `upgrade` installs the releases."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@
 `exchange GROUP NAME PEER...` exchanges calls, events and group messages with its peers, named `on-VERSION-NODE`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import itertools

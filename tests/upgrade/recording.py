@@ -1,7 +1,5 @@
 """What the scripts that record a release's fixtures share. It runs with the interpreter of that release."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

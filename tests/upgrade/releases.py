@@ -1,7 +1,5 @@
 """The released commits, oldest first. `RELEASES` in the Makefile lists the same."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 V0_1 = "52fbf17"

@@ -7,8 +7,6 @@ CI installs no release, so it starts from a recording. Run this module with the 
 The daemons inherit the working directory, which is that of the node files. All paths are relative to it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -7,8 +7,6 @@ field with the field's type. Python names are not features, so a class, an attri
 long as `tag=` and `msgspec.field(name=...)` keep the encoding.
 """
 
-from __future__ import annotations
-
 import pkgutil
 import sys
 from collections.abc import Iterable, Iterator

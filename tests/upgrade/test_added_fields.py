@@ -1,7 +1,5 @@
 """A node of 0.9.0 reads a stored value with this release's optional fields as if it lacked them."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import Any
 

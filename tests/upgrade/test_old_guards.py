@@ -3,8 +3,6 @@
 Part of `make long-test SUITE=upgrade`.
 """
 
-from __future__ import annotations
-
 import sys
 import sysconfig
 import venv

@@ -1,7 +1,5 @@
 """The labels, owners, shared resources and retained events of a release open. make_actor_fixtures.py writes them."""
 
-from __future__ import annotations
-
 import base64
 import zlib
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The tasks and results that a release has stored for Celery are still of use. make_celery_fixtures.py writes them."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

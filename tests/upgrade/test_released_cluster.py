@@ -3,8 +3,6 @@
 stopped_cluster.py has recorded the files. test_stopped_upgrade.py does the same with the daemons of every release.
 """
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What a release stored about declared resources and alerts still opens. make_declared_fixtures.py writes it."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """Files written by earlier releases still open. make_fixtures.py writes one directory of them per release."""
 
-from __future__ import annotations
-
 import gzip
 import hmac
 import json

@@ -1,7 +1,5 @@
 """The previous release's commands, options, signatures, error codes, RPC methods and JSON fields still exist."""
 
-from __future__ import annotations
-
 import yaml
 from upgrade.interface import breaks, current
 from upgrade.releases import FIXTURES, PREVIOUS

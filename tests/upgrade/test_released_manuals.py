@@ -3,8 +3,6 @@
 The pages and the example packages come from the git history. Output is not compared, since messages may be reworded.
 """
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from collections.abc import Iterator

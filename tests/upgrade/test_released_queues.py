@@ -1,7 +1,5 @@
 """The jobs that a release has stored keep their states, data and headers. make_queue_fixtures.py writes them."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The controllers no longer fail, so each call that the node repeats takes effect.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

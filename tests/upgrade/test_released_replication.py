@@ -1,7 +1,5 @@
 """What a release stored about a replicated database still opens. make_replicated_fixtures.py writes these files."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

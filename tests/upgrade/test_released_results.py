@@ -3,8 +3,6 @@
 Part of long suite `upgrade`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Iterable

@@ -1,7 +1,5 @@
 """The journal of a release's retained events is read whole. make_retained_fixtures.py writes it."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a release has kept to undo its changes still serves that purpose. make_rollback_fixtures.py writes it."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

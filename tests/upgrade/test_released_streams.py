@@ -3,8 +3,6 @@
 make_stream_fixtures.py records them.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from support.bus.brokers import cluster

@@ -1,7 +1,5 @@
 """What any release stored, and what the previous one sent, is encoded in the same way, whatever it is called now."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from functools import cache

@@ -1,7 +1,5 @@
 """A program of the previous release watches a class with `scope: cluster`. Part of long suite `upgrade`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

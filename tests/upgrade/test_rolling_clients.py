@@ -1,7 +1,5 @@
 """`wait_for_ready` and the descriptions of errors work between this checkout and the previous release."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Plans are the same whichever release plans, responds or shows them. Part of the long suite `upgrade`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Job queues keep working while their cluster is upgraded, whichever version dispatches, adds or runs a job."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Streams work between this checkout and the previous release, in both directions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager

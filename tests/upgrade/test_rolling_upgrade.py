@@ -1,7 +1,5 @@
 """Run the previous release and this checkout together. Long suite `upgrade` installs the release and runs this file."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

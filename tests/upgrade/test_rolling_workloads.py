@@ -4,8 +4,6 @@ Each is judged from outside: on the hosts' files, by what the response and the f
 PostgreSQL. Part of `make long-test SUITE=upgrade`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """A planned stop of a real PostgreSQL keeps its unlogged tables, also beside a replica of the previous release."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A cluster that 0.6.0 has filled with empty groups gets room after its upgrade. Part of long suite `upgrade`."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterable
 

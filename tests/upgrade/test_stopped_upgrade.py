@@ -1,7 +1,5 @@
 """A cluster of any release is stopped, upgraded and started, and loses nothing. Part of long suite `upgrade`."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A node does not run beside one that is older than the previous release. Long suite `upgrade`."""
 
-from __future__ import annotations
-
 import pytest
 from covey.errors import Preflight
 from support.waiting import block_until

@@ -1,7 +1,5 @@
 """A daemon takes up what a release left unfinished on declared resources. Part of `make long-test SUITE=upgrade`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """This checkout's `covey doctor` lists the upgrade steps on a node of 0.9.0. Part of the long suite `upgrade`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

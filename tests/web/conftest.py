@@ -1,7 +1,5 @@
 """One cluster, one console and one Chromium, which the tests of a module share."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

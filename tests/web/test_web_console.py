@@ -1,7 +1,5 @@
 """`covey web` against real daemons: its API over HTTP, and its pages in Chromium."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

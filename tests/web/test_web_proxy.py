@@ -1,7 +1,5 @@
 """`covey web --allow-host` behind nginx, configured as in the manual."""
 
-from __future__ import annotations
-
 import base64
 import shutil
 import subprocess

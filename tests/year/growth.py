@@ -3,8 +3,6 @@
 `python -m year.growth FILE` judges the samples of an earlier run.
 """
 
-from __future__ import annotations
-
 import csv
 import sys
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Decides whether a measured quantity is level in the last third of its samples."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from itertools import pairwise

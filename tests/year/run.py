@@ -4,8 +4,6 @@ A sample is taken after each simulated week, and written to `.venv/year/samples.
 are still filling, so growth is listed but does not fail the test.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

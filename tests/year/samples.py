@@ -1,7 +1,5 @@
 """Measures the nodes from outside: through /proc, their state directories, the registry's keys and the exporter."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """The year's test tells leaks from caches, bursts and saw-teeth."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -3,8 +3,6 @@
 A cache looks like a leak until it is full, so the amounts below fill every cache before the year's last third.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import itertools

@@ -7,8 +7,6 @@ Waiting for the end of the iteration pays only under load. While recent messages
 request or response after a flush is sent at once, and only those that follow it are batched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Calls several nodes at the same time, so that neither the failure nor the silence of one affects the others."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Keeps the bytes of a reply whose result will become pydantic models, because only they say which fields are unset."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from contextvars import ContextVar
 from typing import Any, TypeVar

@@ -4,8 +4,6 @@ The service keeps the encoded result for a short time and raises `TooLarge` with
 `fetch_complete` fetches the parts; other callers get the error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Long polls: the limits on those that a client serves, and the base of the iterators that make them."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable

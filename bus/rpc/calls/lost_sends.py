@@ -1,7 +1,5 @@
 """The log of one-way requests that were lost. Their senders get no error, so nothing else would tell."""
 
-from __future__ import annotations
-
 import logging
 
 from covey.bus.messages import CANCEL_METHOD

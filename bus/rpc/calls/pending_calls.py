@@ -1,7 +1,5 @@
 """The calls that a client has in flight. Each has a future and completes exactly once."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

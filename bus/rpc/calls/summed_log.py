@@ -1,7 +1,5 @@
 """A log line about requests that can fail by the thousand."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

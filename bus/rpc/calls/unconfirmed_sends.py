@@ -5,8 +5,6 @@ to confirm what it has routed, and whatever is unconfirmed when the connection e
 the number of bytes that have been sent on the current connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from dataclasses import dataclass

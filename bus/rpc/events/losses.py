@@ -9,8 +9,6 @@ The tally is counted from the first confirmation. For a subscription that began 
 have been made for another subscription. The client then asks again.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

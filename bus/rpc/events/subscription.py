@@ -5,8 +5,6 @@ Each subscription's queue is bounded in events and bytes; on overflow, the last 
 and delivered after the rest. Losses are counted when a message arrives, and events are decoded when they are read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

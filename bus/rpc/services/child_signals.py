@@ -5,8 +5,6 @@ SIGTERM with which `multiprocessing` ends it. With an event loop's handler, it w
 through their shared wake-up descriptor, and the parent would stop instead. The program's other handlers are inherited.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

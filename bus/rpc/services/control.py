@@ -1,7 +1,5 @@
 """What `covey.progress` and `covey.cancelled` act on: the running action, job, stream or app's method."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar

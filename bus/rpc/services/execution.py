@@ -4,8 +4,6 @@ A deadline belongs to the handler's task rather than to its context, so a task t
 has none. Tasks that it waits for are cancelled with it, and so are their calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import math

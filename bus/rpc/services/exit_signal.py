@@ -8,8 +8,6 @@ program's signal handlers are wrapped while the main thread has something to dra
 - `asyncio.run` turns Ctrl-C into a cancellation of the main task, which looks like any other cancellation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

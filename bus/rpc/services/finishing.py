@@ -6,8 +6,6 @@ Timeout, as those of a blocking handler do. It keeps its slot, and a drain waits
 Methods that never end would in time take all slots. So while many are abandoned, the old ones are cancelled after all.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -5,8 +5,6 @@ or run the parent's other handlers and take the events of the parent's loop. So 
 it is still in the same process. Like a child of `multiprocessing`, the child runs none of the parent's exit hooks.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

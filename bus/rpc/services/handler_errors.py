@@ -1,7 +1,5 @@
 """The errors that a caller gets when its request has reached a handler."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

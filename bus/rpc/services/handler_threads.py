@@ -1,7 +1,5 @@
 """Threads for handlers that block."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect

@@ -8,8 +8,6 @@ cluster's own go first once they have waited.
 The broker's window bounds the queue, because a message is acknowledged only after it was handled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The JSON Schemas with which `describe` reports a method's arguments and result. Each is complete in itself."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Awaitable, Callable
 from functools import reduce

@@ -4,8 +4,6 @@ One iteration of the loop can run hundreds of handlers. Until it ends, the clien
 responses, so the broker would take it for hung. A timer that is overdue between two handlers reveals such an iteration.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ A broker accepts or rejects a hello as a whole. If it rejects a reconnection, th
 services, and then adds them one at a time. Until a service is accepted again, it is *suspended*.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable

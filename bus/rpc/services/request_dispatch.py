@@ -5,8 +5,6 @@ reported before a handler starts, or the caller's retry would repeat its work. A
 the concurrency limit from the first time it returns an awaitable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

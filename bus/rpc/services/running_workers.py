@@ -5,8 +5,6 @@ jobs. Instead, the first block of a worker or a service that an exit leaves drai
 waits for them. Their jobs can therefore use every service until they end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import os

@@ -4,8 +4,6 @@ Only registered methods can be called. Arguments are validated against the handl
 service also has `ping` and `describe`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

@@ -5,8 +5,6 @@ wait. Calls wait only behind them, which keeps the order. Each concurrency limit
 a low limit does not hold up the others.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any

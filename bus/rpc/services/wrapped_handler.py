@@ -1,7 +1,5 @@
 """Runs a handler inside middleware, and exits the middleware after the handler ends, before the response is sent."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterable

@@ -1,7 +1,5 @@
 """The provider's state of one stream: its unread items, the waiting pull, and how it has ended. Pure: no I/O."""
 
-from __future__ import annotations
-
 from typing import Generic, TypeVar
 
 import msgspec

@@ -5,8 +5,6 @@ the first may interrupt it, or its `finally` would be cut short. So it runs on a
 cancellation of the request does not reach.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """The streams that one client provides: confirms their starts, and passes the readers' calls to them by token."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

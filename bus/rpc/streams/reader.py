@@ -1,7 +1,5 @@
 """The reader's side of a stream. One task starts it, pulls one batch ahead, renews it and closes it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

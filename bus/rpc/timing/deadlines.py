@@ -1,7 +1,5 @@
 """Many deadlines on one timer, because a timer per call costs more than the call. Entries are removed lazily."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container
 from heapq import heapify, heappop, heappush

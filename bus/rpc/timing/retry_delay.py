@@ -1,7 +1,5 @@
 """Delays between retries that many nodes may make at the same moment."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Two ways to resume work on an event loop: when a state changes, and when a deadline expires."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Typed calls. An interface is a class that declares a service's methods, so that a type checker verifies each call."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Compares an interface with the handlers that implement it, which a type checker cannot do."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, get_args, get_origin, get_type_hints

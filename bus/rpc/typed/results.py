@@ -1,7 +1,5 @@
 """Building blocks for the results of RPC methods, which must decode whichever release has sent them."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias, TypeVar
 
 import msgspec

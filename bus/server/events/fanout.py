@@ -5,8 +5,6 @@ dropped and counted. When there is room again, the subscriber gets the retained 
 and then the tallies of its subscriptions, which account for the events that are no longer retained.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

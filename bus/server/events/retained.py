@@ -5,8 +5,6 @@ not apply to components, whose events describe their own state. Bodies are not o
 the subscriber takes its last item.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

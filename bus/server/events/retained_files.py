@@ -8,8 +8,6 @@ checksum of the snapshot that the journal continues. So a journal is ignored if 
 just before a crash.
 """
 
-from __future__ import annotations
-
 import os
 import zlib
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ A program that starts a process for each job would pass for many small publisher
 disconnected count as one if they have the same user, and their topics begin with the same word.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Sequence

@@ -7,8 +7,6 @@ A subscription takes time to reach the publishing node. That node therefore reme
 the subscriber what the tally was when the subscription began.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Container

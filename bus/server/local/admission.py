@@ -7,8 +7,6 @@ When there are descriptors for a full queue, a new socket takes over the path an
 (`ZMQ_USE_FD`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

@@ -4,8 +4,6 @@ Every such client has a DEALER. It adds a SUB when it subscribes, and *call sock
 `transport/call_socket.py` explains.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from typing import Any

@@ -3,8 +3,6 @@
 Each connection becomes an ordinary client of the router, so roles, limits, taps and redaction apply unchanged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -5,8 +5,6 @@ small ones, so beside a client that sends only those, a component would get few 
 message therefore waits here, with all that its client sends after it, while the broker reads on.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable

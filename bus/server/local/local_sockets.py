@@ -6,8 +6,6 @@ Event updates go out on an XPUB socket, under one topic per client. libzmq's own
 drops without notice; a topic per client lets the router limit it in bytes and count exactly what the client missed.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -1,7 +1,5 @@
 """The broker's limit on open files. Near it, new clients are refused with an error that names it."""
 
-from __future__ import annotations
-
 import logging
 import os
 import resource

@@ -1,7 +1,5 @@
 """The XPUB socket on which operators' ZeroMQ SUB sockets receive this node's events. See docs/reference/wire.md."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from typing import Any

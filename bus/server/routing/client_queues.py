@@ -4,8 +4,6 @@ Users can fill a component's window, with their requests or with the responses t
 own messages then use the window's reserve.
 """
 
-from __future__ import annotations
-
 from covey.bus.messages import Envelope, Kind, Role
 from covey.bus.peers.endpoints import Endpoint, LocalClient
 from covey.bus.transport.flow_control import Window

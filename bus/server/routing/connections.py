@@ -1,7 +1,5 @@
 """Who is connected to a broker: local clients, other brokers, and callers on the join port."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable
 from typing import Any

@@ -1,7 +1,5 @@
 """Where a destination is: the local provider of each service, and the link to each node. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 
 from covey.bus.messages import (

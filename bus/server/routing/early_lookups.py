@@ -3,8 +3,6 @@
 Clients reconnect and subscribe as soon as the broker listens, which is before the DCM has configured it.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from covey.bus import codec

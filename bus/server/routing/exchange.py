@@ -1,7 +1,5 @@
 """The parts that carry calls, and what becomes of the calls when providers, links and time pass. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The error responses that a broker makes itself, for requests that it refuses or loses. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 

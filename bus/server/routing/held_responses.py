@@ -4,8 +4,6 @@ A request can be refused, but a response is the result of work that has been don
 connection can fill its own. This space is shared by all of them, and absorbs a burst of large responses.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Single requests that a broker holds until a worker can take them. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

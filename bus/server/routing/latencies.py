@@ -6,8 +6,6 @@ Histograms are cumulative. To report recent latencies, time is divided into peri
 of its buckets from before its first use in a period.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING

@@ -9,8 +9,6 @@ A node whose providers are all unresponsive is only a *fallback*: it gets the re
 Pure: no I/O.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Collection

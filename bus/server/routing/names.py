@@ -1,7 +1,5 @@
 """Validation and assignment of client and service names."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

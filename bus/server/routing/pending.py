@@ -6,8 +6,6 @@ node, or a node of another cluster, can have this node's number, and its callers
 with the same names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -24,8 +24,6 @@ A request thus waits only on its caller's node, for whichever worker is free fir
   worker gets a request only if there is no responsive worker, busy or free, that could take the request.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import deque

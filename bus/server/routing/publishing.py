@@ -1,7 +1,5 @@
 """Admits and numbers the events that are published on this node, and passes them to the `Fanout`."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable

@@ -5,8 +5,6 @@ allow that order, the broker may pass `try_send`, which writes an output at once
 Otherwise the output is returned, like all others. The broker passes it only while it has no earlier outputs to send.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 A response is accepted only from the connection that got the request. `requests.py` explains `try_send`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress

@@ -9,8 +9,6 @@ of `ping`, which every service has, only if they are silent after a caller has g
 Time is counted in the broker's sweeps, so that a pause of the broker itself is not held against its clients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

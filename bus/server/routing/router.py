@@ -6,8 +6,6 @@ returns the messages to send, with flow control applied; `requests.py` explains 
 envelopes are counted and dropped. A message from a peer is never forwarded to another peer, so there are no loops.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 from contextlib import suppress

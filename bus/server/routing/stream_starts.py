@@ -3,8 +3,6 @@
 The request stays pending until the stream ends. So it keeps its worker's slot, and its response closes it in the tap.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -8,8 +8,6 @@ must not. It *pauses* such a subscription, whether open or new: it renews it lat
 reconnection, which reveals the losses.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter, deque

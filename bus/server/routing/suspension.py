@@ -4,8 +4,6 @@ The broker changes its identity after the components have stopped in one cluster
 suspends its bound clients in the same step, so no message passes between such a client and the other cluster.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from covey.bus.messages import SUBSCRIBE, Envelope, Hello, Kind, NodeInfo, suspension_error

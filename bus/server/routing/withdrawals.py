@@ -4,8 +4,6 @@ A cancellation that follows its request over a slow line arrives only after the 
 a large response on its way saves nothing. A withdrawn call ends with `Cancelled`, which frees whatever tracks it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from covey.bus.peers.endpoints import InboundPeer, LocalClient, Output

@@ -7,8 +7,6 @@ To that end, each comparison has two *bounds* that a broker can evaluate. The up
 is, and the lower one only where it is. A filter's upper bound takes the lower bounds of the comparisons under a `!`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
 from functools import partial, reduce

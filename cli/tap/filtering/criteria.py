@@ -4,8 +4,6 @@ A *name test* is a comparison of a field that has several names (see `shown_name
 name matches. The rest of a filter is an ordinary expression, in which each name test stands as a boolean field.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import glob
 import re

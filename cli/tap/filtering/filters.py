@@ -1,7 +1,5 @@
 """Tap filters as users type them: names, topic patterns, expressions, and hints about likely mistakes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

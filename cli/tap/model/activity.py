@@ -4,8 +4,6 @@ A call's entry needs its response, so later ones queue up behind it. A call that
 says that it is waiting, and another when it ends.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 An event or a one-way request counts as a call that needs no response.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

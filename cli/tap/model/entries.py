@@ -1,7 +1,5 @@
 """What a line of the brief view says about a call, an event or a step of a job."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Literal
 

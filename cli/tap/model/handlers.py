@@ -4,8 +4,6 @@ An app has several connections, and only one of them responds under its name. Bu
 handling one of its calls, events or jobs. If only one program on its node can be doing that, the client is part of it.
 """
 
-from __future__ import annotations
-
 from covey.bus.capture.record import Record
 from covey.config.utilities.routine import BUILT_IN
 

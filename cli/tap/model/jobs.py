@@ -5,8 +5,6 @@ A producer adds jobs with the registry's `add_job`, or with `put` or `put_all`, 
 that it starts next.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """Finds the request of each response in a stream of records."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from .processes import Processes

@@ -3,8 +3,6 @@
 Responses often omit the class, so it is remembered from the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ A program is called by its service's name, but sends under its client's name, su
 two, so this also works for recordings. A broker's status adds process ids, and providers that have not responded.
 """
 
-from __future__ import annotations
-
 import re
 from fnmatch import filter as filter_names
 from typing import TYPE_CHECKING

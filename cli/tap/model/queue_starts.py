@@ -4,8 +4,6 @@ A node starts that component on first use: a program's call finds no service, an
 the service is still missing later, that is a fault.
 """
 
-from __future__ import annotations
-
 from covey.components.client.queue_start import START_WAIT_SECONDS
 from covey.components.interfaces.queue import SERVICE
 from covey.errors import NoService

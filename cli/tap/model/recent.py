@@ -1,7 +1,5 @@
 """A table of limited size, since a tap may run for days."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import TypeVar
 

@@ -1,7 +1,5 @@
 """Hiding routine traffic in `tap`, `top` and the console. `config/utilities/routine.py` defines it."""
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ A message from `client-7@1` may be shown as from `shop@n1` or `shop`, its topic 
 id in four characters. Whatever a line shows must select that line, so a filter compares a field with all of its names.
 """
 
-from __future__ import annotations
-
 from covey.bus.capture.record import Record
 from covey.config.utilities.node_names import NodeFormatter
 from covey.config.utilities.trace_ids import short_trace_id

@@ -1,7 +1,5 @@
 """The period that a tap shows, from --since, --until, --last and --for."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

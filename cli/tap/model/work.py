@@ -4,8 +4,6 @@ Attempts run under their job's own trace id. Only the bodies of the calls to the
 job, and a broker does not read bodies. So it sends all that concerns any job, and the choice is made here.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The client's state of a tap on one broker, across reconnections."""
 
-from __future__ import annotations
-
 import operator
 import time
 from dataclasses import dataclass, field

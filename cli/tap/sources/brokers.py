@@ -1,7 +1,5 @@
 """Reads the status and the latency histograms of one broker, or of all that respond."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence

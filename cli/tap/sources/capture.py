@@ -1,7 +1,5 @@
 """Attaches taps to one or more brokers, reconnects them, and merges their records into a view."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import signal

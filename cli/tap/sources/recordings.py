@@ -1,7 +1,5 @@
 """Writes captures to recording files and reads recordings into a view."""
 
-from __future__ import annotations
-
 import math
 import shutil
 import tempfile

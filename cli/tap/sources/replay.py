@@ -4,8 +4,6 @@ Requests are never replayed, since that would repeat their side effects. Compone
 bus, since a real node would act on them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

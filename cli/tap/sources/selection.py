@@ -5,8 +5,6 @@ response tells, and the calls of its handler come before that. So the messages f
 until it has a name, or for a limited time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from typing import Any

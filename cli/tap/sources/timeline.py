@@ -4,8 +4,6 @@ A record is released once every node has reported up to its time. Each node's ow
 steps back.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections.abc import Iterable, Iterator, Mapping

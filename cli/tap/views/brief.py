@@ -1,7 +1,5 @@
 """The brief view: one line, or one object, for each call, event and step of a job."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import Any
 

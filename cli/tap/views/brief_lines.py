@@ -1,7 +1,5 @@
 """Prints the entries of the brief view as lines or as data, for its list and for its traces."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """A trace in the lines of the brief view, with covey's own steps and the messages of errors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.bus.capture.record import Record

@@ -4,8 +4,6 @@ Lines are printed as they come, so the columns have fixed places. A long cell fi
 Only if the line is still too wide does it lose its middle. A filter reads the `…` in its place as a wildcard.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from covey.config.utilities.control_characters import one_line

@@ -3,8 +3,6 @@
 A response is `late` if it follows the caller's timeout. A request still in flight when the tap ends is `awaited`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """The counts with which a tap ends, as data and as a sentence."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

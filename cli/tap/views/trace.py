@@ -5,8 +5,6 @@ message seen by several brokers is shown once. An OpenTelemetry trace can includ
 A job's attempts are under the step that has added it, and what an attempt has sent is under its start.
 """
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections import Counter, defaultdict, deque

@@ -1,7 +1,5 @@
 """The wide view: one line per message, followed by a summary. The other views extend it."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

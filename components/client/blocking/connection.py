@@ -4,8 +4,6 @@ Plain handlers run on worker threads, where they may block and use the connectio
 handler does not keep the program from exiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import logging

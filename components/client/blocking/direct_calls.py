@@ -5,8 +5,6 @@ to wait for a response, and the thread then waits on the socket. Whatever needs 
 middleware, gevent, a connection that is down or behind, and a call for which no socket is free.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections import deque

@@ -8,8 +8,6 @@ A native thread is no alternative, because gevent's locks and queues, which repl
 Import this module only after the patch, which also replaces `DefaultSelector`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import selectors

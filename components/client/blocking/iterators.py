@@ -1,7 +1,5 @@
 """The blocking forms of a subscription and a group."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from functools import partial

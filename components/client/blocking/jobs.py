@@ -3,8 +3,6 @@
 The thread waits for a plain lock, which Ctrl-C interrupts. Handing over a concurrent Future would take longer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

@@ -4,8 +4,6 @@ A thread cannot be cancelled. In the main thread, a loss interrupts the block as
 that raises. Other threads must call `check` or `sleep`.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 from contextlib import AsyncExitStack, suppress

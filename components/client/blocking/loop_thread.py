@@ -8,8 +8,6 @@ A signal handler may raise in the calling thread at any moment, even after the l
 So only the loop knows whether a context was entered, and records it in an `AsyncExitStack`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import logging

@@ -3,8 +3,6 @@
 A blocking class writes a method out only if it must wrap a result or an argument, such as a lock or a handler.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps

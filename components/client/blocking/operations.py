@@ -1,7 +1,5 @@
 """`bus.cluster` and `bus.nodes` of a blocking connection."""
 
-from __future__ import annotations
-
 from covey.components.client.operations.cluster import Cluster
 from covey.components.client.operations.nodes import Nodes
 

@@ -1,7 +1,5 @@
 """The blocking forms of a queue and a job. They look up their connection on each use, so they work after a fork."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime

@@ -14,8 +14,6 @@ thread does later can therefore overtake its messages. There is no lock, because
 connection, at any point.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """The blocking form of a stream."""
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import ExitStack
 from typing import Self, TypeVar

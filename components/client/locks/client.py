@@ -1,7 +1,5 @@
 """`covey.Lease` and `covey.Lock`: run their state machines on the bus, and cancel the block when they are lost."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

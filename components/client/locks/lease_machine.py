@@ -4,8 +4,6 @@ The primary restarts a lease's time to live after it receives a renewal. The hol
 renewal and subtracts a margin, so it gives up first, however late the response is (INV-36).
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any, ClassVar, Literal
 

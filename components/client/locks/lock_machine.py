@@ -4,8 +4,6 @@ A contender writes its key, lists the queue, and watches only the key just ahead
 waiter. The holder watches its own key. Revisions order the queue, which makes the lock fair and its tokens rise.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from math import inf
 from typing import Any

@@ -3,8 +3,6 @@
 The key with the lowest revision holds the lock, and that revision is the fencing token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any

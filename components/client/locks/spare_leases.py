@@ -3,8 +3,6 @@
 That pays only in a *burst* of locks. Any other lock revokes its lease, and so does the last of a burst a moment later.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from math import inf

@@ -1,7 +1,5 @@
 """`bus.cluster`: what `covey cluster status`, `apply` and `rollback` do, for programs."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path

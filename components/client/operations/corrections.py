@@ -5,8 +5,6 @@ changed, a value that it refers to has changed, or its controller has other sett
 are asked directly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ has nowhere to run, or the commits of a replicated service wait.
 `--help` loads this module, so it imports nothing heavy at the top.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Literal

@@ -1,7 +1,5 @@
 """The operation of a program, which has a log instead of a terminal."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import AsyncIterator, Iterator

@@ -3,8 +3,6 @@
 Node names are never all digits, so numbers need no lookup; the called service validates them.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from covey.config.utilities.suggestions import closest_match

@@ -1,7 +1,5 @@
 """Brings a node online, takes it offline or undefines it. A node is a name or a number; None is the local one."""
 
-from __future__ import annotations
-
 from covey.components.interfaces.nodes import NodeDefinition, NodeDetails, NodeState, UndefinedNode
 from covey.errors import CoveyError, NotFound, NotOnline, from_wire
 

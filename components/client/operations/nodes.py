@@ -1,7 +1,5 @@
 """`bus.nodes`: what `covey node offline`, `online`, `restart` and `undefine` do, for programs."""
 
-from __future__ import annotations
-
 from covey.bus.rpc.client import Client
 from covey.components.interfaces.nodes import NodeDetails, NodeState, UndefinedNode
 

@@ -3,8 +3,6 @@
 It makes several calls under one deadline. `--help` loads this module, so it imports nothing heavy at the top.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

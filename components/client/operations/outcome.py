@@ -1,7 +1,5 @@
 """Decides whether a rollout that has ended has carried out the change for which an apply has waited."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ The status is needed most when something is broken, so a part that cannot be rea
 fail the command.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """Words what must be confirmed before settings are applied or rolled back."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from covey.components.interfaces.cluster_file import Applied, Change, ChangeSummary, RolledBack

@@ -5,8 +5,6 @@ A *row* is an item of a result's `node_changes`. Its action is "release" if its 
 that is pending from an earlier apply.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The failover component resumes what it paused by itself, so this process may end at any point.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

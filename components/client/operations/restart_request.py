@@ -1,7 +1,5 @@
 """Restarts any node by asking its daemon to. `covey node restart` uses systemd instead."""
 
-from __future__ import annotations
-
 import asyncio
 
 from covey.components.interfaces.dcm import call_dcm

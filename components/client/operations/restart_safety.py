@@ -1,7 +1,5 @@
 """Decides from `cluster status` whether the cluster can do without a node's daemon for a moment. Pure: no I/O."""
 
-from __future__ import annotations
-
 from covey.components.interfaces.health import ClusterStatus
 from covey.errors import Refused
 

@@ -1,7 +1,5 @@
 """Waits for declared resources to reach the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress

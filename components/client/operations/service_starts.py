@@ -1,7 +1,5 @@
 """Waits for the failover services that an apply has added, changed or deleted."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Collection

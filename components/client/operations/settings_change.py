@@ -1,7 +1,5 @@
 """Applies settings so that the node commits either what needs no confirmation, or exactly what was confirmed."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar

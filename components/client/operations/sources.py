@@ -1,7 +1,5 @@
 """Reads the files that a cluster file names as sources, and sends them to the node."""
 
-from __future__ import annotations
-
 import re
 import stat
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """The lock through which the operations that restart a node or take it away take turns."""
 
-from __future__ import annotations
-
 from covey.bus.rpc.client import Client
 from covey.components.client.locks.client import Lock, Renewal, describe_contender
 from covey.components.client.locks.lock_machine import LockMachine

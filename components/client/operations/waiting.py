@@ -1,7 +1,5 @@
 """Polls until the cluster reaches a state. `--help` loads this module, so it imports nothing heavy at the top."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from itertools import count

@@ -1,7 +1,5 @@
 """`covey.Queue` and `covey.Job`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

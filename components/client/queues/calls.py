@@ -1,7 +1,5 @@
 """Calls of the queue's component that outlast its start and short outages. Each of its methods can be repeated."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

@@ -3,8 +3,6 @@
 A *claim* is the worker's right to run one job. Each handler occupies a *slot* until it ends, even after its claim.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

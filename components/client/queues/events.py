@@ -1,7 +1,5 @@
 """`publish(..., durable=True)`: stores an event in the subscribed queues, and then sends it as a plain event."""
 
-from __future__ import annotations
-
 import logging
 import os
 from functools import partial

@@ -1,7 +1,5 @@
 """Calls a program's handler for a job: middleware, threads or processes, and cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

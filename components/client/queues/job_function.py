@@ -1,7 +1,5 @@
 """How a program's function is called for a job, in a worker or in an isolated attempt's process."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -4,8 +4,6 @@ Many outcomes share one call, which also renews the lease. So nothing that a han
 call invalid.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import traceback

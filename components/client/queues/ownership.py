@@ -1,7 +1,5 @@
 """Makes a program the owner of a queue before it subscribes or works."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -4,8 +4,6 @@ The first try awaits only calls, so that a blocking caller can make it on its ow
 safe.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

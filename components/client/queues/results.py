@@ -1,7 +1,5 @@
 """Encodes a job's result, so that it cannot make the call that reports it invalid."""
 
-from __future__ import annotations
-
 import msgspec
 from covey.bus.codec import encode_with_secrets
 from covey.components.interfaces.queue import MAX_VALUE_BYTES

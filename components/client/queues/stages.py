@@ -1,7 +1,5 @@
 """`covey.report_stage`, for a handler that only passes its job on to other code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Literal, get_args

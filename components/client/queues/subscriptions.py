@@ -4,8 +4,6 @@ Restoring a backup drops the subscriptions that were made since. A client cannot
 it simply repeats them. A queue without workers has nobody who does, so an operator can still unsubscribe it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -12,8 +12,6 @@ An exchange may time out because its jobs or results are more than a shared line
 keep that line full for ever. So the worker *backs off*: for a random, growing time its exchanges only renew the lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

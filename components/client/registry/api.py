@@ -1,7 +1,5 @@
 """`bus.registry`: read, write and watch keys, with typed results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Reads all keys under a prefix, page by page. Unlike `bus.registry.ls`, it does not make the pages consistent."""
 
-from __future__ import annotations
-
 from covey.bus.rpc.typed.interface import Caller
 from covey.components.interfaces.registry import Consistency, Prefix, RegistryEntry, call_registry
 

@@ -1,7 +1,5 @@
 """`covey.RegistryMirror`: a decoded copy of registry keys, which the batches of a watch keep current."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any, Generic, TypeVar
 

@@ -1,7 +1,5 @@
 """Deletes the keys under a prefix in small transactions, which pass the same checks as any other write."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """`bus.registry.watch`: list a prefix, then follow its changes through failures and compaction."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import logging

@@ -1,7 +1,5 @@
 """RPC methods that components call while they start, and those that report on components and plugins."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

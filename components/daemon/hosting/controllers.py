@@ -1,7 +1,5 @@
 """Restarts the processes of controllers without interrupting their actions."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Watches the registry for the keys that make an `on_demand` component necessary."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from covey.bus.rpc.client import Client

@@ -1,7 +1,5 @@
 """Tells other nodes which version this node runs, and what its components declare."""
 
-from __future__ import annotations
-
 import logging
 
 from covey import __version__

@@ -1,7 +1,5 @@
 """Performs the effects of `HostMachine`, and reports the state of plugin components."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

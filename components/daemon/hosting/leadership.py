@@ -4,8 +4,6 @@ The primary's node serves all queues and confirms the other nodes' quorum. It wo
 own stop takes, which a failover service can extend without limit.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -9,8 +9,6 @@ failure is retried with back-off, without limit, and never affects the node's st
 stops after every component that it does not need.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal

@@ -4,8 +4,6 @@ A middleware can refuse any message that it wraps. So it wraps only a plugin's w
 calls by which covey starts, polls, drains and stops the plugin, cancels its actions and rolls its changes back.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext

@@ -4,8 +4,6 @@ A name stands for the controller and the plugin component of that name. A blocke
 built-in controllers restart without it, and any other plugin's process stops.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Runs the `main` of a plugin component in its own process, thread or task."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The threads behind `asyncio.to_thread` in a third party's component, which calls that hang can use up."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

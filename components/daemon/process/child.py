@@ -4,8 +4,6 @@ A child dies with its parent, shuts down gracefully on SIGTERM and ignores SIGIN
 one-line reason. A third-party controller or component is imported only in its own process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

@@ -1,7 +1,5 @@
 """Runs a plugin component of an inline node on its own thread and event loop, so that it cannot block the node's."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future

@@ -4,8 +4,6 @@ Subprocesses, C libraries and a failing interpreter write plain text to descript
 descriptor is therefore a pipe to the *relay*, a process that wraps each line in JSON. Log records bypass the relay.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

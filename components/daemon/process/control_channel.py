@@ -4,8 +4,6 @@ The DCM sends `{start}`, `{stop, deadline}`, `{extend, seconds}`, `{settings}`, 
 The supervisor sends `{started}`, `{stopped}`, `{exited, status, reason}`, `{shutdown}` and `{reload}`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

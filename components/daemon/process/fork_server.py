@@ -4,8 +4,6 @@
 The server must not start a thread or create a ZeroMQ context.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -4,8 +4,6 @@ They have a process of their own, with the node as its child. A node that waited
 statuses that `subprocess` and asyncio wait for.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Runs a whole node in one process (`isolation: inline`), with tasks in place of child processes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

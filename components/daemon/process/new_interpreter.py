@@ -5,8 +5,6 @@ same package would keep its old code until the node restarts. So would a middlew
 that its package has started on import.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -3,8 +3,6 @@
 Only `sys.stdout` and `sys.stderr` are replaced. Subprocesses and C libraries still write to the daemon's own streams.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import sys

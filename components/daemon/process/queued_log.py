@@ -3,8 +3,6 @@
 The caller encodes a record, since that reads its context variables and its arguments. A thread writes the bytes.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

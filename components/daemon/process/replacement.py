@@ -3,8 +3,6 @@
 The process id stays, so a container, a lab or a shell that has started the daemon notices nothing.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

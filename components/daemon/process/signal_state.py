@@ -4,8 +4,6 @@ A program inherits ignored and blocked signals across exec, but a caught signal 
 therefore blocks none, and catches those that it wants to ignore.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Takes over the state directory at a node's start: creates it, locks it, and repairs the modes of its files."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shlex

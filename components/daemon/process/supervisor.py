@@ -8,8 +8,6 @@ SIGTERM or SIGINT shuts the node down gracefully; a second signal or the deadlin
 file, except on a terminal.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -1,7 +1,5 @@
 """Reports readiness, watchdog pings and shutdown to systemd (sd_notify(3)). Send errors are ignored."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

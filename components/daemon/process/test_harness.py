@@ -3,8 +3,6 @@
 The event loop runs only during a call, so nothing happens between two lines of a test.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

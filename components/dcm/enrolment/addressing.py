@@ -1,7 +1,5 @@
 """Matches entries of `cluster.servers` with a node's own addresses. Pure: no I/O."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Sequence

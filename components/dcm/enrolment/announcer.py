@@ -3,8 +3,6 @@
 A wiped server knows only its node file, whose `cluster.servers` may no longer name any intact server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterable

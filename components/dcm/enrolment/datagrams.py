@@ -1,7 +1,5 @@
 """The UDP exchange of `Hello`, `Greeting` and `Announcement`, on the port with the join port's number."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

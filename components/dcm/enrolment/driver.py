@@ -3,8 +3,6 @@
 `node/crash_points.py` defines the labels e1 to e8, which are logged steps and crash-injection points.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

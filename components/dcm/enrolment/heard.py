@@ -1,7 +1,5 @@
 """The members of clusters that have announced themselves to this node. Pure: no I/O."""
 
-from __future__ import annotations
-
 import msgspec
 from covey.components.dcm.settings import ANNOUNCEMENT_TTL_SECONDS, MAX_HEARD_MEMBERS
 from covey.config.cluster import Server

@@ -1,7 +1,5 @@
 """Reads what enrolment needs to know about this node, and keeps its record of the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

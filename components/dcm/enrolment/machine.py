@@ -17,8 +17,6 @@ Invariants (INV-40 to INV-44 in docs/internals/invariants.md):
 `node/crash_points.py` defines the labels e1 to e8, which are logged steps and crash-injection points.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

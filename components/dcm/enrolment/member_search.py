@@ -6,8 +6,6 @@ greets the hosts of `cluster.servers`, and those that have announced themselves 
 key. With that it asks for its own definition on the join port, as it would ask any node that it knows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -7,8 +7,6 @@ and the `Greeting` in response carries that key. Its `Application` then goes to 
 Every proof is HMAC-SHA256 (RFC 2104) of a label and the messages it covers. The secret itself is never sent.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Sequence
 from typing import Annotated, Literal

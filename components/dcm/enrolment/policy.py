@@ -4,8 +4,6 @@ No administrator takes part in an enrolment, so it is stricter than a define wit
 definition only if the applicant is evidently the same host with an empty disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 import msgspec

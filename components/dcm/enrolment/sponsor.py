@@ -3,8 +3,6 @@
 `node/crash_points.py` defines the labels e4 and e5, which are logged steps and crash-injection points.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Collects what one round of enrolment decides on: the listed servers, the members that were heard, and etcd."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

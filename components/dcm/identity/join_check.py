@@ -4,8 +4,6 @@
 An inconclusive check has no scenario and never erases anything.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Generates the key of a node whose file does not name one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.bus.transport.keys import make_keys

@@ -1,7 +1,5 @@
 """The built-in sources of a host's original id, registered as the plugin `identity`. Reading one blocks."""
 
-from __future__ import annotations
-
 import subprocess
 import uuid
 from collections.abc import Mapping

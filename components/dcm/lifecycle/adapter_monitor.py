@@ -1,7 +1,5 @@
 """Follows the host's addresses, and has the broker listen on those that appear."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ Processes survive a move between clusters, and some of them also a rejoin. Each 
 ("" if idle) and receives the desired one, so lost messages are harmless. The poll doubles as a heartbeat.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from covey.bus.rpc.timing.wakeups import Signal

@@ -3,8 +3,6 @@
 The traffic comes, redacted, from the broker's flight recorder, so a broker crash has none.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from datetime import datetime

@@ -7,8 +7,6 @@ Labels such as "j1" (join) and "r1" (identity replacement) are crash-injection p
 defines. Numbered steps are those of `storage/boot_log.py`, and the scenarios those of `identity/join_check.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -7,8 +7,6 @@ The *view* is the list of the cluster's live members. The *guard* is a separate 
 services if their leases are not renewed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

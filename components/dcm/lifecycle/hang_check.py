@@ -1,7 +1,5 @@
 """Decides whether a silent component hangs. Restarting one that only lacks CPU time would add to the overload."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -8,8 +8,6 @@ outdated member depends on who was there first:
 - A node that is online takes that member offline. So one forgotten host cannot stop an upgraded cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

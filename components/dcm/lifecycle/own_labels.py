@@ -5,8 +5,6 @@ file, and after a restore of the registry. So a join stores the labels before an
 `Watcher` stores them whenever they differ later.
 """
 
-from __future__ import annotations
-
 from covey.components.dcm.node.cluster_queries import GlobalConfig, read_global, run_transaction
 from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.node_transactions import modify

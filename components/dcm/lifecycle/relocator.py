@@ -4,8 +4,6 @@
 recorded, so a host name or a hint is never more than a candidate to try.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Hashable, Sequence

@@ -1,7 +1,5 @@
 """State and checks shared by the DCM's RPC handler groups: auditing, preconditions and forwarding."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress

@@ -4,8 +4,6 @@ Every limit that encloses the stop restarts when the extension ends, so the step
 `StopExtensions` does this within the node; callers on other nodes and the CLI use `follow_stop_extensions`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

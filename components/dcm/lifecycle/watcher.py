@@ -3,8 +3,6 @@
 The labels "j7" and "c4" are crash-injection points, which `node/crash_points.py` defines.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -5,8 +5,6 @@ Nothing is stored before that. All rejections look alike to the caller, and unkn
 secret so that timing reveals nothing either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """Creates a cluster with this node as its first node and registry server."""
 
-from __future__ import annotations
-
 import asyncio
 
 from covey.components.dcm.definitions import (

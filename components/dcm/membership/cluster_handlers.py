@@ -1,7 +1,5 @@
 """RPC methods that act on a whole cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

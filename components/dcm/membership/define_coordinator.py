@@ -10,8 +10,6 @@ new node has proved the secret. 5. `Abort` is sent only if the registry cannot h
 `node/crash_points.py` defines the labels d1 to d14, which are logged steps and crash-injection points.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Literal
 

@@ -3,8 +3,6 @@
 `node/crash_points.py` defines the labels d1 to d14, which are logged steps and crash-injection points.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

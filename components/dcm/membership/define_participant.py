@@ -10,8 +10,6 @@ is required, nothing is written or disclosed before it is proved, and no two pen
 `node/crash_points.py` defines the labels d3 and d12, which are logged steps and crash-injection points.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 

@@ -3,8 +3,6 @@
 `node/crash_points.py` defines the step labels, which are logged steps and crash-injection points.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -3,8 +3,6 @@
 Only the holder of a definition's key learns its contents. A query about an unknown define writes nothing.
 """
 
-from __future__ import annotations
-
 from covey.bus.rpc.client import Client
 from covey.components.dcm import node_transactions
 from covey.components.dcm.compare_and_swap import compare_and_swap

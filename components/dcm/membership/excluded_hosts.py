@@ -4,8 +4,6 @@ An *excluded* host waits for `covey node readmit`. A *stranded* host has a defin
 record, because the registry has gone back to an earlier state. A record expires unless its host calls again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable
 from contextlib import suppress

@@ -4,8 +4,6 @@ A reinstall changes a host's key and possibly its id, so `/index/excluded/` has 
 public key. Each holds the name, by which `covey node readmit` finds them.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.components.dcm.definitions import NodeDefinition

@@ -3,8 +3,6 @@
 Each is one compare-and-set in the registry. Nodes pick it up through their watch or at their next join.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

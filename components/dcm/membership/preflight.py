@@ -4,8 +4,6 @@ A check is a function that yields findings. To add one, list it in `PREFLIGHT_CH
 for `covey explain`. `covey doctor` repeats the checks of versions, clocks and reachability for the defined nodes.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable, Collection, Iterable, Iterator
 

@@ -3,8 +3,6 @@
 An endpoint is probed with a read-only request. Any response, even an error, shows that it is reachable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """RPC methods for what a node leaves behind: they tell what an undefine would leave, or give it to another host."""
 
-from __future__ import annotations
-
 from covey.bus.messages import Role
 from covey.bus.rpc.services.service import Request, verb
 from covey.components.dcm.definitions import NodeDefinition, normalize_endpoint, require_node

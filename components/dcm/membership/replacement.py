@@ -12,8 +12,6 @@ off. So its enrolment waits, in three steps:
 Both records have leases, so neither outlasts its cause.
 """
 
-from __future__ import annotations
-
 import msgspec
 from covey.bus.rpc.client import Client
 from covey.components.client.registry.listing import read_prefix

@@ -3,8 +3,6 @@
 Starting a server needs a quorum that may depend on that server, so its node starts it before the change commits.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -10,8 +10,6 @@ quorum back, and also if the coordinator is lost halfway. The nodes of a returni
 a service normally starts where it has stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

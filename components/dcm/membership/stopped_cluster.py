@@ -6,8 +6,6 @@ if the cluster cannot be running elsewhere: a majority of its voters must respon
 form a quorum.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Mapping
 from typing import Literal

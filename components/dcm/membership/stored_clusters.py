@@ -1,7 +1,5 @@
 """Decides which cluster in etcd a node without state may have come from."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from covey.components.registry.administration import StoredCluster

@@ -4,8 +4,6 @@ A join port caller has the lowest role and is limited to `JOIN_TOPICS`. Its key 
 authentication, never from a message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Protocol

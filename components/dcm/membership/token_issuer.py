@@ -1,7 +1,5 @@
 """Issues, lists and cancels this node's join tokens, which are stored in `clusters.json`."""
 
-from __future__ import annotations
-
 import secrets
 import time
 

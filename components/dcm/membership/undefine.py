@@ -5,8 +5,6 @@ A notified node erases nothing until a member confirms the tombstone. An absent 
 `node/crash_points.py` defines the labels u1 to u6, which are logged steps and crash-injection points.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

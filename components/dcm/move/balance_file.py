@@ -1,7 +1,5 @@
 """Schema and validation of the `covey cluster balance` file. Finding codes start with `balance.`."""
 
-from __future__ import annotations
-
 import datetime
 import os
 from collections.abc import Iterator, Mapping

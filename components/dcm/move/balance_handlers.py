@@ -3,8 +3,6 @@
 A node that is in another cluster is called on its join port, where it accepts members of any of its clusters.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

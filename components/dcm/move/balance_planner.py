@@ -4,8 +4,6 @@ Nodes move only from a cluster with a surplus to one with a deficit, so planning
 Offline nodes, registry servers and nodes in clusters outside the pool are skipped with a note.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Carries out the moves of this node, times their steps and reports the outcome. See `procedure.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -5,8 +5,6 @@ its own service of that name. And the source would fence a host whose stop it la
 So the node stops its services while it is still a member, and moves only if the registry has every stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress

@@ -10,8 +10,6 @@ taken offline during a move stays offline.
 `node/crash_points.py` defines the labels m1 to m6, which are logged steps and crash-injection points.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Literal, NamedTuple, Protocol
 

@@ -3,8 +3,6 @@
 For example, node 5 tries the servers 1 (local), 3, 7, 9 (one hop), 12 and 2 (two hops) as 1, 9, 3, 7, 2, 12.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 from functools import lru_cache

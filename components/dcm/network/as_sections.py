@@ -1,7 +1,5 @@
 """The network table in the form of the cluster file."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.components.dcm.definitions import NetworkTable

@@ -3,8 +3,6 @@
 Replies may be filtered, and hosts limit them to about one per second after a burst of six.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import select

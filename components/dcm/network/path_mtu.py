@@ -1,7 +1,5 @@
 """Measures the path MTU with datagrams that must not be fragmented. Blocks."""
 
-from __future__ import annotations
-
 import time
 
 from .icmp import PACKET_TOO_BIG, IcmpReply, ProbeSocket, open_probe_socket

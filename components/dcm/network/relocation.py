@@ -7,8 +7,6 @@ Invariants: 1. A location comes only from the node itself. 2. It never replaces 
 that node responds. 3. An address is never taken from an online node that still uses it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection, Iterable, Mapping, Sequence
 

@@ -4,8 +4,6 @@ A lookup cannot be cancelled, and takes many seconds while a name server is down
 the loop's executor it would delay disk writes and shutdown.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from covey.bus.threads import run_detached

@@ -1,7 +1,5 @@
 """Computes the broker's routes: each peer's address order and the source addresses. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import msgspec

@@ -3,8 +3,6 @@
 The longest matching prefix wins. An address with no match implies a subnetwork of its own prefix in `default`.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Mapping
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Measures the hop count to an address with TTL-limited datagrams, like traceroute. Blocks."""
 
-from __future__ import annotations
-
 from .icmp import PORT_UNREACHABLE, TIME_EXCEEDED, open_probe_socket
 
 MAX_HOPS = 16

@@ -3,8 +3,6 @@
 Every change compares and rewrites the guard key `/cluster/networks`, which serializes concurrent changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 from urllib.parse import quote

@@ -4,8 +4,6 @@ A route is the set of paths on which one node may reach another for one service.
 route, so a route that keeps all its paths cannot break, whatever their order. Every other route is *at risk*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import permutations
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The routes are tried on separate links, which close by themselves when idle. Tra
 nothing is stored, so neither a refusal nor a crash leaves anything to undo.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Collection

@@ -3,8 +3,6 @@
 Each function returns the new value or raises; `check_topology` then validates the result as a whole.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any

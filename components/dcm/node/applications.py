@@ -3,8 +3,6 @@
 There is no copy on disk. A node that has not joined cannot know whether an entry was removed, so it grants nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from typing import Any

@@ -1,7 +1,5 @@
 """What the DCM has told the broker: this node's identity, its peers, local users' roles, and reserved names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from covey.bus.messages import NodeInfo, Peer

@@ -4,8 +4,6 @@ The registry holds each controller's settings as they were written. Every join r
 missing or corrupt is ignored. Commands that run without the daemon depend on it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from contextlib import suppress

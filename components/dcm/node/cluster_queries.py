@@ -1,7 +1,5 @@
 """Queries to the registry and to other DCMs. Registry reads are linearizable, since stale data would be unsafe."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager

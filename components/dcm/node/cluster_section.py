@@ -1,7 +1,5 @@
 """Explains the edits of a node file's `cluster` section that do not change the cluster that the node is in."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from covey.components.dcm.definitions import Replica

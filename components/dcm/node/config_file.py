@@ -1,7 +1,5 @@
 """Loads and compares the node's YAML file, validating it against the installed plugins."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

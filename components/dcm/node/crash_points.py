@@ -3,8 +3,6 @@
 `COVEY_CRASH_AT=m3` kills the daemon at that step, but only on a node whose addresses are all loopback.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import os

@@ -1,7 +1,5 @@
 """The advice for a node whose definition has another name than its node file or its host."""
 
-from __future__ import annotations
-
 from covey.components.dcm.definitions import NodeDefinition
 
 

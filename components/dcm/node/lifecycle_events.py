@@ -4,8 +4,6 @@ Numbered steps are those of the boot log (`STEPS` in `storage/boot_log.py`). Lab
 crash-injection points (`node/crash_points.py`). A `boot_id` in an input is the one that the next join will use.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """What this node knows about its host: the host's id, and the addresses at which it listens."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

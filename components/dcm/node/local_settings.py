@@ -1,7 +1,5 @@
 """This node's settings: its node file, the cluster's `controllers` section, and operators' changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

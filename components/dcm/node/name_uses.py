@@ -4,8 +4,6 @@ All of it belongs to whichever machine has the name. A rename or an undefine lea
 `covey node replace` gives it to another machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any

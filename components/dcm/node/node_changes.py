@@ -1,7 +1,5 @@
 """Versions of the node table, so that a component fetches only the nodes that changed. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from covey.components.dcm.definitions import NodeDefinition

@@ -1,7 +1,5 @@
 """Distinguishes a process that waits for a CPU from one that hangs, by the kernel's scheduler statistics."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import NamedTuple

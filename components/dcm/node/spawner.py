@@ -3,8 +3,6 @@
 A process is named after its component, "controllers" (all built-in ones) or "controller:NAME" (third-party).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any, Protocol, runtime_checkable

@@ -3,8 +3,6 @@
 Changes go through `LocalNode`, which keeps memory, disk and the broker consistent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -1,7 +1,5 @@
 """What the DCM knows of a plugin component, and whether its dependencies can be met. Pure: no I/O."""
 
-from __future__ import annotations
-
 import graphlib
 from collections.abc import Iterable, Mapping
 

@@ -4,8 +4,6 @@ One graph links functions, so registry reads and writes can become ready separat
 data they read. Cycles are rejected. A component starts at the position of its first function.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import msgspec

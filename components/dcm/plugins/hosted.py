@@ -1,7 +1,5 @@
 """What the DCM may ask of `ComponentHost`, which runs the plugin components of a node."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 Run as a module, this is that interpreter. It reads a request on standard input and writes one line of JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

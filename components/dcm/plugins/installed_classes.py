@@ -1,7 +1,5 @@
 """Reads the classes of a controller as it is installed now. This imports it, so it runs in a short-lived process."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Imports a plugin component, and validates its declaration and options. All of this runs plugin code."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Plugin status for `plugin ls` and `plugin why`, from the installed packages and reports of their processes."""
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from collections.abc import Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@
 server. Replicas of older generations are then rejected. The old files are quarantined, not deleted.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from pathlib import Path

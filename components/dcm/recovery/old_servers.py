@@ -4,8 +4,6 @@ The `Hello` of enrolment needs the cluster's secret, but no node key that the se
 sign of a running daemon is that its peer port accepts connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Sequence

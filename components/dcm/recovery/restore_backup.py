@@ -4,8 +4,6 @@ This host replaces one node's definition; the other nodes stay defined. The last
 start cleans up an interrupted one.
 """
 
-from __future__ import annotations
-
 import os
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Offline access to a state directory for restore and forced recovery, holding the daemon's lock."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Finding out takes a request to each missing node. `cluster_status` does not wait
 node leaves the view, and keeps the result. That a node is in another cluster takes only a read of the registry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

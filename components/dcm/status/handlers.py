@@ -1,7 +1,5 @@
 """RPC methods that report the status of the cluster and its nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

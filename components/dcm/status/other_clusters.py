@@ -8,8 +8,6 @@ A node records that departure itself when it leaves a cluster with quorum. Other
 it, when the node reports that it is online elsewhere, and periodically while it is missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

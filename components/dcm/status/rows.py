@@ -1,7 +1,5 @@
 """Builds the results of `cluster status` and `node ls`. Pure: no I/O."""
 
-from __future__ import annotations
-
 from covey.components.dcm.definitions import Replica
 from covey.components.dcm.node.lifecycle_events import State
 from covey.components.interfaces.health import ClusterStatus, NodeStatus, ViewSummary

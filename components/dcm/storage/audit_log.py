@@ -4,8 +4,6 @@ Entries are JSON lines, synced on append and hash-chained across rotated files, 
 reordered lines. A line truncated by a crash stays in place; the next entry reports it and chains to it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -3,8 +3,6 @@
 Records are written but not synced, so they survive a process crash. Each join starts a new log.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import os

@@ -1,7 +1,5 @@
 """Paths within a state directory. Cluster ids may come from other hosts, so they are validated before use."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

@@ -3,8 +3,6 @@
 Forked children inherit it, so a new daemon never overlaps with the children of a killed one.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from contextlib import suppress

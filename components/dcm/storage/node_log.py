@@ -4,8 +4,6 @@ Each line is one unsynced write. A process that finds the file full rotates it u
 new inode. Write errors are ignored, since standard error receives the same lines.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import logging

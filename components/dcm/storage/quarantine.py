@@ -1,7 +1,5 @@
 """Keeps the cluster directory of a node whose definition another host took over, since that may have been a mistake."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -6,8 +6,6 @@ as `NAME.damaged`). The node definition's spare is written first, because a stal
 Each write of `clusters.json` goes through `Store.update_clusters` and is an operation's commit point.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -7,8 +7,6 @@ An alert's *start* is the notification that it has fired, and its *end* the noti
 response that was given the start and not yet the end is *open*. One is *due* while it has a transition to deliver.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta

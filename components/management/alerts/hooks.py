@@ -1,7 +1,5 @@
 """Adds conditions, responses and the health classes to the Resource Manager."""
 
-from __future__ import annotations
-
 import logging
 
 from covey.components.resources.host import ResourcesHost

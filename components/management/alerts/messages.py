@@ -1,7 +1,5 @@
 """The inputs of the alerts' state machines, and the methods that only other Resource Managers call for alerts."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import msgspec

@@ -1,7 +1,5 @@
 """Registry data for silences, and the alerts that they cover. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime

@@ -4,8 +4,6 @@ Each writer takes, verifies and rotates its own files, and they are its only sta
 or a new primary needs no handling. This module only declares the component, so that importing it is cheap.
 """
 
-from __future__ import annotations
-
 import covey
 
 SCHEDULES_PREFIX = "/backups/"

@@ -4,8 +4,6 @@ A file is named `SCHEDULE@NODE.TIME.CLUSTER.SEQUENCE.backup`, where CLUSTER is t
 schedules and clusters can therefore share a directory.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

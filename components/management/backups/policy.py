@@ -1,7 +1,5 @@
 """Who writes backups, which files expire, and when a schedule needs attention. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 from covey.components.interfaces.health import Finding

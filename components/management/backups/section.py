@@ -1,7 +1,5 @@
 """The `backups` section of `covey cluster apply`."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Annotated, Any

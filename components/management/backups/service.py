@@ -1,7 +1,5 @@
 """The backup component: runs a `Writer` for each schedule, and collects the reports of all nodes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import covey

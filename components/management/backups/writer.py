@@ -3,8 +3,6 @@
 Each round lists the files, verifies the newest, takes a backup if one is due, and deletes the expired ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The `applications` section of the cluster file."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -9,8 +9,6 @@
 5. Roll out: tell the planners, which wait for the nodes or notify them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Sequence

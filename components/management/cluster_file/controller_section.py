@@ -1,7 +1,5 @@
 """The planner of the section `controllers`. Changed settings are tried on the online nodes before they are stored."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, TypeVar

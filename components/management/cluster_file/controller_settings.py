@@ -1,7 +1,5 @@
 """Keeps this node's controllers on the cluster's settings, and tries new settings for the node that applies them."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Finds the declarations that would stop covey's systemd unit, or that contradict a failover service."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reports and ends the hold: the state after a restore or a recovery in which the cluster does not act."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from typing import Any

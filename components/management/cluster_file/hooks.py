@@ -1,7 +1,5 @@
 """Adds the cluster file to the DCM."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from covey.components.daemon.dcm_service import DcmHost

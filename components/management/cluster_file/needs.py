@@ -4,8 +4,6 @@ The planners already refuse a name that would dangle, as in `after`, `responses`
 what is checked here, since a resource can exist without a declaration, and whoever wrote both entries can judge that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 

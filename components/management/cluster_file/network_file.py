@@ -1,7 +1,5 @@
 """The sections `networks` and `subnets` of a cluster file, and the table that results from them. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Annotated, Any
 

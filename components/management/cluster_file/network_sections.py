@@ -1,7 +1,5 @@
 """The planner of the sections `networks` and `subnets`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any

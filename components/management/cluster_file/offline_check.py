@@ -4,8 +4,6 @@ It imports the installed plugins and calls their validators, but runs nothing th
 name that the file does not define may exist in the cluster, so it is only a warning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from pkgutil import resolve_name
 from typing import Any

@@ -3,8 +3,6 @@
 The planners only limit their pruning, through `ClusterFile.prunes`. Everything else is done here, on their merged plan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from covey.bus.messages import Role

@@ -1,7 +1,5 @@
 """Finds the planners of the sections on this node, and wakes those that start on demand."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

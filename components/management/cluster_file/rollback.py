@@ -1,7 +1,5 @@
 """Works out the file that a rollback applies. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

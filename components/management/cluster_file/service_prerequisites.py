@@ -7,8 +7,6 @@ of names counts at once, so that only gets a warning.
 The *hold* is the time after a restore in which the cluster changes nothing by itself. `covey cluster resume` ends it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Collection, Mapping

@@ -3,8 +3,6 @@
 A node that cannot read a resource can neither probe it nor verify its stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The RPC methods for declarations, rollouts and contents."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

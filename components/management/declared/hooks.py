@@ -1,7 +1,5 @@
 """Adds declared resources to the Resource Manager."""
 
-from __future__ import annotations
-
 from covey.components.resources.host import Classes, ResourcesHost
 from covey.plugins.management import hookimpl
 

@@ -1,7 +1,5 @@
 """Adds `covey doctor`, the logs and the support report to the DCM."""
 
-from __future__ import annotations
-
 from covey.components.daemon.dcm_service import DcmHost
 from covey.components.management.cluster_file.drift.handlers import DriftHandlers
 from covey.plugins.management import hookimpl

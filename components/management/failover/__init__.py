@@ -3,8 +3,6 @@
 This module only declares the component, so that importing it is cheap. See `README.md` for the design.
 """
 
-from __future__ import annotations
-
 import covey
 
 FINDINGS = {

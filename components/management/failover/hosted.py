@@ -4,8 +4,6 @@ A guard's deadlines are on the lease clock, and another process cannot follow a 
 messages are those of a real node, but nothing is killed and no watchdog is armed, since the process is the test's own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -7,8 +7,6 @@ A guard outlives an upgrade and then starts this module of the new release. So i
 `--fork FD`, are stable.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

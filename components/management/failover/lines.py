@@ -1,7 +1,5 @@
 """The transport between component, guard and worker: a line of JSON for each message, on a Unix socket."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 

@@ -7,8 +7,6 @@ holds the record's size and digest.
 The file is written under a temporary name and then hard-linked, because a link never replaces an existing file.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any, BinaryIO

@@ -1,7 +1,5 @@
 """Transfers a backup in chunks. A server holds only one at a time, which bounds memory use."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable

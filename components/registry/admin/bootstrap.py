@@ -1,7 +1,5 @@
 """Bootstraps the registry of a new cluster, atomically. Runs in the DCM during `cluster define`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

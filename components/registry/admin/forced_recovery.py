@@ -4,8 +4,6 @@ The intact replica with the highest log position holds every entry that any surv
 3.6.1). Its uncommitted entries are kept, because they may have been acknowledged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

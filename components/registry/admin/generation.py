@@ -9,8 +9,6 @@ generation's last three digits are the server number, which breaks ties within a
 counters, they jump by a fixed amount.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

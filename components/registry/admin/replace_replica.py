@@ -1,7 +1,5 @@
 """Replaces the replica of a stopped server. The old replica is kept as `registry.damaged`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from covey.components.registry.storage import layout

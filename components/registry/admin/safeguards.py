@@ -3,8 +3,6 @@
 They are part of the recovered data, so no component can read that data without them.
 """
 
-from __future__ import annotations
-
 import msgspec
 from covey.components.interfaces.failover import RESTORED_KEY, SERVICES
 from covey.components.interfaces.hold import HOLD_KEY, RESET_KEYS, Hold

@@ -1,7 +1,5 @@
 """Finds the clusters that etcd stores under a prefix, and hands one whose servers are lost to a new server."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

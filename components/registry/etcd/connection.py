@@ -4,8 +4,6 @@ It uses the gRPC stubs that aetcd publishes as `aetcd.rpc`, because aetcd's own 
 Certificate and password files are read again after a failure, so they can be renewed without a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -1,7 +1,5 @@
 """Why a registry server cannot use etcd, and what the operator should do about it. Pure: no I/O."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from covey.components.interfaces.registry import EtcdProblem

@@ -4,8 +4,6 @@ Every write also stores its request id, so each has a revision that appears in t
 etcd has confirmed the epoch and the mirror has reached the newest acknowledged write, since only the primary writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Sequence

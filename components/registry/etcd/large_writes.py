@@ -4,8 +4,6 @@ etcd limits the length of each list of operations, so long ones are nested. Comp
 evaluates them against its mirror while it holds off other writes to reserved keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 Names are relative to that root. Values are JSON, except that a system entry's opaque body follows a line of JSON.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 from urllib.parse import quote
 

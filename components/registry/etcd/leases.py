@@ -5,8 +5,6 @@ etcd lease only groups the keys, so that they are deleted in one revision. To en
 record in a fenced write, after which revoking the etcd lease is safe for anyone.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

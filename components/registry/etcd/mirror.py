@@ -4,8 +4,6 @@ It is a `Store`, so reads and backups share the embedded engine's code. Its revi
 revision of the last change under the cluster's root, plus the header's offset.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from contextlib import suppress

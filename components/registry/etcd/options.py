@@ -1,7 +1,5 @@
 """The node file's `registry` section, as the etcd engine receives it. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What the primary does on etcd during one epoch: it executes requests, and cleans up after them."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import weakref

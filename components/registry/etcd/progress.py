@@ -3,8 +3,6 @@
 It takes the place of the embedded engine's replica, and its presence shows that the cluster uses etcd.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The data is written in transactions that fit etcd's default limits. The header c
 nothing that a server would use, and the next run replaces it.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """A registry server on etcd: runs one session after another, and a `Primary` whenever it is elected."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The server list on etcd: the nodes that connect to it and may become the primary. One running server is enough."""
 
-from __future__ import annotations
-
 import asyncio
 
 from covey.bus.rpc.client import Client

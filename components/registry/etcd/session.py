@@ -5,8 +5,6 @@ write and every linearizable read is conditional on the key's create revision. A
 outlasts the connection's retries. The next one has a new lease, so a primary never resumes an epoch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Work on a whole mirror, done in slices so that the event loop serves other requests meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Builds the status report of a server on etcd. Pure: no I/O."""
 
-from __future__ import annotations
-
 from covey.components.interfaces.registry import EtcdStatus, RegistryStatus, ServerStatus
 from covey.components.registry.messages import Leading
 from covey.components.registry.raft import membership

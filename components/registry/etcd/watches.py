@@ -1,7 +1,5 @@
 """Watches on etcd: recent changes come from the mirror, older ones from etcd's history."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

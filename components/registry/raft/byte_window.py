@@ -6,8 +6,6 @@ less than that time, the window grows until the line is full. From then on, what
 drain. An unused window shrinks back to the minimum, because the path may have changed.
 """
 
-from __future__ import annotations
-
 from math import exp, expm1, inf
 
 import msgspec

@@ -4,8 +4,6 @@ A follower that reports damage is excluded from quorums until it acknowledges it
 the damage carry another `run_id` and an old round, and are ignored (INV-8).
 """
 
-from __future__ import annotations
-
 from mmap import mmap
 
 import msgspec

@@ -1,7 +1,5 @@
 """Interfaces between the parts of Raft, and to the state machine above it. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from mmap import mmap
 from typing import NamedTuple, Protocol

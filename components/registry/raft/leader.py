@@ -17,8 +17,6 @@ place of such a timer:
 Safety does not depend on this order. If a check overtakes the data after all, the data is merely sent twice.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 import msgspec

@@ -5,8 +5,6 @@ server neither starts nor supports another election while it writes a term or a 
 others time in proportion to that write. If their disks are slower still, the candidate's timeout doubles each time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Any

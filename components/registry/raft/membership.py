@@ -7,8 +7,6 @@ The changes are "define" (add a server), "undefine" (remove it), "stop" and "sta
 servers that an operator has taken offline. They remain voters or learners, so stopping one never changes a quorum.
 """
 
-from __future__ import annotations
-
 from covey.components.interfaces.registry import ServersResult
 from covey.components.interfaces.registry_keys import SERVERS_KEY, unpack_server_list
 from covey.components.registry.messages import Change

@@ -5,8 +5,6 @@ snapshot. The newest `Configuration` entry is in effect whether or not it is com
 restores the previous one.
 """
 
-from __future__ import annotations
-
 import msgspec
 from covey.components.registry.state import entries, records
 from covey.components.registry.state.entries import Configuration

@@ -10,8 +10,6 @@ rebuilt from a snapshot; for a voter, that snapshot must include a `ReplicaDamag
 The package's docstring defines generation, digest and damaged.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any, cast

@@ -7,8 +7,6 @@ format that the sender reads, without which a leader of 0.9.0 would send it no e
 the names on the wire, which must not change.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 from covey.bus.machine import Address, Message

@@ -3,8 +3,6 @@
 Only entries known to be committed are applied. An unknown entry type or a wrong state hash counts as damage.
 """
 
-from __future__ import annotations
-
 import msgspec
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import entries, records, snapshot_codec

@@ -3,8 +3,6 @@
 Each job starts from a view of the store, so it may wait for earlier jobs and run while entries are applied.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from mmap import mmap

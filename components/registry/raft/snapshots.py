@@ -1,7 +1,5 @@
 """Snapshot scheduling, and reassembly of snapshots received from the leader. Pure: no I/O."""
 
-from __future__ import annotations
-
 from mmap import mmap
 
 import msgspec

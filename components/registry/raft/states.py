@@ -6,8 +6,6 @@ joins `sys.registry`, the process group of the registry servers. Second it commi
 writes. The order keeps the registry and Group Services, which need each other, from deadlocking at boot.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from covey.components.interfaces.registry import Phase

@@ -3,8 +3,6 @@
 Writes complete in order. A held message is dropped if the term has changed, since it could mislead its recipient.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

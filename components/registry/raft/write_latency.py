@@ -1,7 +1,5 @@
 """Estimates how long this server's disk takes to make a write durable. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

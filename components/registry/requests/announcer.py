@@ -1,7 +1,5 @@
 """Announces changes of primary to the local node and to nodes that polled recently. Pure: no I/O."""
 
-from __future__ import annotations
-
 import msgspec
 from covey.bus.machine import Address, Effect, Publish, Send
 from covey.components.registry import messages

@@ -5,8 +5,6 @@ the lock, so the registry cannot refuse that moment. Instead, a recovery removes
 nobody queue during the hold. That works with every client.
 """
 
-from __future__ import annotations
-
 from covey.components.interfaces import failover
 from covey.components.interfaces.hold import HELD, HOLD_KEY
 from covey.components.interfaces.registry import Operation

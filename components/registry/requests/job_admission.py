@@ -3,8 +3,6 @@
 The dispatcher applies the same rules to what it writes, and the registry never refuses its transactions.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from covey.components.interfaces.job_keys import (

@@ -1,7 +1,5 @@
 """Requests that wait for a leadership transfer. Pure: no I/O."""
 
-from __future__ import annotations
-
 from covey.components.interfaces.registry import TransferResult
 from covey.components.registry.raft.node import Raft
 from covey.errors import Refused

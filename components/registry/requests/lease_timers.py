@@ -5,8 +5,6 @@ renewal is acknowledged only after a majority confirms the primary, so every ack
 next primary was elected. A change of primary therefore never shortens a lease (INV-35).
 """
 
-from __future__ import annotations
-
 import heapq
 
 from covey.components.registry.settings import MAX_KEYS_PER_LEASE

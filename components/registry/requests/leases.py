@@ -1,7 +1,5 @@
 """Validates and executes lease requests on the primary. The caller enforces consistency. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

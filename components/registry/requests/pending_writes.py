@@ -1,7 +1,5 @@
 """The primary's uncommitted writes, with their waiters and request ids. Pure: no I/O."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

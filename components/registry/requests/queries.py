@@ -1,7 +1,5 @@
 """Executes read requests against a store. The caller enforces consistency. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import chain
 from typing import Any

@@ -4,8 +4,6 @@ The primary checks a write before it proposes it. Applying an entry never depend
 releases cannot diverge, and a replica of any size opens.
 """
 
-from __future__ import annotations
-
 from covey.bus.messages import Role
 from covey.components.client.locks.queue import MAX_LOCK_VALUE_BYTES
 from covey.components.interfaces.job_keys import UPGRADE_KEY, JobUsage

@@ -6,8 +6,6 @@ It then waits until the commit index at its arrival is applied (thesis 6.4). Tha
 entries is applied in slices. `RegistryMachine` accepts reads only once the leader has committed an entry of its term.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple

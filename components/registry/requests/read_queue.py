@@ -8,8 +8,6 @@ Waiting reads are grouped by *area*, the first segment of their key. The areas t
 below `/app/` delays the reads of locks and components only by one turn.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Any, NamedTuple

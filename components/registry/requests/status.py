@@ -1,7 +1,5 @@
 """Builds the registry's status report and availability errors."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from covey.bus.rpc.typed.results import Maybe

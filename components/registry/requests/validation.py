@@ -3,8 +3,6 @@
 Comparisons are evaluated later, by the store, in log order.
 """
 
-from __future__ import annotations
-
 from covey.components.interfaces.registry import Operation
 from covey.components.interfaces.registry_keys import MAX_VALUE_BYTES, SERVERS_KEY, check_key, pack_value
 from covey.components.registry.messages import AppendSystem, LeasedTransact, Transact

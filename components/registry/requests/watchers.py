@@ -3,8 +3,6 @@
 Each request gets one response: matching changes, or an empty batch at its deadline. No state is kept between requests.
 """
 
-from __future__ import annotations
-
 import heapq
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ order of arrival, and components' writes, leases and lock changes go ahead of th
 A waiting write has had no effect. It is deduplicated and checked against the quota when its turn comes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Opens a replica's files in a thread, without leaving them locked if the caller is cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import TypeVar

@@ -4,8 +4,6 @@
 `tests/integration/components/registry/test_registry_engines.py`, which define the behaviour.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Protocol

@@ -4,8 +4,6 @@ A cluster keeps the engine on which it was bootstrapped or restored, whatever a 
 from its files, and a new server asks the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import logging

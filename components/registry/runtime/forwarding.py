@@ -5,8 +5,6 @@ until no primary has been known for `NO_PRIMARY_GRACE_SECONDS`. A request forwar
 again. Throughout, `request` is what the client wants, and `rpc` describes the bus call that carried it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable

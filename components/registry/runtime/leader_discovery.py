@@ -6,8 +6,6 @@ recent pollers. If the listed servers stay silent, the list may be outdated, so 
 counts as lost after `max_missed_polls`, when its link closes, or when the local replica reports the loss.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from typing import Any

@@ -3,8 +3,6 @@
 A listed server runs a replica, a stopped server keeps its files, and a removed server's files are moved aside.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

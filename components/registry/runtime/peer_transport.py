@@ -9,8 +9,6 @@ silent. Appends stay on it for as long as it is up. A silent link may only be sl
 others would make Raft send them again over the same line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging

@@ -1,7 +1,5 @@
 """A request forwarded to another node's registry. Its retries share one request id and one deadline."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import secrets

@@ -4,8 +4,6 @@ The state machine runs on the event loop and all disk I/O runs in threads. An er
 full disk. A damaged or unseeded replica has no open disk until the primary's snapshot arrives.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

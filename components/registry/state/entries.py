@@ -4,8 +4,6 @@ Each entry carries a log time in milliseconds. It advances only while a primary 
 independent of the wall clock. It is the only time the store uses.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -3,8 +3,6 @@
 Work is measured in bytes, not in time, so that a simulation is reproducible.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Generator
 from typing import Generic, TypeVar

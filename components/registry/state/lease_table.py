@@ -3,8 +3,6 @@
 Deadlines are not replicated. Only the primary tracks them, in `LeaseTimers`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

@@ -6,8 +6,6 @@ Integers are big-endian. A log entry is hashed with the digest of the entry befo
 are detected, and equal digests imply equal log prefixes. Other kinds use a per-kind seed instead.
 """
 
-from __future__ import annotations
-
 import struct
 from hashlib import blake2b
 from mmap import mmap

@@ -5,8 +5,6 @@ msgspec handles a whole message in one call, which would hold the GIL for second
 image's lists itself, and leaves their rows to msgspec. The bytes are the same either way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import blake2b
 from mmap import MAP_PRIVATE, mmap

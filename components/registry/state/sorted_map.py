@@ -4,8 +4,6 @@ Entries live in small dicts that each cover a range of keys. One large dict woul
 these blocks until one side changes them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from typing import Generic, TypeVar

@@ -5,8 +5,6 @@ result may have been evicted is rejected as expired. The state hash is a sum ove
 incrementally, and it is equal on all replicas at the same index.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_right
 from collections import OrderedDict

@@ -3,8 +3,6 @@
 The history is bounded by size, count and log time, so every replica drops the same revisions.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from operator import attrgetter
 

@@ -1,7 +1,5 @@
 """The contents of a replica's files, and any damage found in them. Pure: no I/O."""
 
-from __future__ import annotations
-
 import msgspec
 from covey.components.registry.state.records import Record
 from covey.errors import Damaged

@@ -4,8 +4,6 @@ A failed fsync is never retried, because the kernel may have marked the pages cl
 the process. Running out of space before the sync is recoverable: the write is undone and `NoSpaceError` is raised.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

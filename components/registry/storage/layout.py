@@ -4,8 +4,6 @@ A new replica is built in `registry.new` and renamed into place, so a crash neve
 recently replaced replica is kept as `registry.damaged`. The component's README describes each file.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -4,8 +4,6 @@ The log is checked against the sync mark, and snapshots against the log. A corru
 can be replayed without it. Any corruption of the log other than a torn tail marks the replica as damaged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -8,8 +8,6 @@ A bad batch is a torn write, and safe to drop, only if it lies past the sync mar
 is damage. BATCH records are hashed with a random per-segment salt, so a stored value cannot imitate one.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

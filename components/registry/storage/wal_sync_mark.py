@@ -5,8 +5,6 @@ mark every time would double write latency, so it is a lower bound: exact after 
 the kernel's writeback delay after a power loss. It is synced before any file is deleted.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

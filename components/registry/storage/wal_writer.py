@@ -7,8 +7,6 @@ A disk error stops the writer for good. A full disk does not: the failed batch i
 before the event loop learns of the failure, because those records are chained to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ page cache can hold bytes that are not on disk. All methods block. `write_snapsh
 concurrently with the thread that calls `append` and `trim`.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

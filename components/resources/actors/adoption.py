@@ -1,7 +1,5 @@
 """Makes the stored resources of cluster-scoped classes those of a new actor."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ A lock is released only when no call of its term can still be running: either th
 last deadline that it was granted has passed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

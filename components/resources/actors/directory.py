@@ -1,7 +1,5 @@
 """Finds the node that acts for a controller now, from any node."""
 
-from __future__ import annotations
-
 import asyncio
 
 from covey.bus.rpc.client import Client

@@ -1,7 +1,5 @@
 """Read the built-in controllers' classes without importing them, for boot step 19. Uses blocking file I/O."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 A class that differs between nodes is published once per variant.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

@@ -4,8 +4,6 @@ Boot step 19 completes when this node's own broadcast is delivered. Without quor
 reading continue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -7,8 +7,6 @@ is gone once a discovery that began `settle` later misses it too, provided that 
 `settle` is the number of seconds that a class's backend may need to show a change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from .settling import next_discovery_time

@@ -4,8 +4,6 @@ Changes to one resource are serialized, and persistent changes complete once the
 exactly one reply. A late controller response still updates the local state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """What one controller may do with its cluster-scoped classes on this node. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from covey.components.resources.messages import Term

@@ -4,8 +4,6 @@ Python cannot stop a thread, so such an *outstanding* call can take effect at an
 discovery shows what will become of its resource. Each discovery names the calls that were outstanding when it began.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from .settling import next_discovery_time

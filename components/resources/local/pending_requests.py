@@ -1,7 +1,5 @@
 """Pending discovery and fresh-read requests. Each gets one reply, with partial results on timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 import msgspec

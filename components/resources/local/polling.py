@@ -10,8 +10,6 @@ While a class is *paused*, only the reads that a caller has asked for are made. 
 pause, and their values are unknown meanwhile.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple, TypedDict

@@ -4,8 +4,6 @@ Missing resources are marked as gone. Beyond a limit, those that have been gone 
 value that an operator set. Every write checks the revision of each key, so a stale cache cannot overwrite the registry.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import datetime, timedelta

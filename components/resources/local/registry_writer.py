@@ -4,8 +4,6 @@ Retries reuse the request id, so a write is applied once. A failed comparison re
 several transactions, and of each resource only the newest value is written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 

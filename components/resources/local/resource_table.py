@@ -8,8 +8,6 @@ class is *in doubt* until a later discovery confirms its absence (see `absences.
 that is known only from the registry, and has not been discovered since this table was created.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any

@@ -5,8 +5,6 @@ the last discovery has not shown the change, and discoveries are repeated meanwh
 believed, whatever it shows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any

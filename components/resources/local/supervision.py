@@ -9,8 +9,6 @@ A controller is *expected* from its start, or from an exit after it has worked, 
 appear within `appear_deadline`, and its calls have their own deadlines. Further exits do not extend that time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from enum import Enum, auto
 from typing import Any, Literal, NamedTuple

@@ -3,8 +3,6 @@
 An invalid key makes its class incomplete: the key could belong to any known resource, so none is marked as gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ Changes are numbered from 1 in each run, and a slow watcher learns how many it m
 are counted but not kept. Selections apply to the state after the change.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable
 

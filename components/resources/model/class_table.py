@@ -3,8 +3,6 @@
 A mismatch is only a warning, because each stored resource records its class version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from covey.components.interfaces.resources import ClassSummary

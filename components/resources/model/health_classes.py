@@ -1,7 +1,5 @@
 """The names of the classes that describe the cluster's own health."""
 
-from __future__ import annotations
-
 CLUSTER_NODE = "ClusterNode"
 CLUSTER_REGISTRY = "ClusterRegistry"
 FAILOVER_SERVICE = "FailoverService"

@@ -1,7 +1,5 @@
 """Builds, sorts and searches the rows of `resource ls`. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

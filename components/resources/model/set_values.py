@@ -4,8 +4,6 @@ A resource's registry value has them under `set`, as `{name: {value, unit}}`. On
 applied, but it stays there and is reported, so it applies again after a downgrade.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 

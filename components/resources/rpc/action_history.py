@@ -1,7 +1,5 @@
 """This node's queued, running and recent actions, held in memory. Argument values are never kept."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The RPC methods that list, follow and cancel actions on any node."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Annotated
 

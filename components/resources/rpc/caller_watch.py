@@ -1,7 +1,5 @@
 """Notice that the client behind a queued request has disconnected. The bus does not notify services of that."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -6,8 +6,6 @@ The audit record has the caller, its kernel-verified uid, and the names of attri
 because they may be sensitive. An audit failure does not block the change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -3,8 +3,6 @@
 During an upgrade, a class can have several *variants*, each with its own attributes, types and units.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ parallel. If a node does not respond, the registry's data is used with a warning
 with a warning. Resources of undefined nodes are omitted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Refuses manual changes that could give a failover service a second owner or remove one of its resources."""
 
-from __future__ import annotations
-
 from covey.bus.rpc.client import Client
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.failover import SERVICES, STATES

@@ -1,7 +1,5 @@
 """Decides which manual changes are safe for a resource that failover manages. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any

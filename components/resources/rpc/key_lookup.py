@@ -4,8 +4,6 @@ An id is the node's number and a hash of the key, so a key typed by a user and t
 registry keys under which the resource can be stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from itertools import product

@@ -4,8 +4,6 @@ A plugin that is blocked, disabled or failing is still installed, so its resourc
 a node that is offline. Each stored resource names its controller, unless release 0.1.0 wrote it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

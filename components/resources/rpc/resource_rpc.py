@@ -3,8 +3,6 @@
 The node filter is named `of_node` because the bus reserves `node` for routing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

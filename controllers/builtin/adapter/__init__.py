@@ -1,7 +1,5 @@
 """The `Adapter` controller. It lists only addresses assigned to an interface, not all bindable ones."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any

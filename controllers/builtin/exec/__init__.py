@@ -1,7 +1,5 @@
 """The `exec` controller: resource classes backed by external commands. Its parsers are imported on demand."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

@@ -3,8 +3,6 @@
 Only well-known programs are recognised. What another program or a script does with its arguments cannot be seen here.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Convert what a command printed to the declared type."""
 
-from __future__ import annotations
-
 import math
 import re
 from datetime import UTC, datetime

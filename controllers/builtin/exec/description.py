@@ -1,7 +1,5 @@
 """Description files with an `exec` section: their model and validation."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping

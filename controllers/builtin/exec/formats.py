@@ -1,7 +1,5 @@
 """Parsers for command output as NAME=VALUE pairs or JSON. Bad syntax raises ValueError."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator, Mapping, Sequence

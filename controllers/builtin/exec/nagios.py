@@ -1,7 +1,5 @@
 """The output of a Nagios plugin, as the Monitoring Plugins Development Guidelines describe it."""
 
-from __future__ import annotations
-
 import re
 
 from .conversion import QUANTITY

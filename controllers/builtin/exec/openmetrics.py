@@ -1,7 +1,5 @@
 """Select samples from output in the Prometheus text format or OpenMetrics. Bad syntax raises ValueError."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Map command output to attribute values. Undeclared names pass through, to be reported by later validation."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Other braces are literal. A pair of doubled braces stands for a single pair, so 
 `}}` that ends nested JSON is unchanged. Go templates such as `{{.State}}` keep their doubled braces.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

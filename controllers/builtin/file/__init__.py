@@ -5,8 +5,6 @@ them writes nothing unless the output changes too. Other content is reported as 
 keyed digests: of what is on the host, by which `set` finds its saved copy, and of what should be.
 """
 
-from __future__ import annotations
-
 import grp
 import logging
 import os

@@ -3,8 +3,6 @@
 Like `renderer.py`, which loads it, this imports nothing of covey. No filter reads the host, or depends on chance.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Changes one path: saves the old content, validates the new, and finishes what a crash interrupted."""
 
-from __future__ import annotations
-
 import grp
 import logging
 import os

@@ -1,7 +1,5 @@
 """Formats the difference between a host's content and the declared one."""
 
-from __future__ import annotations
-
 import difflib
 import io
 import itertools

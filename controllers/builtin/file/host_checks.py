@@ -1,7 +1,5 @@
 """Finds what on this host would make a declared file fail or do harm, for the warnings of a plan."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 The renderer loads this file by its path, so it imports nothing of covey.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from jinja2 import nodes

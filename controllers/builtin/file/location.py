@@ -1,7 +1,5 @@
 """Reads and replaces a directory entry through descriptors, so that no other user can redirect the operation."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -4,8 +4,6 @@ It reads a JSON line with a `Job` for each template, and prints a line `[text, e
 and imports nothing of covey, so that it starts quickly.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import resource

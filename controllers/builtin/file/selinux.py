@@ -4,8 +4,6 @@ The kernel derives a label from the directory and the name at the creation, and 
 created under a temporary name would therefore miss every rule for its real name.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import logging

@@ -9,8 +9,6 @@ of its own, the commands of the others are run, and those that pass are remember
 change of the series, or that change is rejected. A command that failed before the series blocks nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 
 from .spec import Command, Spec

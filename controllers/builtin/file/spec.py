@@ -1,7 +1,5 @@
 """The wanted state of one path, validated."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

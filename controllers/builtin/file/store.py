@@ -4,8 +4,6 @@ A path's *original* is its state before covey first changed it. covey *gives a p
 for restoring that state, for example because it has restored the original, or has removed the path for `--undefine`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import os

@@ -1,7 +1,5 @@
 """Renders templates from inputs that have settled, and only when those have changed."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -3,8 +3,6 @@
 A file system that hangs or returns errors is listed with an unknown size, and reading it fails.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from functools import cached_property

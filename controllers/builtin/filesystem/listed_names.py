@@ -1,7 +1,5 @@
 """Remembers across restarts what a controller has listed."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Set

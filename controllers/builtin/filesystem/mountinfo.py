@@ -1,7 +1,5 @@
 """The kernel's mount table, as described in proc_pid_mountinfo(5)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@
 the mount point under which it is listed for as long as it is mounted there.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import lru_cache
 from typing import NamedTuple

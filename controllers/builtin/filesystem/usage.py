@@ -1,7 +1,5 @@
 """Measure the usage of file systems without waiting for those that hang."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """The `Host` controller. CPU usage is measured between reads, so the first read has none."""
 
-from __future__ import annotations
-
 import os
 import platform
 import threading

@@ -1,7 +1,5 @@
 """The `Network` controller: this node's traffic counters per network, queried from the DCM."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

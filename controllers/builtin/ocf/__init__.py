@@ -4,8 +4,6 @@ Each agent's `meta-data` becomes a class, and each configured entry a resource. 
 parameters is a failed resource and does not affect the others. The code that runs agents is imported on demand.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Run an installed OCF agent, and load its meta-data."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The meaning of an OCF agent's exit codes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.config.utilities.known_secrets import scrub

@@ -4,8 +4,6 @@ Other actions take precedence over `monitor`: one that is still running after `B
 hanging monitor cannot delay a stop.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

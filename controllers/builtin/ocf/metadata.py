@@ -3,8 +3,6 @@
 Parameters become attributes, with invalid characters replaced by `_`. The XML is untrusted: entities are rejected.
 """
 
-from __future__ import annotations
-
 import keyword
 import re
 from collections.abc import Collection, Mapping

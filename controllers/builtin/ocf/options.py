@@ -1,7 +1,5 @@
 """The options of the `ocf` controller."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, Literal

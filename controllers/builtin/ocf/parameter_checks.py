@@ -1,7 +1,5 @@
 """Compare the configuration of an OCF resource with its agent's meta-data. Messages never quote a value."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from covey.config.loading.findings import Problem, quoted

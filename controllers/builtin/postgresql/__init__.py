@@ -3,8 +3,6 @@
 The code that manages servers, and psycopg with it, is imported on demand.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Who may connect: covey's rules in pg_hba.conf, and the role with which replicas log in."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Archives the WAL that PostgreSQL would only remove: what a former primary has left, and a new one has inherited."""
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

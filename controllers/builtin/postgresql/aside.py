@@ -3,8 +3,6 @@
 They are kept in the directory `DATA.covey`, since pg_rewind removes from the data directory what the primary lacks.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs slow work for a status in a thread, so that the status never waits for it."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -8,8 +8,6 @@ A stored backlog is a few seconds old, so a file can be archived twice, but none
 background, and never delays a promotion.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Iterator

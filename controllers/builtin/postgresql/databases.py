@@ -1,7 +1,5 @@
 """Checks that this host has the locales and libraries that the user's databases need. Replay needs neither."""
 
-from __future__ import annotations
-
 import time
 
 from covey.errors import Failed

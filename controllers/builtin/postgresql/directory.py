@@ -1,7 +1,5 @@
 """A data directory: its owner, the identity of its data, and the files that covey keeps in it."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import hashlib

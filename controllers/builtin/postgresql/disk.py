@@ -1,7 +1,5 @@
 """Watches the disks of a data directory. A server answers queries from memory while they hang or are full."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

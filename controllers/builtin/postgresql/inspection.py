@@ -3,8 +3,6 @@
 These queries cost more than the state query, and can wait for locks, so they run less often and may fail.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

@@ -1,7 +1,5 @@
 """The changes of an instance's role: starting as a replica, and following a primary."""
 
-from __future__ import annotations
-
 import ipaddress
 import time
 from contextlib import closing

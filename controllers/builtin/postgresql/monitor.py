@@ -1,7 +1,5 @@
 """The status of an instance, from one query on a persistent connection."""
 
-from __future__ import annotations
-
 import errno
 import json
 import re

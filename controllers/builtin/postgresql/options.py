@@ -1,7 +1,5 @@
 """The options of the `postgresql` controller."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from covey.config.fields.field_types import ResolvedPath, Secret

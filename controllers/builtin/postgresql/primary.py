@@ -1,7 +1,5 @@
 """Makes an instance the primary, and tells it which replicas to admit and to wait for."""
 
-from __future__ import annotations
-
 import logging
 import re
 import time

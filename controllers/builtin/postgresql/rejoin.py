@@ -3,8 +3,6 @@
 Both destroy the copy before the new one is complete. So each is first tried in a way that changes nothing.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import closing

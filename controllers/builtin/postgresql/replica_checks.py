@@ -1,7 +1,5 @@
 """Finds slots and streams that do harm, and settings that a failover would lose."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

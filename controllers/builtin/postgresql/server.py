@@ -1,7 +1,5 @@
 """The processes of one PostgreSQL server: finding, starting and stopping them, and running its programs."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

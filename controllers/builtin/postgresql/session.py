@@ -3,8 +3,6 @@
 psycopg's own connections wait for a response without a limit, so this uses its wrapper of libpq.
 """
 
-from __future__ import annotations
-
 import select
 import time
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ A standby admits none until it knows all running transactions. If one of them ha
 learns that only from later WAL or by its promotion. So neither following nor promoting may depend on a session.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 

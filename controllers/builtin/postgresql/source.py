@@ -1,7 +1,5 @@
 """The primary as a replica sees it, over a connection of the replication role."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import re

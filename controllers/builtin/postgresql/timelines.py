@@ -8,8 +8,6 @@ The placeholders stay, because a replica requests the history of every number up
 not start if its newest history is a placeholder.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from contextlib import suppress

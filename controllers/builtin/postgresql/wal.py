@@ -1,7 +1,5 @@
 """Positions, timelines and segment files of the write-ahead log, on this node or on the primary."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Collection

@@ -3,8 +3,6 @@
 An entry that matches nothing has `Count` 0, so a condition can detect it. Zombies are not counted.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import os
 import re

@@ -4,8 +4,6 @@ psutil is not used for this: it does not give the kernel's name for a process, a
 has exited for a zombie.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

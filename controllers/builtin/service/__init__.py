@@ -3,8 +3,6 @@
 Start times are derived from the monotonic clock, so they are late by any time the host has spent suspended since.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import threading

@@ -1,7 +1,5 @@
 """Finds out whether D-Bus starts a unit on demand, which systemd's own properties do not show."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds the control group of a systemd unit, and tells whether it has processes."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 

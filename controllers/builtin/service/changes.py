@@ -1,7 +1,5 @@
 """Enables, disables and starts units. Each function verifies its result, and raises Failed."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -4,8 +4,6 @@ A runtime drop-in orders covey's own unit after the supervised one. systemd stop
 the supervised unit alone until covey has exited. The drop-in lasts until the next boot.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from pathlib import Path

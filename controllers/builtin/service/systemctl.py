@@ -1,7 +1,5 @@
 """Runs `systemctl`."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Parses the output of `systemctl show`. Pure: no I/O."""
 
-from __future__ import annotations
-
 import math
 import re
 import shlex

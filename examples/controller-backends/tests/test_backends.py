@@ -1,7 +1,5 @@
 """The cluster file on three real daemons, judged by what a real nginx responds."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Test the controller against its description, and on nodes that run in this process."""
 
-from __future__ import annotations
-
 import socket
 import socketserver
 import ssl

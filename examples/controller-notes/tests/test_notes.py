@@ -1,7 +1,5 @@
 """Test the controller's behaviour and its conformance to the description."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the controller with real Redis servers and real daemons, and judge from a Redis client's side."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Test replication with real Redis servers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Test the controller with a real PostgreSQL, which listens only on a socket in a temporary directory."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Celery's result backend, which keeps results in the registry."""
 
-from __future__ import annotations
-
 import base64
 import logging
 import math

@@ -3,8 +3,6 @@
 A part has a key of its own, which is written in one transaction with the chord's counter.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """The connection that the transport and the result backend share."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A message on its way through Celery. Its job lasts until the task has ended, even after an early acknowledgement."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextvars import Context

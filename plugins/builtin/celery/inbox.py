@@ -6,8 +6,6 @@ A worker has a fixed number of slots. To change that number, the inbox *retires*
 A retired worker takes no more jobs, but keeps those that it has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """The ids of tasks' jobs. The queue ignores a second job with the same id, which lets a chord send its body once."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

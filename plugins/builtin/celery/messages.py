@@ -1,7 +1,5 @@
 """Carries a message's headers and properties as Redis's transport does: in kombu's JSON, which marks other types."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

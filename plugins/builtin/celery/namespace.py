@@ -1,7 +1,5 @@
 """The URL `covey://NAME/PATH`, and the names that an application uses. Both parts of the URL are optional."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import NamedTuple

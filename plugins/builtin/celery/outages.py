@@ -4,8 +4,6 @@ Celery sends a task's next step and stores its result as a part of the task. It 
 the task, and acknowledges the message. So the error of an outage must not reach it.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

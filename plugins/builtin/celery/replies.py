@@ -1,7 +1,5 @@
 """The replies of the result backend `rpc://`. They are events, so a caller that has gone leaves no queue behind."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

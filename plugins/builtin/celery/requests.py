@@ -1,7 +1,5 @@
 """Follows a task through the worker's pool. Celery has no signal for its end there, so this wraps its callbacks."""
 
-from __future__ import annotations
-
 import logging
 from asyncio import CancelledError
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Workers remember revocations only in memory. Such a task waits in the queue, so 
 since. But the workers that heard the revocation have also stored it as the task's result.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Keeps the bindings of queues in the registry, where every producer sees them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

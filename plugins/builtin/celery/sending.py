@@ -1,7 +1,5 @@
 """Turns a message into a job."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, timezone
 from functools import partial
 from typing import Any

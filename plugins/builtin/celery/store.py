@@ -4,8 +4,6 @@ A lease for each key would use up the cluster's leases. So all processes of a us
 that is full or its *window* has passed. The lease lasts for the keys' lifetime plus the window.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """kombu's transport. Tasks are jobs. Remote control, monitoring events and broadcast tasks are events."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,7 +1,5 @@
 """Follows any number of registry keys for a caller that blocks."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ Read `machine.py` for the rules, `dispatcher.py` for how they become durable, an
 module only declares the component, so that importing it is cheap.
 """
 
-from __future__ import annotations
-
 import covey
 from covey.components.interfaces.queue import FORMAT_FEATURE, PREFIX, SERVICE
 

@@ -1,7 +1,5 @@
 """Finds the body of a job. The dispatcher keeps only those that it will probably need soon."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from covey.components.interfaces.queue import JobKey

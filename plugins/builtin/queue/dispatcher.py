@@ -6,8 +6,6 @@ Everybody waits for a commit, so no queue may make it long. Requests therefore h
 queue. A lane that has filled its part of the next commit waits for the one after it, while the other lanes go ahead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence

@@ -3,8 +3,6 @@
 A job that is *recalled* stays in the table until the end of the next commit, which may come after any `await`.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Awaitable, Iterable, Mapping
 

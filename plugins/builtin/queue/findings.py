@@ -3,8 +3,6 @@
 Each queue has findings of its own, so that an open alert about one does not hide another's trouble.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import covey

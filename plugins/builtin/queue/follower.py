@@ -4,8 +4,6 @@ A *burst* is a quick series of changes. During one, the follower pauses between 
 poll, a worker's exchange and a commit. Whoever must see the latest put asks it to catch up.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

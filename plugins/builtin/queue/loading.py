@@ -4,8 +4,6 @@ The queues are *listed* one by one, the smallest first, and each is served as so
 from before the takeover, and the follower brings the later ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping

@@ -4,8 +4,6 @@ They reach the dispatcher only through this component. A job that is assigned to
 waits until the worker's lease has expired, even if the worker has finished it or has never received it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

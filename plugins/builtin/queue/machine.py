@@ -16,8 +16,6 @@ That lets a late worker carry on, and it identifies a job that keeps stopping wo
 `is_held` is true during the cluster's *hold*, the time after a restore in which no job is handed out.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Sequence
 from hashlib import blake2b

@@ -3,8 +3,6 @@
 A dispatcher of 0.9.0 ignores these keys.
 """
 
-from __future__ import annotations
-
 import covey
 from covey.components.interfaces.queue import LEASE_SECONDS
 

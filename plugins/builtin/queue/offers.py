@@ -7,8 +7,6 @@ poll. Its next exchange says whether it has started the job, and only then does 
 A dispatcher that finds an offer therefore keeps that job for the worker too, until the worker says whether it has it.
 """
 
-from __future__ import annotations
-
 from covey.components.interfaces.queue import Assignment, JobKey
 from msgspec.structs import replace
 

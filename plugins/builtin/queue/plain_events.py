@@ -4,8 +4,6 @@ The bus knows nothing about queues, so that plain events stay fast. Instead, the
 patterns on all nodes. It also gets the plain copy of each durable event that way, which a header identifies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """The long polls of workers that wait for a job, and of callers that wait for a result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A priority queue from which any member can be removed. Pure: no I/O."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Iterator

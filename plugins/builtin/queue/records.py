@@ -1,7 +1,5 @@
 """A job as it is stored. Pure: no I/O."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Any, Literal
 

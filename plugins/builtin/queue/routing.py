@@ -5,8 +5,6 @@ Following the primary needs no election of its own, and keeps the commits local.
 The *fence* is a registry key that lets only one dispatcher write (see `storage.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 Permissions are checked on the node that a client calls, because a forwarded request has the component role.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -10,8 +10,6 @@ Until then, a job's key has its whole record, also when it is done, and only the
 The *hold* is the time after a restore in which no job is handed out. `HOLD_KEY` exists while the hold lasts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

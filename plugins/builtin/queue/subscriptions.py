@@ -1,7 +1,5 @@
 """Which queue gets which events. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, KeysView
 from itertools import takewhile
 

@@ -5,8 +5,6 @@ sum of the machine's ticks, for leases and timeouts. It starts again with each m
 wrong clock takes a job from its worker.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Which topics a durable event or a subscription may have. The rules are those of the bus for plain events."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Collection

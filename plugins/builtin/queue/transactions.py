@@ -1,7 +1,5 @@
 """Turns the changes of a commit into transactions of the registry. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from hashlib import blake2b
 from itertools import groupby

@@ -1,7 +1,5 @@
 """The histograms of durations. They follow the program's global meter provider, even one that is set later."""
 
-from __future__ import annotations
-
 from covey import __version__
 from opentelemetry import metrics
 

@@ -4,8 +4,6 @@ Such a program gets a *fallback* provider if the `OTEL_*` variables name a colle
 global provider: that can be set only once, and the program may still want to set its own.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

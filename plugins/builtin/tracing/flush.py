@@ -4,8 +4,6 @@ The SDK's `force_flush` blocks and ignores its timeout. So it runs on a daemon t
 briefly. A flush that takes longer is *overdue*.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

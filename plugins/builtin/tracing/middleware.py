@@ -1,7 +1,5 @@
 """Records a span and a duration for each message."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator, Sequence

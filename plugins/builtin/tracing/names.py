@@ -4,8 +4,6 @@ A topic's *template* is the topic with `{id}` in place of each id. Some ids look
 the number of templates is limited too.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 

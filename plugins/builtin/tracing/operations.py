@@ -4,8 +4,6 @@ A call follows those for RPC. A message without a response follows those for mes
 can contain secrets, so no attribute has them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

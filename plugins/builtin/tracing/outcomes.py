@@ -4,8 +4,6 @@ As in gRPC, a server that correctly rejects a call has not failed. Any error is 
 error in the handler of a send or a job, because no caller receives it.
 """
 
-from __future__ import annotations
-
 import covey
 from opentelemetry.trace import SpanKind
 

@@ -3,8 +3,6 @@
 The configured propagators decide on the headers' names and formats.
 """
 
-from __future__ import annotations
-
 import contextvars
 
 from covey import Message, TooLarge, headers

@@ -1,7 +1,5 @@
 """A class with `scope: cluster`, and the promises that one node acts for it and that each resource exists once."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import suppress
 

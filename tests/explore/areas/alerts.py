@@ -1,7 +1,5 @@
 """Alerts, as a webhook's receiver sees them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

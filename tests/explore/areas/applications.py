@@ -1,7 +1,5 @@
 """A client without a role, which can write exactly what the section `applications` lists, and causes nothing else."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import covey

@@ -1,7 +1,5 @@
 """Copies of an app, and the promises that each queue gets an accepted order, and that each slot has one run."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict

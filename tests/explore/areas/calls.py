@@ -1,7 +1,5 @@
 """Workers and their callers, and the promises that a request runs at most once, and that its loss is reported."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

@@ -1,7 +1,5 @@
 """A Celery application, and the promise that each acknowledged task runs."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import subprocess

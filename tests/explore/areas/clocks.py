@@ -1,7 +1,5 @@
 """The promise that one wrong clock decides nothing, and that an alert names its node."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The commands that take one line, with what their help says they disturb and how an operator undoes them."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

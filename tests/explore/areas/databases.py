@@ -1,7 +1,5 @@
 """The promise that covey deletes or overwrites data only as its plan said, and otherwise stops and says so."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from typing import Any

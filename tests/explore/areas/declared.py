@@ -1,7 +1,5 @@
 """Declared resources: changes behind covey's back, controllers that fail, and the promise that `drift` is truthful."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager

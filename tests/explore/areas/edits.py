@@ -1,7 +1,5 @@
 """Changes of the cluster's settings, and the promise that they change only what they showed."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools

@@ -1,7 +1,5 @@
 """Publishers and subscribers, and the promise that each event is either received or counted as missed."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

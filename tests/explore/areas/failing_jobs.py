@@ -1,7 +1,5 @@
 """A handler with a bug, and the promise that operators learn of it, and can run its job again once it is fixed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Faults of hosts, processes, networks and disks. One whose `seconds` are null stays until the next repair."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

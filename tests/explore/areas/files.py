@@ -1,7 +1,5 @@
 """Declared files: edits by hand, and the promises that invalid content is never in place and a secret never shown."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

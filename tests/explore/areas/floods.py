@@ -4,8 +4,6 @@ A link cuts a large message into pieces, and lets others pass between them. Each
 small messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The promise that a command refuses an outage, and announces it once it is allowed."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -3,8 +3,6 @@
 Each request names in its body the *tenant* that its header must have. A request without a tenant has no such header.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The hold after a restore: nothing changes until the cluster is resumed, and then what the plan has said."""
 
-from __future__ import annotations
-
 from explore.sites import NODES
 from explore.steps import step
 from explore.world import Area, World

@@ -1,7 +1,5 @@
 """A worker that stops answering, and the promise that its calls go to another one until it answers again."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 from pathlib import Path

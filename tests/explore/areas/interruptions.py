@@ -1,7 +1,5 @@
 """The promise that every unplanned interruption of a service, as the hosts' journal shows it, has an alert."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

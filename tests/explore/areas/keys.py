@@ -1,7 +1,5 @@
 """Clients of the registry: a steady writer, watchers, and the promises about history and progress."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Labels that change under a declaration or a service with a selector. `Declared` and `Services` check the hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import json

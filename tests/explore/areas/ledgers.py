@@ -3,8 +3,6 @@
 The *ledger* is this area's own record of what the apps have committed, handled and logged. It never asks covey.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Holders of a lock and members of a group, and the promises of exclusion, order and release."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """The log's settings: every process of a node obeys the level and the format. Inline nodes would share one logger."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

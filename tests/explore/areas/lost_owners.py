@@ -5,8 +5,6 @@ The steps define a service of their own, because other checks expect a takeover 
 They need the virtual clock, on which the wait for a lease is cheap.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Callable

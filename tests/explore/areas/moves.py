@@ -1,7 +1,5 @@
 """Moves between two clusters: what the node takes with it, what its own cluster says of it, and bound programs."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

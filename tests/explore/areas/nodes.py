@@ -1,7 +1,5 @@
 """The promises about the cluster as a whole: it settles, nothing crashes by itself, and nothing leaks."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import re

@@ -1,7 +1,5 @@
 """Names that are used once: covey forgets them, takes nothing from a live user, and lets them be used again."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import suppress

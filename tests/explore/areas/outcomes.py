@@ -1,7 +1,5 @@
 """The promise that a `failover` command exits with 0 only if the hosts are as it says."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

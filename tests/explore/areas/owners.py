@@ -1,7 +1,5 @@
 """Teams with files of their own, and the promise that no apply or rollback of one changes the entries of another."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

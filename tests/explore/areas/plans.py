@@ -1,7 +1,5 @@
 """The promise that a plan says what then happens on the hosts, unless a fault intervenes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping

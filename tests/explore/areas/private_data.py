@@ -1,7 +1,5 @@
 """An application and a user without a role read while grants change, and get no data outside their grants."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

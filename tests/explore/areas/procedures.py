@@ -1,7 +1,5 @@
 """The manual's procedures that take several commands."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Producers and workers of a job queue, and the promise that a job runs until it is completed, and never after."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

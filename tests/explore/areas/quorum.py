@@ -1,7 +1,5 @@
 """The promise that no command that exits with 0 costs the quorum, unless the outage is its purpose."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import NamedTuple

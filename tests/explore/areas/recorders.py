@@ -1,7 +1,5 @@
 """The promise that routine traffic does not displace a user's failed call from the flight recorder."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

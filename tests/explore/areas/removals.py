@@ -1,7 +1,5 @@
 """The promises that covey removes only what it may, that it reports only what it has seen, and that a plan looks."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from typing import Any

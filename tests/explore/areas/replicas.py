@@ -1,7 +1,5 @@
 """A replicated service, which its first step defines: no acknowledged write is lost, and redundancy returns."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Rollouts: a broken value reaches few hosts and leaves them soon, a halt is reported, and a good one completes."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Failover: faults of units, and the promises about owners, fencing, interruptions and outages."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """The promise that a pause or a cut well within the lease stops no service and fences no node."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Awaitable, Callable, Mapping

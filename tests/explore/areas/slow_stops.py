@@ -1,7 +1,5 @@
 """The promise that a node whose failover service stops slowly holds up neither the queue nor another service."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

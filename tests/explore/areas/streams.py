@@ -1,7 +1,5 @@
 """Streams, and the promise that a reader gets all items or a prefix and an error, and that no generator stays open."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress

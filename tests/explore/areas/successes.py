@@ -1,7 +1,5 @@
 """The promises about an apply or a rollback that exits with 0: it has lost no data, and has left no change failed."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 No operation runs twice, and none runs at all if its error says that it has not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

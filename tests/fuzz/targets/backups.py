@@ -3,8 +3,6 @@
 An input is a file, or two parts: an image of the store, and fields that replace those of the correct header.
 """
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ An input is the session frame, the envelope without its version, the body, and w
 input is a single frame from the network.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Enrolment datagrams, which are handled or dropped. Each is tried as it is, and again with a valid proof."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

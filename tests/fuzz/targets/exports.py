@@ -1,7 +1,5 @@
 """The YAML files of `covey registry import`. An export of format 1 has no checksum to repair."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from contextlib import redirect_stderr

@@ -1,7 +1,5 @@
 """Expressions: parsing, printing, type checking and evaluation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path

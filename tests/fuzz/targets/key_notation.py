@@ -1,7 +1,5 @@
 """The keys of resources as users write them. A text names the resource or it does not."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The node log and the audit log, as `covey log` reads them. Invalid lines are skipped or reported as breaks."""
 
-from __future__ import annotations
-
 import logging
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The blocks of a pcapng file and the packets in them. The slower target `recordings` covers the viewers."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Liveness probe datagrams, which are delivered or dropped. Each input is tried as a datagram, and as a signed body."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Durations and sizes as users write them, with the hints for invalid ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 An input is a file, or a list of packets: the time in microseconds, the envelope without its version, and the body.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from contextlib import redirect_stderr, redirect_stdout

@@ -3,8 +3,6 @@
 An input is a `Replica`, which gives the payload of each record. All checksums are computed from it.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

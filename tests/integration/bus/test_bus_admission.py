@@ -1,7 +1,5 @@
 """A real broker that admits local connections in batches, as it does under a low limit on open files."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Subscriptions to other nodes and to all of them, on real brokers: membership, partitions and restarts."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`covey lab cut`: a broker drops traffic to and from given hosts until it is healed."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Direct links on real sockets with real keys: who gets through, and who must not."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

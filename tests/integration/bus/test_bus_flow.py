@@ -1,7 +1,5 @@
 """The bus on real sockets: concurrent calls, retained events, stalled subscribers and broker restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

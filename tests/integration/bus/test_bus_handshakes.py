@@ -1,7 +1,5 @@
 """Real CURVE handshakes with plain libzmq peers: who is admitted, who is refused, and how that is counted."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket as sockets

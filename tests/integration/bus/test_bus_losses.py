@@ -1,7 +1,5 @@
 """Missed events are reported, even for a source that the subscriber has never received from."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Calls that handlers make: their errors, their deadlines, and cancellation by the outer caller."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A broker names nodes in its errors, its log and its status."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a caller learns about its requests: responses arrive, and `may_have_run` agrees with the handlers' records."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

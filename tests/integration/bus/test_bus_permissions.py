@@ -1,7 +1,5 @@
 """A user without a role gets only the events of its application's topics, and learns of each refusal."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

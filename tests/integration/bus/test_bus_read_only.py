@@ -1,7 +1,5 @@
 """A read-only connection reads what its user may read, and changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

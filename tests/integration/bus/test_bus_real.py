@@ -1,7 +1,5 @@
 """The behaviour that users of the bus rely on, with real sockets and real brokers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

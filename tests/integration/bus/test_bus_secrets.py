@@ -1,7 +1,5 @@
 """Taps hide pydantic's secret types, and the receivers still get the values."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

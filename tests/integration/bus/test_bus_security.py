@@ -1,7 +1,5 @@
 """In curve mode, everyone who must not get in is refused, counted and reported, and delivers nothing (INV-33)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket as sockets

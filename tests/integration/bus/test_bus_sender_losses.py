@@ -1,7 +1,5 @@
 """When a connection or a link ends, the sender learns which of its requests are lost, in doubt, or were never sent."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

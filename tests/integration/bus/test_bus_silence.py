@@ -1,7 +1,5 @@
 """Silence is explained: an undefined node and a crashed provider are reported, and a busy provider shows progress."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

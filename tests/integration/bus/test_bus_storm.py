@@ -1,7 +1,5 @@
 """Under random restarts and disconnects, received plus missed events equal those published, in order and once each."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from contextlib import suppress

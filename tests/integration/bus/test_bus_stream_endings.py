@@ -1,7 +1,5 @@
 """How streams end early: the generator's clean-up, and the error that the reader gets."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

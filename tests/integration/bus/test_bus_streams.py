@@ -1,7 +1,5 @@
 """Streams on real brokers: order, failures, closing, workers, middleware and what the tools show."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Streams between real processes, with the real timeouts: faults, memory and `covey call`."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A subscription counts every lost event, also with one topic for each and when no further event follows."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Clients that are written from docs/reference/wire.md and use the full protocol without the covey library."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

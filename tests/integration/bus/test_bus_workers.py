@@ -1,7 +1,5 @@
 """Shared services on real brokers: free capacity, balancing across nodes, draining and blocking handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """What programs see while a large message waits between two real brokers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Links on real sockets: connections that are cut, stalled or refused, restarted peers, and invalid input."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The programs in examples/nodejs, against real brokers."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

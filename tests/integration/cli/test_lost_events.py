@@ -1,7 +1,5 @@
 """What the tap and `covey bus subscriptions` say about events that go astray, and about errors."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

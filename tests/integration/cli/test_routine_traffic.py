@@ -1,7 +1,5 @@
 """What an idle app and methods that are declared as routine leave in the flight recorder, the tap and `top`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 

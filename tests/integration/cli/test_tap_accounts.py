@@ -1,7 +1,5 @@
 """Under full load, every message that a tap's reader or file does not get is counted, and recordings replay."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The tap shows the failures of event handlers, and a replay says which events it has skipped."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

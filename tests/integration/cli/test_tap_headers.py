@@ -1,7 +1,5 @@
 """Headers from the command line through a real broker to traces, recordings, replays and support bundles."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The tap and the latency figures show the failures of replies that are streams."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """`covey tap` as a process: broker restarts, bursts and closed pipes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

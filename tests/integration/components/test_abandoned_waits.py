@@ -1,7 +1,5 @@
 """A wait whose caller has given up ends, and leaves no place in a lock's queue or in a group."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable

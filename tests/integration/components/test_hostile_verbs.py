@@ -4,8 +4,6 @@ The tests use raw sockets on `bus.sock`, so envelopes and bodies can be anything
 users or as operators. Every method of every service gets random arguments, invalid bodies and inconsistent batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

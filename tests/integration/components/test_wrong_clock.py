@@ -1,7 +1,5 @@
 """One wrong clock decides nothing: the queue's time, schedules, backups and silences, on nodes with a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Hooks, reports, deadlines and threads of a real controller on a node in this process."""
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """Valid and faulty controllers, loaded from installed packages and served on a real bus."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import shutil

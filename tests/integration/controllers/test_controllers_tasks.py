@@ -1,7 +1,5 @@
 """Background tasks, partial discovery and dependencies of a controller on a node in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 from collections.abc import Callable

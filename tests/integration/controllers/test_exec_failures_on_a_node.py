@@ -1,7 +1,5 @@
 """One failing `exec` class or file leaves the others working, and its own resources are unreadable, not gone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

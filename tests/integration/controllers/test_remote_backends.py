@@ -1,7 +1,5 @@
 """Controllers of backends that are late, change keys, limit calls, or have values that their classes do not expect."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A third party's component declares its features, findings and public settings, as covey's own do."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The node file's middleware wraps the work of third-party plugins, and nothing of covey's own."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

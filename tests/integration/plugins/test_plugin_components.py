@@ -1,7 +1,5 @@
 """Plugin components on in-process nodes: they fail alone, are retried, and can be blocked and configured."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`ComponentContext.run_on_primary`, and the example in the guide to components that uses it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

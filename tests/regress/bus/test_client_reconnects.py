@@ -1,7 +1,5 @@
 """Clients that reconnect keep their names, and retained events and sequence numbers stay correct across restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import AsyncExitStack

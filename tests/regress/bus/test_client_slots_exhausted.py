@@ -1,7 +1,5 @@
 """Lower roles cannot use up all client slots, so a restarted component can always connect."""
 
-from __future__ import annotations
-
 import pytest
 from covey.bus.messages import Hello, Kind, Role
 from covey.bus.server.routing import names

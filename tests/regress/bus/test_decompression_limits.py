@@ -1,7 +1,5 @@
 """A small compressed body can hold millions of objects. Decoding them must not stall a service or the broker."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A restarted broker does not know how long a link was down, so remote subscriptions look back to their start."""
 
-from __future__ import annotations
-
 import msgspec
 from covey.bus.messages import Subscribe
 from covey.bus.rpc.events.subscription import Subscriptions

@@ -1,7 +1,5 @@
 """Counts, ids and sequence numbers in envelopes are validated, so they cannot disturb the broker or its clients."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

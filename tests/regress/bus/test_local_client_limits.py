@@ -1,7 +1,5 @@
 """No local user can stall a broker or exhaust its memory, and a forked child does not keep a connection open."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

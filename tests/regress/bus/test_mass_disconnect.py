@@ -1,7 +1,5 @@
 """A process that exits with thousands of connections must not make the broker search its tables for each."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.bus.messages import Envelope, Hello, Kind, NodeInfo, Role

@@ -1,7 +1,5 @@
 """A `wait` argument rejects NaN and negative numbers, which would corrupt the service's deadlines."""
 
-from __future__ import annotations
-
 import inspect
 import math
 from typing import Any

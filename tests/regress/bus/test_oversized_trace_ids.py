@@ -1,7 +1,5 @@
 """A message whose trace ids fill the whole envelope still gets its error response."""
 
-from __future__ import annotations
-
 from covey.bus import codec
 from covey.bus.messages import Envelope, Hello, Kind, Role
 from covey.bus.server.routing.router import Router

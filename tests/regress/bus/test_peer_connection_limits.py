@@ -1,7 +1,5 @@
 """One end of a connection between nodes cannot lock out others or make its peer use unbounded memory."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """A broker that has lost its state renames its clients. Subscribers must still recognise their events."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """The read-only role cannot fill a service's queue or its handler slots ahead of components."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A client cannot publish as a component, and no value or envelope can disrupt the bus."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

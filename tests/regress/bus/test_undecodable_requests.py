@@ -1,7 +1,5 @@
 """An undecodable request gets an error and is not logged, because any user could fill the disk with them."""
 
-from __future__ import annotations
-
 import logging
 
 import msgspec

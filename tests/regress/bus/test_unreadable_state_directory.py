@@ -1,7 +1,5 @@
 """A state directory that the user may not enter is reported as such, with a hint."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

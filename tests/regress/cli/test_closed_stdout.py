@@ -1,7 +1,5 @@
 """A closed or full standard output causes no traceback, and the command fails only if output was lost."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A full disk is reported as an ordinary error, and `node init` leaves no partial file behind."""
 
-from __future__ import annotations
-
 import errno
 import logging
 from pathlib import Path

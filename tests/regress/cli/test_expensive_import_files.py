@@ -1,7 +1,5 @@
 """A small import file is refused without first being expanded or scanned many times over."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

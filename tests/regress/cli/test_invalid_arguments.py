@@ -1,7 +1,5 @@
 """Closed standard input and impossible directory names, addresses and group names get ordinary errors."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

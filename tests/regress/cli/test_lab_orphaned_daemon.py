@@ -1,7 +1,5 @@
 """A lab command that dies while forking a daemon must not leave an unrecorded process behind."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

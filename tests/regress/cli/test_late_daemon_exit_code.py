@@ -1,7 +1,5 @@
 """The fork server reports an exit code shortly after the daemon exits, so the lab must wait for it."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The guard of `covey lock` heeds the renewals that were sent while it was starting."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The hints for a lost key file must work. A new key is generated only if no cluster knows the old one."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Missing or unreadable local files and malformed arguments get specific errors."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -2,8 +2,6 @@
 that stays in another cluster.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A name can never be mistaken for an id, so that `covey cluster undefine ID` cannot remove the wrong cluster."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable
 from pathlib import Path

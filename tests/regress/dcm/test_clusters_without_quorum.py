@@ -1,7 +1,5 @@
 """A cluster that has lost registry servers is not treated as gone, can still be undefined, and takes them back."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """If two nodes start at once with the same new id, one gets it and the other fails with the reason."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A full disk does not stop the daemon: writes that can wait are retried, and only a new id must be durable."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A node handles local files that are outdated, corrupt, unwritable or used by two operations at once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A caller that has defined or undefined a node sees the change at once, even if the registry watch is slow."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from pathlib import Path

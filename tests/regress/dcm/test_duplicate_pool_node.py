@@ -1,7 +1,5 @@
 """A balance file must not list a node twice, even once by name and once by number."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 from typing import Any

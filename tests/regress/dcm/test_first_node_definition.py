@@ -1,7 +1,5 @@
 """Other members confirm the definition of a cluster's first node, with or without its decision key."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

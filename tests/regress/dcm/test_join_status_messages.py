@@ -1,7 +1,5 @@
 """Nodes report why they wait, learn that they were undefined, and audit operations that a crash interrupted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """A signal to a node's whole process group, as `timeout` and service managers send it, shuts it down gracefully."""
 
-from __future__ import annotations
-
 import os
 import signal
 

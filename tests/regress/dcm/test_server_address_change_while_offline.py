@@ -1,7 +1,5 @@
 """Nodes find the only registry server after its address has changed, even if they were offline at the time."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from pathlib import Path
 

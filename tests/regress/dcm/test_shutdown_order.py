@@ -1,7 +1,5 @@
 """The supervisor does not read the DCM's socket after closing it, if both become ready in one round of its loop."""
 
-from __future__ import annotations
-
 import os
 import select
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Text from untrusted users, in command lines or in the audit log, can neither stall a node nor hide entries."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from subprocess import PIPE

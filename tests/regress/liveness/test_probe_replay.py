@@ -1,7 +1,5 @@
 """A replayed datagram must not count as a sign of life, or it could keep a dead node in the view."""
 
-from __future__ import annotations
-
 import secrets
 
 from covey.components.liveness import udp_probes

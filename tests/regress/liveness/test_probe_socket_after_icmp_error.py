@@ -3,8 +3,6 @@
 uvloop, which daemons use where it is installed, stops polling a socket after an error until it is registered again.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from covey.bus import loop

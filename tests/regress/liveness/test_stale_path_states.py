@@ -1,7 +1,5 @@
 """In clusters of more than eleven nodes, a path between former neighbours must not be reported as down."""
 
-from __future__ import annotations
-
 from covey.components.liveness.failure_detector import FailureDetector
 from covey.components.liveness.path_states import LastContact
 from covey.components.liveness.settings import Settings

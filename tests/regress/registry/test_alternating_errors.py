@@ -1,7 +1,5 @@
 """The calls of a cut-off node fail in turn with two errors, of which each is logged once."""
 
-from __future__ import annotations
-
 import logging
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """Of two deletes that report the same revision, the checker must find the one that created it."""
 
-from __future__ import annotations
-
 import pytest
 from covey.testing import NotLinearizable, Transaction, check_transactions
 

@@ -1,7 +1,5 @@
 """A write that has expired is sent again, and one that has failed is declined, only if no attempt was applied."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

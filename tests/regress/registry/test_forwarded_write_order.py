@@ -1,7 +1,5 @@
 """The writes that a client sends without waiting are applied in order, also when its node forwards them."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The last registry server cannot be removed, and the hint takes a learner into account."""
 
-from __future__ import annotations
-
 import pytest
 from covey.components.registry.raft.membership import apply_change
 from covey.components.registry.state.entries import Configuration

@@ -1,7 +1,5 @@
 """A call survives a second change of primary that arrives while its first attempt is being abandoned."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,8 +4,6 @@ That happens when its host is restored from an image, or its files are removed w
 not cause it either.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 

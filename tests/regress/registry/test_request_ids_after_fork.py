@@ -3,8 +3,6 @@
 Otherwise a write after a restart would get an earlier write's result, and never be applied.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A membership change without effect is confirmed only by a current leader, and only once it is committed."""
 
-from __future__ import annotations
-
 from covey.errors import Busy, NotFound, NotPrimary
 from support.registry.stepper import Stepper
 

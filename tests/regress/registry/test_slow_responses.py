@@ -1,7 +1,5 @@
 """Requests to a server behind a slow line finish, are sent once, and leave room for locks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Without one, a retry after thousands of other writes could be applied a second time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from pathlib import Path

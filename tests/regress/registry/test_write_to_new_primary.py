@@ -1,7 +1,5 @@
 """A write that reaches a new primary before it has opened writes is retried. A lasting refusal is not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

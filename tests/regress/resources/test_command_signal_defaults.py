@@ -1,7 +1,5 @@
 """Commands start with default signal handling, so that a daemon that an action starts can be signalled."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 from pathlib import Path

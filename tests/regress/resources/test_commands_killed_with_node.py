@@ -1,7 +1,5 @@
 """When a node stops or is killed, the descendants of its running commands end too."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A probe of a mount that is already being probed shares the result, and does not report the mount as hung."""
 
-from __future__ import annotations
-
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A call can be cancelled after its controller's event loop has closed, as happens when a node stops."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """A fresh read while its controller is down waits for its timeout, without making the state machine spin."""
 
-from __future__ import annotations
-
 from covey.bus.machine import Address, Asked, Received, Reply, Send
 from covey.components.resources import messages
 from covey.components.resources.machine import ResourcesMachine

@@ -1,7 +1,5 @@
 """Taps show the broker's own events, and the audit log shows who took another node offline."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Taps never show probe keys, which would allow forging a node's liveness probes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The broker knows the resource classes, which taps and recordings need in order to show values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

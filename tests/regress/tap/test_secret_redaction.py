@@ -1,7 +1,5 @@
 """Taps redact join tokens, sensitive values and arguments, and sensitive action results."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Only admins see message bodies, and a tap can be fetched or detached only by its owner."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """One round: an apply, a fault in its turn, and the checks. A fault is a function that takes the `Round`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """Real daemons with examples/controller-roles, and the PostgreSQL that they share."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import socket

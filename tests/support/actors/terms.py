@@ -1,7 +1,5 @@
 """Says which nodes may have been the actor at some time, from the lock's keys in the registry alone."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Several real brokers in the test's own loop."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path

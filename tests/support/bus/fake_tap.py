@@ -1,7 +1,5 @@
 """A fake broker tap that returns the records that a test provides, for tests of `covey tap`."""
 
-from __future__ import annotations
-
 import json
 import signal
 import time

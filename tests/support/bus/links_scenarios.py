@@ -1,7 +1,5 @@
 """Scenarios for two brokers, each with one fault. They run in the simulation of `links_world.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from covey.bus.messages import Kind

@@ -5,8 +5,6 @@ its messages, in order and without duplicates. When a session ends, each message
 arrived, and one that is reported as unsent must never arrive.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """A real broker in the test's own loop, and plain ZeroMQ sockets connected to it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Clients that the brokers in this process take for other users, which a test cannot become without root."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from collections.abc import Hashable, Iterator

@@ -1,7 +1,5 @@
 """Raw ZMTP bytes, for input that no ZeroMQ library would send: unfinished, endless or oversized messages."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Builders and accessors for tests of the router. Connections are named by single letters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Results of a broker, for a cluster whose node names differ from their numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A blocking client that serves while the test's own loop runs the broker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """A peer that is a plain libzmq DEALER, and shares no code with covey."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any

@@ -6,8 +6,6 @@
     results            reads numbers, and prints those whose stored result is wrong or missing
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

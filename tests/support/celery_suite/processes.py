@@ -1,7 +1,5 @@
 """Starts the workers and callers of `application.py`, without importing Celery."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """A pytest plugin for Celery's own tests. It selects a shard of them, and records their outcomes."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

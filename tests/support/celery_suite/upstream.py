@@ -4,8 +4,6 @@ The tests use Redis for their own bookkeeping, whichever broker they test. In th
 addresses can reach a server of this host. A node's Unix sockets remain reachable.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -5,8 +5,6 @@ its data only for a tombstone, in the same writes as `Store.erase_cluster`, and 
 `settle`, a node has a definition on its disk if and only if the registry lists that definition.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Runs a procedure that is written as a coroutine in a simulated world, which has no event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any
 

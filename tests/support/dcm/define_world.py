@@ -4,8 +4,6 @@
 is pending, and that a token was consumed if and only if the node is defined.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

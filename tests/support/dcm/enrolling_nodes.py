@@ -1,7 +1,5 @@
 """Gives real daemons a `cluster:` section, and waits for the results of their enrolment."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ code. Each activity is a generator, and each `yield` is a point at which its hos
 durable steps (`define_world.py` runs its messages), and Raft to a set of voters of which a majority must be up.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

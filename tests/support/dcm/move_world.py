@@ -5,8 +5,6 @@ partitioned from either cluster. At every step, the node's components run for at
 the cluster that the durable target pointer names, and the current pointer moves last.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

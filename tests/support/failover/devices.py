@@ -1,7 +1,5 @@
 """A fence agent for tests, with the interface of the standard ones. Its devices are files in one directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Nodes with the `exec` class Flag, whose resources are files, and a journal of their starts and stops."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """The resources of `Flags` on in-process nodes, for failover tests that kill no process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

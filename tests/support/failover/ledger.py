@@ -1,7 +1,5 @@
 """A replicable database in memory, for failover tests on the virtual clock."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from importlib import import_module

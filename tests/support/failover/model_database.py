@@ -3,8 +3,6 @@
 A log is a list of unique numbers, so two logs that have the same number at one offset are equal up to it.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 from collections.abc import Callable, Generator, Iterable

@@ -1,7 +1,5 @@
 """A controller for failover tests on the virtual clock, which records its actions."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Random faults and commands against a replicated service. Usage: python -m ... FIRST END [--journal]"""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The service machine, the guard's `Runner` and `Replica`, and the worker's steps 
 for the agent, and `Guard` for the guarded service. The registry is always available to a host that is connected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math

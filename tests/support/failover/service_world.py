@@ -7,8 +7,6 @@ A *frozen* host runs nothing while its clock goes on, like a paused virtual mach
 A *former* host is cut off for good, and a new one has its name. Its guard goes on.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import NamedTuple
 

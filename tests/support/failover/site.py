@@ -3,8 +3,6 @@
 Needs root. A namespace lasts while its `cat` holds a pipe of this process, so none is left behind.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

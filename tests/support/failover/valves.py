@@ -3,8 +3,6 @@
 A test can fail its actions, or hold them up. The clock runs at real speed while an action is held up.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A covey cluster on a `Site` that keeps IPaddr2 and nginx on one host, and the faults that it must survive."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

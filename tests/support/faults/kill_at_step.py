@@ -1,7 +1,5 @@
 """Reproduces what SIGKILL would leave on disk before each file system call of an operation."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

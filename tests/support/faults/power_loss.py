@@ -6,8 +6,6 @@ each directory's entries as of their last sync. Later changes may or may not sur
 and entries in the order in which they changed.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A TCP proxy between two brokers that can be cut, stalled in either direction, or made to refuse connections."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

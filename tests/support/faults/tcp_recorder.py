@@ -1,7 +1,5 @@
 """A TCP proxy that records the bytes that its clients send, and can replay them."""
 
-from __future__ import annotations
-
 import contextlib
 import selectors
 import socket

@@ -1,7 +1,5 @@
 """The notifications that an operator has received from a cluster's built-in conditions."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

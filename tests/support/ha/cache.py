@@ -1,7 +1,5 @@
 """Keeps a worker's cluster from test to test, because building one takes longer than most tests."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """What an administrator does to a replicated database in one test, and the checks that follow every such test."""
 
-from __future__ import annotations
-
 import math
 import re
 import shlex

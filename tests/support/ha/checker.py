@@ -1,7 +1,5 @@
 """Judges failover from outside: by the hosts' addresses and processes, and by what the client has seen."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

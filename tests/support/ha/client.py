@@ -1,7 +1,5 @@
 """A database client that inserts rows through the floating address, and records which were acknowledged."""
 
-from __future__ import annotations
-
 import json
 import select
 import subprocess

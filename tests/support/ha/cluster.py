@@ -1,7 +1,5 @@
 """The set-up of examples/failover-postgresql on three hosts, with a client and the checker."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The faults. Each one injects itself, waits until the client is served as it should be, and then undoes itself."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -3,8 +3,6 @@
 All units have `Restart=always`, and each host has a fence device that takes one session at a time.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

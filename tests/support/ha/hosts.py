@@ -1,7 +1,5 @@
 """Three Debian-like hosts, each with systemd, a state disk, two interfaces, and shared or own data for PostgreSQL."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

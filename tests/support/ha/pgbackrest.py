@@ -1,7 +1,5 @@
 """What pgBackRest needs on the hosts: its package's directories, certificates, and a repository host."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

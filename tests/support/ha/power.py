@@ -1,7 +1,5 @@
 """The hosts' power switches as fence agents see them: `fence_dummy` behind a controller that takes one session."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from pathlib import Path

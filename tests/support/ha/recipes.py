@@ -1,7 +1,5 @@
 """Runs the manual's recipes for PostgreSQL on the hosts of a case."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

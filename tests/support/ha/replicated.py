@@ -1,7 +1,5 @@
 """The replicated set-up of examples/failover-postgresql: each host has its own disk, in Debian's layout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The faults of a replicated database. `owner` is the primary's host, and `standby` that of one replica."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

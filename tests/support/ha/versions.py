@@ -1,7 +1,5 @@
 """The version of PostgreSQL that the replicated clusters run: Debian's, or that in COVEY_TEST_POSTGRESQL."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

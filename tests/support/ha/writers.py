@@ -1,7 +1,5 @@
 """A program that inserts rows at each address of its arguments, and prints each attempt as a line of JSON."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

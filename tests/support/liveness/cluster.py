@@ -6,8 +6,6 @@ fake reads connectivity from the simulator and keeps two guarantees: only one ep
 sees all earlier appends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Complete results of `liveness` as plain data, for fake buses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -8,8 +8,6 @@ others except their alerts; `cluster.py` runs complete state machines with up to
 PYTHONPATH=tests python -m support.liveness.scale NODES [SCENARIO …]
 """
 
-from __future__ import annotations
-
 import heapq
 import sys
 import time

@@ -11,8 +11,6 @@ The output has the time since the command began, each view with the nodes that a
 changes and alerts.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Steps a single liveness state machine through scripted inputs, for unit tests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -7,8 +7,6 @@ PYTHONPATH=tests python -m support.liveness.storm FIRST LAST            minutes,
 PYTHONPATH=tests python -m support.liveness.storm FIRST LAST 10 [3600]  that many nodes, that many seconds
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import time

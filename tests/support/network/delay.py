@@ -4,8 +4,6 @@ A packet that is routed into one of these tun devices comes back out of it later
 sets the delay in seconds and is echoed. The program ends with its input, and the devices with the program.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

@@ -7,8 +7,6 @@ The switch's namespace routes between the sites through one device for each dire
 rate, `delay.py` holds the packets back, and nftables drops some. Needs root, iproute2 and nftables.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import shutil

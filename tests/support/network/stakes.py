@@ -4,8 +4,6 @@ The holders and members are commands with default settings in processes of their
 them. The services' own scripts record their starts and stops.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

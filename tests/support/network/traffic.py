@@ -5,8 +5,6 @@ a fixed number of bytes per second, whether or not they arrive. Bodies are slice
 which is cheap. They start at different offsets, because a link would compress a batch of equal ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

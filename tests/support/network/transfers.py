@@ -1,7 +1,5 @@
 """Registry data on its way from the near primary to the far server, as log entries and as a snapshot."""
 
-from __future__ import annotations
-
 import base64
 import random
 import time

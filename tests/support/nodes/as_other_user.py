@@ -1,7 +1,5 @@
 """Calls a node's bus as another local user, from a forked process. Only root can do that."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import json

@@ -1,7 +1,5 @@
 """A controller in description format 2, and its earlier version in format 1."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from .fake_packages import put_package

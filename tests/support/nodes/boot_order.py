@@ -1,7 +1,5 @@
 """Checks that a boot log follows the required order of the boot steps (INV-30)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A small controller to subclass, and the fixture `start`, which runs it on a node in this process."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Opens support bundles, and searches them for planted values."""
 
-from __future__ import annotations
-
 import base64
 import json
 import tarfile

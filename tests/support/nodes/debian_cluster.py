@@ -1,7 +1,5 @@
 """A cluster on fresh Debian hosts, installed from the package that `make deb` has built."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

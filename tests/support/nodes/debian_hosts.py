@@ -5,8 +5,6 @@ To try the manual by hand, this runs three of them until it is interrupted:
     PYTHONPATH=tests python -m support.nodes.debian_hosts ROOT FILE...
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

@@ -1,7 +1,5 @@
 """Plugin components on disk as pip leaves them, and ways to observe them on a node."""
 
-from __future__ import annotations
-
 import textwrap
 from pathlib import Path
 from typing import Any

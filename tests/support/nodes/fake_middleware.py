@@ -1,7 +1,5 @@
 """Middleware plugins on disk as pip leaves them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from support.nodes.fake_packages import put_package

@@ -1,7 +1,5 @@
 """Fake packages with modules, metadata and entry points, as pip installs them, for a daemon's `PYTHONPATH`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

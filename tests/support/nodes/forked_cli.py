@@ -5,8 +5,6 @@ directory and standard streams to this process, which forks the real command fro
 The program forwards signals and exits with the command's code. Killing it kills the command too.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import select

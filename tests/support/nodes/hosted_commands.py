@@ -1,7 +1,5 @@
 """In-process nodes with the `covey` and `wait` methods of a real `Node`, for tests that need no daemon."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Each has a host name, a machine-id, an empty /var/lib, a `docker0` with the same
 /etc/hosts that maps its own name to 127.0.1.1, as Debian's does. They share one node file and one secret.
 """
 
-from __future__ import annotations
-
 import uuid
 
 from covey.config import cluster_secret

@@ -1,7 +1,5 @@
 """Complete nodes in one process, for tests of how nodes work together."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Clusters in which only the node under test pays for a process per component."""
 
-from __future__ import annotations
-
 from covey.testing import Node
 
 

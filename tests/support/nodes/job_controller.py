@@ -1,7 +1,5 @@
 """A controller with long, failing and leaky actions, which tests control through files in a directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node's local configuration, for components that run without a DCM."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.bus.rpc.component_context import Local

@@ -1,7 +1,5 @@
 """Forks `covey` into other namespaces, which takes a tenth of the CPU time that a new interpreter does."""
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import os

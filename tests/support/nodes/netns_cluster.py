@@ -3,8 +3,6 @@
 Needs root and ip(8). The nodes' local sockets are files, so this process reaches them whatever the network does.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ It calls the other node continuously and records the calls that it receives. It 
 summary when its standard input ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Validates the output of `covey … -o json` against its published schema in all tests of real daemons."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from datetime import datetime

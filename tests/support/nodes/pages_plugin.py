@@ -1,7 +1,5 @@
 """A controller with an attribute of the type content, which keeps its pages in the node's state directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from .fake_packages import put_package

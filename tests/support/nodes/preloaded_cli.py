@@ -4,8 +4,6 @@ A short command spends most of its CPU time on importing its modules, and on fre
 server imports every command, and a command's process ends as soon as its threads and exit hooks have finished.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import pkgutil

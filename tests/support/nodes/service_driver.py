@@ -4,8 +4,6 @@ CALL is `found`, `read`, an action, `ATTRIBUTE=true|false` or `cancel-start`. Th
 The results are printed as a JSON list, with errors as strings.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

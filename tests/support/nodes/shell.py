@@ -1,7 +1,5 @@
 """Runs shell command lines in a directory of their own, with a plugin that has the classes of the help's examples."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

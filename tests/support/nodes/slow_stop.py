@@ -1,7 +1,5 @@
 """A plugin component that takes long to stop and extends its stop meanwhile."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from support.nodes.fake_components import put_component, source

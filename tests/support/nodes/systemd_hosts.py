@@ -1,7 +1,5 @@
 """Hosts for deployment tests: each has its own systemd, host name, machine id, system directories and network."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """Shells on hosts with a real systemd, as the fixtures `systemd_shell` and `two_hosts`."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

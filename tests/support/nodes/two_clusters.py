@@ -1,7 +1,5 @@
 """A second cluster for in-process nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from .hosted_commands import CommandNode

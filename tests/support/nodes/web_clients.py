@@ -3,8 +3,6 @@
 A child process does both in the client's network namespace, and prints what it sees as lines of JSON.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

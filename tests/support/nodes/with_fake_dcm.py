@@ -1,7 +1,5 @@
 """Nodes with real brokers and real components in one process, under a fake DCM that only tracks their progress."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable

@@ -1,7 +1,5 @@
 """An app with clients on every node, and the checks that the others do not notice a node's planned stop."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Gives the nodes that run in this process wall clocks of their own."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager

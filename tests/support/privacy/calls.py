@@ -3,8 +3,6 @@
 No argument has a marker other than `PUBLIC`, so a marker in a result or an error cannot be an echo.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Words that stand for users' data. Each names the place where it was put, so that a failure says what has leaked."""
 
-from __future__ import annotations
-
 import base64
 import re
 import zlib

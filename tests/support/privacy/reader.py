@@ -1,7 +1,5 @@
 """A process that reads from a cluster as some user, and reports the markers that it finds. Only root can start one."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import inspect

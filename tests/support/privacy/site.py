@@ -4,8 +4,6 @@ The application `shopping` and root own the data. The application `shop`, whose 
 the marker `OWN`.
 """
 
-from __future__ import annotations
-
 import json
 import pwd
 import socket

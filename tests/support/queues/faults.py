@@ -1,7 +1,5 @@
 """The faults of `make long-test SUITE=queue`. Each strikes one node, lasts for `seconds`, and is then repaired."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

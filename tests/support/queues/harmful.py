@@ -1,7 +1,5 @@
 """A worker with harmful jobs among healthy ones: `harmful RECORDS isolate|threads`. It exits when its input closes."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import resource

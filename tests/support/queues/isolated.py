@@ -1,7 +1,5 @@
 """A handler for `isolate=True`. A job's body names one of the functions here, followed by its arguments."""
 
-from __future__ import annotations
-
 import ctypes
 import logging
 import multiprocessing

@@ -1,7 +1,5 @@
 """What the workers have written down about their jobs, and the promises that are judged by it."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from pathlib import Path

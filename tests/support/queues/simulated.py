@@ -1,7 +1,5 @@
 """The registry's own store behind a bus on a virtual clock, for a dispatcher to run on."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

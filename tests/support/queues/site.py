@@ -1,7 +1,5 @@
 """Three registry servers on either engine, with a worker process and a producer on each."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import subprocess

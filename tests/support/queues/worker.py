@@ -4,8 +4,6 @@ It drains and exits when its input closes. A job is known by its body plus the p
 of one event differ.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -5,8 +5,6 @@ retried with the same request id until its deadline. After that, or when its nod
 between nodes suffer the same faults as messages. Writes are sent in turn alone, in a batch, and twice in one batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial

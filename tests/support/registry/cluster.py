@@ -5,8 +5,6 @@ and 22 only run leader discovery. `machine=` takes a subclass of the state machi
 here, and `nemesis.py` injects them at random.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any

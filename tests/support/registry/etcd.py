@@ -1,7 +1,5 @@
 """Real etcd members on loopback, for tests and benchmarks."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

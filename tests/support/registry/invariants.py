@@ -5,8 +5,6 @@ hash and revision. `written` models what each server has asked its disk to write
 entry is checked only once, to keep a step cheap.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

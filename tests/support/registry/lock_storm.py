@@ -5,8 +5,6 @@ The servers and the contenders are the production state machines. Every clock ru
 PYTHONPATH=tests python -m support.registry.lock_storm FIRST END     runs seeds FIRST to END - 1
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from functools import partial

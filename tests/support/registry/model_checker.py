@@ -10,8 +10,6 @@ Each state is checked for election safety, log matching, leader completeness and
 checked that no server that lacks a committed entry could win an election, which finds a bug some steps earlier.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import Any, ClassVar, NamedTuple

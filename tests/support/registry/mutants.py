@@ -3,8 +3,6 @@
 `test_registry_mutants.py` lists the schedule and the invariant that catch each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ A profile gives each fault a weight. Every fault is recoverable: damage leaves a
 membership that may take effect, and the membership does not change while a replica is damaged.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A pytest plugin that puts every test cluster on three etcd members. `make long-test SUITE=etcd` uses it."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from typing import Any

@@ -6,8 +6,6 @@ fast, so it reaches bugs that need three rare events in a row.
 PYTHONPATH=tests python -m support.registry.random_schedules FIRST END    runs these seeds and prints those that fail
 """
 
-from __future__ import annotations
-
 import sys
 from random import Random
 

@@ -1,7 +1,5 @@
 """Nodes for the registry's tests: a real broker and registry component each, with a fake DCM and fake groups."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Schedules for membership changes, damaged replicas, leadership transfer and retries. See `schedules.py`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.bus.sim.linearizability import check_watch

@@ -3,8 +3,6 @@
 It gets the entries that servers wrote, once `invariants.py` has verified that a majority holds them durably.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import OrderedDict
 from typing import Any

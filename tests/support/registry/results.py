@@ -1,7 +1,5 @@
 """The registry's results as a client receives them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -4,8 +4,6 @@
 stepper checks the invariants at every step; a schedule asserts only what is specific to it.
 """
 
-from __future__ import annotations
-
 from covey.components.registry import messages
 from covey.components.registry.raft import peer_messages
 from covey.components.registry.raft.states import State

@@ -7,8 +7,6 @@ A write takes as many syncs as in the real store, which tests/sim/test_registry_
 writes enough to fill a log segment, so the log is one segment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import takewhile
 from random import Random

@@ -3,8 +3,6 @@
 A slice is one entry, and it runs only when the schedule advances that server's clock.
 """
 
-from __future__ import annotations
-
 from covey.components.registry import messages
 from covey.components.registry.raft.states import State
 from covey.errors import LeaseNotFound, NoQuorum

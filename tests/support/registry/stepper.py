@@ -5,8 +5,6 @@ impossible raises `ScheduleError`, which is not an assertion: a mutant must be c
 schedule that no longer applies.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 `PYTHONPATH=tests python -m support.registry.storm FIRST END` runs the seeds FIRST to END - 1.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import multiprocessing

@@ -6,8 +6,6 @@ everything once more and checks the history with `bus/sim/linearizability.py`.
 After one of `UNKNOWN_OUTCOME_CODES`, a write may take effect at any later time. After any other error it must not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

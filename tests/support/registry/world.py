@@ -3,8 +3,6 @@
 The checks replay the synced records into an independent model, and compare every response with it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """On a congested link, events overtake each other only where no subscription and no publisher can tell."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The outbox combines one loop iteration's items for a destination into one message, in order and without loss."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

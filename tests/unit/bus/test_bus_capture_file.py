@@ -1,7 +1,5 @@
 """Each segment of a recording can be read alone, and records its losses."""
 
-from __future__ import annotations
-
 import io
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Encoding round-trips, and invalid bytes raise only Malformed."""
 
-from __future__ import annotations
-
 import lz4.block
 import pytest
 from covey import errors

@@ -1,7 +1,5 @@
 """A program's own error classes cross the bus as themselves."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Many deadlines share one timer. The tests use a fake clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

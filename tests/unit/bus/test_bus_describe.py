@@ -1,7 +1,5 @@
 """The schemas that `describe` returns are complete, and match what a method takes and returns."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from functools import partial

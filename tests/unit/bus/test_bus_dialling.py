@@ -1,7 +1,5 @@
 """The dialer and the acceptor, step by step: addresses, backoff, refusals and the end of sessions."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 from typing import Any

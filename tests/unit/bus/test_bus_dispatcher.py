@@ -1,7 +1,5 @@
 """In-process channels keep order, survive failing handlers and yield to the loop."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

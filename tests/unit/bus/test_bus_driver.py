@@ -1,7 +1,5 @@
 """The driver meets a state machine's deadlines with few timers. The loop is a fake whose clock the test moves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Messages that name a node, and reach a starting broker before it knows the nodes."""
 
-from __future__ import annotations
-
 import pytest
 from covey import errors
 from covey.bus import codec

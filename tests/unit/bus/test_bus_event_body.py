@@ -1,7 +1,5 @@
 """`Event.body_as` validates an event's body."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import date
 

@@ -1,7 +1,5 @@
 """Which subscriber gets which event, what a new one is sent, and what a slow one misses."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from covey import errors

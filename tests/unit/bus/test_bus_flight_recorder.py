@@ -1,7 +1,5 @@
 """The flight recorder returns what it stored, compressed or not, and stays within its bounds."""
 
-from __future__ import annotations
-
 import time
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """A connection's window is bounded in messages and bytes, and limits events first."""
 
-from __future__ import annotations
-
 import pytest
 from covey.bus.messages import Kind
 from covey.bus.transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES, WINDOW_BYTES, WINDOW_MESSAGES, Window

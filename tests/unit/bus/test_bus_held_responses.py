@@ -1,7 +1,5 @@
 """A response to a full window waits within limits, and beyond them becomes an error that admits that it ran."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from covey import errors

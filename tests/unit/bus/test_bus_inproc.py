@@ -1,7 +1,5 @@
 """The connection between a broker and the clients in its own process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

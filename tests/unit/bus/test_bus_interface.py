@@ -1,7 +1,5 @@
 """Typed calls, and the comparison of an interface with its handlers."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, Protocol
 

@@ -1,7 +1,5 @@
 """What the join port lets through, and that each response reaches only its own caller."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from covey.bus.messages import HELLO, Envelope, Kind, Role

@@ -1,7 +1,5 @@
 """The router takes a caller's key from its connection and never from an envelope. Join port callers stay isolated."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A key file is written once and atomically, and loaded only if it is valid and private."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A service with its own address order has its own link, which also carries its events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The latency histograms are accurate, and arbitrary topics cannot exhaust memory."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

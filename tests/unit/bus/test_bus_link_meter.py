@@ -1,7 +1,5 @@
 """The meter derives the load of a link from the kernel's counters, the session's backlog and the counted topics."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

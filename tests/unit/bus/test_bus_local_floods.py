@@ -1,7 +1,5 @@
 """A component that users have flooded still gets the cluster's own messages, and runs its timers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Timing and limits of `service@any`."""
 
-from __future__ import annotations
-
 import pytest
 from covey import errors
 from covey.bus import codec

@@ -1,7 +1,5 @@
 """Which long poll is evicted at a limit, and clean-up that outlasts its caller."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Finding the user behind a loopback TCP connection."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """pcapng files round-trip, can be read when truncated anywhere, and are refused when corrupt."""
 
-from __future__ import annotations
-
 import io
 import struct
 

@@ -1,7 +1,5 @@
 """Each pending call completes exactly once. These tests use no socket."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Pieces form whole messages or none, and a peer cannot tie up unlimited memory with them."""
 
-from __future__ import annotations
-
 import pytest
 from covey.bus.codec import MAX_BODY_BYTES
 from covey.bus.peers.pieces import MAX_INCOMPLETE_BYTES, Assembler, make_piece, make_withdrawal

@@ -1,7 +1,5 @@
 """Batches of calls to shared services: each worker gets its share in one message."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """Queues, limits and failures of shared services, and balancing across nodes."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from covey import errors

@@ -1,7 +1,5 @@
 """For any sequence of messages, the router does not raise, its invariants hold, and every request ends once."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """In the flight recorder, routine traffic and its faults displace neither users' messages nor each other."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

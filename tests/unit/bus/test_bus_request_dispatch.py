@@ -1,7 +1,5 @@
 """Request dispatch: batches in, batches out, and exactly one response each. These tests use no socket."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator

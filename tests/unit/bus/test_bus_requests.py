@@ -1,7 +1,5 @@
 """Routing of requests and replies, singly and in batches."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from covey import errors

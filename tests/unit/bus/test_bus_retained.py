@@ -1,7 +1,5 @@
 """Retained events: what a subscriber gets, what outlives a source or a broker, and damaged state files."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

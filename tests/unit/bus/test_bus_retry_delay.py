@@ -1,7 +1,5 @@
 """Back-off with jitter."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

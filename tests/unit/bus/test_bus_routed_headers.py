@@ -1,7 +1,5 @@
 """What the broker does with the headers of requests and events."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The router: registration of clients, validation of messages, and reports of failures."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from covey import errors

@@ -1,7 +1,5 @@
 """One session, frame by frame: sequence numbers, acknowledgements, windows and invalid input."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

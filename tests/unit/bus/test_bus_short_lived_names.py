@@ -1,7 +1,5 @@
 """Names that are used once leave the broker's and the clients' tables, and take nothing from those in use."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

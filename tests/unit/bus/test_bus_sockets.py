@@ -3,8 +3,6 @@
 An `inproc` message has arrived when its send returns, so these tests choose the exact moment of each arrival.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable

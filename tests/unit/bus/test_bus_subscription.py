@@ -1,7 +1,5 @@
 """Subscriptions on the client: gaps, retained events and bounds. These tests use no socket."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

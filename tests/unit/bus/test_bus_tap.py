@@ -1,7 +1,5 @@
 """A tap's counters always balance: matched = fetched + dropped + waiting."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

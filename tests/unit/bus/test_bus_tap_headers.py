@@ -1,7 +1,5 @@
 """A broker's taps treat headers as they treat bodies."""
 
-from __future__ import annotations
-
 import pytest
 from covey.bus import codec
 from covey.bus.capture.record import CapturedMessage

@@ -1,7 +1,5 @@
 """Traffic counters by network and service, and the simulated partitions of a lab."""
 
-from __future__ import annotations
-
 import pytest
 from covey.bus.messages import SubnetRoute
 from covey.bus.transport.prefix_table import Prefixes

@@ -1,7 +1,5 @@
 """Which keys a broker trusts, and that its tables stay bounded under any load."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """A provider that has stopped answering gets only the requests that no other can take."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The virtual clock waits for ZeroMQ's threads."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """`Signal` wakes the current waiters, and `Timer` fires once at its latest deadline."""
 
-from __future__ import annotations
-
 import asyncio
 
 from covey.bus.rpc.timing.wakeups import Signal, Timer

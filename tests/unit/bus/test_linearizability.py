@@ -1,7 +1,5 @@
 """The checkers accept valid histories, including unknown outcomes, and reject each kind of invalid one."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

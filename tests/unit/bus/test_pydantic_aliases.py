@@ -1,7 +1,5 @@
 """A model that is sent and received with the same class keeps its values or is refused, whatever aliases it has."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import covey

@@ -1,7 +1,5 @@
 """pydantic validates the parts of an annotation that are pydantic's, and msgspec the rest."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from dataclasses import dataclass, field

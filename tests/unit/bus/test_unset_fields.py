@@ -1,7 +1,5 @@
 """A model's `model_fields_set` travels in marks that leave its plain form unchanged."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from uuid import UUID, uuid4

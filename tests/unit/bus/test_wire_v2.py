@@ -1,7 +1,5 @@
 """The frozen bytes of protocol version 2. Changing any of them needs a new version, or it breaks running clusters."""
 
-from __future__ import annotations
-
 import pytest
 from covey.bus import codec
 from covey.bus.messages import Envelope, Hello, Kind, NodeInfo, Subscribe, Welcome

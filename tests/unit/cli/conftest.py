@@ -1,7 +1,5 @@
 """Fixtures that run a `covey` command in this process against a fake bus."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """How `covey resource run` and `wait` print the result of an action."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

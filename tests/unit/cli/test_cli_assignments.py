@@ -1,7 +1,5 @@
 """Values of resources and actions that come from files and prompts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

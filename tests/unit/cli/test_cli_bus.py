@@ -1,7 +1,5 @@
 """`covey bus status` and `covey ping` name nodes in their text, and keep the numbers in JSON."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

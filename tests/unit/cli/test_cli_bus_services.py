@@ -1,7 +1,5 @@
 """`covey bus services` and `covey tap hist` combine the brokers of a cluster, also restarted or silent ones."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """`covey cluster check` validates a file without a daemon."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

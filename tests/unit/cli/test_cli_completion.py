@@ -1,7 +1,5 @@
 """Shell completion, tested by setting the environment variables that each shell would set."""
 
-from __future__ import annotations
-
 import pytest
 
 SHELLS = ("bash", "zsh", "fish")

@@ -1,7 +1,5 @@
 """A command that asks acts on what it showed, or does nothing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

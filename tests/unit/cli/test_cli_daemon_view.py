@@ -1,7 +1,5 @@
 """`config check` and `node install` judge files for the daemon's user and with the credentials of its unit."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

@@ -1,7 +1,5 @@
 """A failed command prints a code, a message and a hint, sets the exit code, and shows no traceback."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Every example in a `--help` is accepted by the real parser. `tests/cluster/test_help_examples.py` runs them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The CLI exits through normal interpreter shutdown, so plugin commands can clean up."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

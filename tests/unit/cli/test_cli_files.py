@@ -1,7 +1,5 @@
 """Commands that work without a daemon: `config`, `explain`, `version` and `node install`."""
 
-from __future__ import annotations
-
 import json
 import socket
 

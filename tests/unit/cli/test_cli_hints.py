@@ -1,7 +1,5 @@
 """A newcomer's plausible guess at a command or a service is told what to run instead."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

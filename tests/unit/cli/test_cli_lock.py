@@ -1,7 +1,5 @@
 """How `covey lock` separates its own options from those of the wrapped command."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

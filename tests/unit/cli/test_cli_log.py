@@ -1,7 +1,5 @@
 """`covey log` reads the logs of one node or of all nodes, and names the nodes that it skipped."""
 
-from __future__ import annotations
-
 import json
 import logging
 from contextlib import closing

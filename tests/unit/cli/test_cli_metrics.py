@@ -1,7 +1,5 @@
 """`covey metrics` exports Prometheus metrics, even if the node does not respond."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import os

@@ -1,7 +1,5 @@
 """docs/operate/monitoring.md and the example rules match the exporter."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

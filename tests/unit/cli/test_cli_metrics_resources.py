@@ -1,7 +1,5 @@
 """The series of resources follow from their class descriptions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The health routes of `covey metrics` report only a role in which this node is known to serve."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

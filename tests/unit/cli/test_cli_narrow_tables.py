@@ -1,7 +1,5 @@
 """At 80 columns, a table keeps what users look for, and wraps nothing for the sake of an optional column."""
 
-from __future__ import annotations
-
 from importlib.resources import files
 
 import pytest

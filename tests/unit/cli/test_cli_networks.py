@@ -1,7 +1,5 @@
 """The requests and output of `covey network`, `covey subnet` and `covey address`."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`covey node init`, join tokens and `covey node forget`."""
 
-from __future__ import annotations
-
 import json
 import socket
 import stat

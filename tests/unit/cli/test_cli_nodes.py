@@ -1,7 +1,5 @@
 """The `covey node` commands, and the lookup of nodes by number or name."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from unittest.mock import AsyncMock

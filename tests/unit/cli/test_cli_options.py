@@ -1,7 +1,5 @@
 """Global options: their position, their precedence and the syntax of durations."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Output formats: the envelope, tables, streams and the escaping of control characters."""
 
-from __future__ import annotations
-
 import json
 import sys
 from datetime import datetime

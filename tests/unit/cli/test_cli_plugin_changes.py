@@ -1,7 +1,5 @@
 """What `covey reload` and `covey plugin purge` add to the daemon's results."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

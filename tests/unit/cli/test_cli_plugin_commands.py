@@ -1,7 +1,5 @@
 """A plugin's command takes the global options, and is listed in the help and in completion."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator

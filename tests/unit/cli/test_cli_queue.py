@@ -1,7 +1,5 @@
 """`covey queue` against a fake component."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """`covey cluster wait-for ready` names the node that is not ready, and the reason."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

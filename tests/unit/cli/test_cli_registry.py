@@ -1,7 +1,5 @@
 """The requests, output and exit codes of `covey registry` and `covey cluster`."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The file formats and exit codes of `covey registry txn`, `export`, `import` and `backup`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

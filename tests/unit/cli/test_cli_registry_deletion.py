@@ -1,7 +1,5 @@
 """`covey registry delete --prefix`: its arguments, its confirmation, and its report of a partial deletion."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

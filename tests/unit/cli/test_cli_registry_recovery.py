@@ -1,7 +1,5 @@
 """`covey registry restore` and `force` validate their input and ask for confirmation before any change."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

@@ -1,7 +1,5 @@
 """The commands that define, undefine, start and stop registry servers."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

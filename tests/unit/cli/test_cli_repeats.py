@@ -1,7 +1,5 @@
 """No command drops a repeated option silently."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

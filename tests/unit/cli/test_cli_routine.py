@@ -1,7 +1,5 @@
 """On a terminal, `covey tap` and `covey top` count covey's routine traffic instead of listing it."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

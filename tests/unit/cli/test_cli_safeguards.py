@@ -1,7 +1,5 @@
 """`node define` asks before it replaces a node, and `-` never becomes a file name."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Every command has a schema in `cli/core/schemas.yaml`, which `covey explain covey/NAME/1` prints."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

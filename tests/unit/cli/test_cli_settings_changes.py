@@ -1,7 +1,5 @@
 """How changes of the cluster's settings are printed, and how their versions are named."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock

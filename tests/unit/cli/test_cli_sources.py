@@ -1,7 +1,5 @@
 """Reading the sources of a cluster file."""
 
-from __future__ import annotations
-
 import os
 from contextlib import redirect_stdout
 from pathlib import Path

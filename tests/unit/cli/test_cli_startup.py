@@ -1,7 +1,5 @@
 """Commands must start quickly. The tests check which modules are imported, since timing would be flaky."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

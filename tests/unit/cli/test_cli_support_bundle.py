@@ -1,7 +1,5 @@
 """`covey support-bundle` without a daemon: what it reads from files, what it leaves out, and how it writes."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """`covey tap` sends its filter to the broker, prints messages and accounts for every match."""
 
-from __future__ import annotations
-
 import json
 import signal
 from typing import Any

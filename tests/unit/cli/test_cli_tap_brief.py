@@ -1,7 +1,5 @@
 """The brief view fits a terminal, and says what it cannot show."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

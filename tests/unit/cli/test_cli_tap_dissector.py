@@ -1,7 +1,5 @@
 """Runs tshark with the script from `covey tap dissector` on valid and damaged recordings."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

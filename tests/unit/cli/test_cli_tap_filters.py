@@ -1,7 +1,5 @@
 """Tap filters as users type them, on recordings and on a broker that knows only header filters."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A tap reconnects after an outage, marks the gap and keeps its counts exact."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from pathlib import Path

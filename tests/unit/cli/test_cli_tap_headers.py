@@ -1,7 +1,5 @@
 """Headers in recordings and in the console: filters, OpenTelemetry traces, and who may see them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Each line of random traffic is found again by what it shows: in a recording, in the past, and live."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import re

@@ -1,7 +1,5 @@
 """`covey tap` names nodes in its text, live and from recordings, and its filters accept the names."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

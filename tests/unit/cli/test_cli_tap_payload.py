@@ -1,7 +1,5 @@
 """`covey tap --payload` formats resource values according to their class descriptions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

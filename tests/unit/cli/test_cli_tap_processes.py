@@ -1,7 +1,5 @@
 """Traces and the call map show one process as one lane, and rankings leave out long polls."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

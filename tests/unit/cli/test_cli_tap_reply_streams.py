@@ -1,7 +1,5 @@
 """A reply that is a long stream looks neither slow nor unanswered in a recording."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Without a broker's status, the tap infers who has sent a message. It does not take an old event for a new one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

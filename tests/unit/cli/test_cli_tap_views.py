@@ -1,7 +1,5 @@
 """The `--pairs` and `--trace` views of `covey tap`, and writing and reading recordings."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from typing import Any

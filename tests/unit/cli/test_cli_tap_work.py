@@ -1,7 +1,5 @@
 """`--trace` follows a trace through its jobs, and says what it lacks."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

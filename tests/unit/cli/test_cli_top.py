@@ -1,7 +1,5 @@
 """`covey top` samples a node or a recording and shows what changed between samples."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

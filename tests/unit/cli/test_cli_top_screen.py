@@ -1,7 +1,5 @@
 """The layout of `covey top`."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import re

@@ -1,7 +1,5 @@
 """The set of commands is stable, and each has help text and examples."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

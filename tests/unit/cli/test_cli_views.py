@@ -1,7 +1,5 @@
 """The text and JSON output of the resource, group, plugin, bus, liveness and components commands."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

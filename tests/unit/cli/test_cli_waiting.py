@@ -1,7 +1,5 @@
 """A wait survives a restart of the local daemon, but fails if the daemon stays down."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.errors import ConnectionLost, NoQuorum

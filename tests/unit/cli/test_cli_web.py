@@ -1,7 +1,5 @@
 """`covey web` without a cluster: access rules, TLS, parameters, paging and bounds."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import ipaddress

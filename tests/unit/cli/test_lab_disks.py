@@ -1,7 +1,5 @@
 """Swapping the disks of two lab nodes loses no disk, key or ID, even if it is killed at any step."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The files of a lab, its size limits and the choice of its port."""
 
-from __future__ import annotations
-
 import shlex
 import socket
 from pathlib import Path

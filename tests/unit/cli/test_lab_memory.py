@@ -1,7 +1,5 @@
 """A lab that does not fit in the available memory is refused."""
 
-from __future__ import annotations
-
 import pytest
 from covey.cli.lab.memory import check_memory
 from covey.errors import Refused

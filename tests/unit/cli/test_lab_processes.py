@@ -1,7 +1,5 @@
 """A lab finds and kills its daemons and their children, and never mistakes another process for one."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

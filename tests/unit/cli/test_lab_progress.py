@@ -1,7 +1,5 @@
 """A lab's deadline follows its progress, and its nodes are defined concurrently."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from pathlib import Path

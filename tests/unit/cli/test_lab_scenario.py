@@ -1,7 +1,5 @@
 """`covey lab run` validates its scenario file and checks the outcome of each step."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A test rig for the Resource Manager's state machine, with a virtual clock and an in-memory registry."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

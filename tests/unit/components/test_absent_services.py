@@ -1,7 +1,5 @@
 """A service that is restarting gives NoService, a kind of NotFound. No caller may take that for a missing object."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """`CodeWatch` reports a blocked event loop and dead tasks with their source lines, and nothing that is handled."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import threading

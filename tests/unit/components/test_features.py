@@ -1,7 +1,5 @@
 """The gate for mixed versions judges nodes by their features, whether they are online or not."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """A file has its old content or its new one, with the requested permissions, and no temporary file stays behind."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """How `node.adapters` selects among the addresses of a host."""
 
-from __future__ import annotations
-
 import ipaddress
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Any input yields settings or findings, never an exception. Importing the package stays cheap."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

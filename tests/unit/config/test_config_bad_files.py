@@ -4,8 +4,6 @@ A marker is a comment below the faulty line. It has a caret under the column, th
 contain. For columns 1 and 2, where no caret fits, the marker starts with `#1` or `#2`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `cluster:` section and the secret file."""
 
-from __future__ import annotations
-
 import socket
 import stat
 from pathlib import Path

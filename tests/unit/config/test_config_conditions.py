@@ -1,7 +1,5 @@
 """The bundled conditions are valid, and errors in condition files are reported with their position."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Files in `conf.d` are merged into the node's file, and each error is reported in the file that has it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The semantics and error messages of the expression language."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The rendering of findings."""
 
-from __future__ import annotations
-
 from covey.config.loading.findings import Finding, Position, Source, quoted, render_findings, sort_findings
 
 

@@ -1,7 +1,5 @@
 """The JSON Schema for editors."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Labels in a node file and on the command line, and the hints for selectors."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The loader validates a file against any model and reports pydantic's errors at their positions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal

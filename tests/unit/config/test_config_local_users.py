@@ -1,7 +1,5 @@
 """User and group names are resolved to UIDs through the system's databases."""
 
-from __future__ import annotations
-
 import grp
 import pwd
 

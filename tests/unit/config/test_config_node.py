@@ -1,7 +1,5 @@
 """The node's configuration file. Most invalid examples are in `bad/`."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

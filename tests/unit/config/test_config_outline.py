@@ -1,7 +1,5 @@
 """Skipping a section of a cluster file saves building its tree, and does not change the outline."""
 
-from __future__ import annotations
-
 import pytest
 from covey.config.cluster_file import read_outline
 

@@ -1,7 +1,5 @@
 """Durations and sizes."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import pytest

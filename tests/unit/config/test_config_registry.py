@@ -1,7 +1,5 @@
 """The node file's `registry:` section."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

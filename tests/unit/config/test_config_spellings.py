@@ -1,7 +1,5 @@
 """Unambiguous spellings are accepted in files, and the others are rejected with their cause."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """`covey.closest_match`, which all "did you mean" hints use."""
 
-from __future__ import annotations
-
 import covey
 import pytest
 

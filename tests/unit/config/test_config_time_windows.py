@@ -1,7 +1,5 @@
 """Parsing and evaluation of the `days` and `hours` settings."""
 
-from __future__ import annotations
-
 import datetime
 
 import pytest

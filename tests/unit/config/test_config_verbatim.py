@@ -1,7 +1,5 @@
 """Scalars that become arguments or variables keep the text of the file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from covey.config.loading.loader import read_bytes

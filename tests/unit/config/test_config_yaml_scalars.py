@@ -1,7 +1,5 @@
 """YAML 1.2 core types, and variables in scalars."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Parsing arbitrary bytes into a YAML tree with positions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

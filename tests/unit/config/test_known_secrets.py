@@ -1,7 +1,5 @@
 """Scrubbing of known secrets from text, in every spelling and at every exit from a process."""
 
-from __future__ import annotations
-
 import base64
 import json
 import logging

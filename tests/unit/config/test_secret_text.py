@@ -1,7 +1,5 @@
 """Secrets that nobody has marked stay out of messages."""
 
-from __future__ import annotations
-
 import pytest
 from covey.config.loading.findings import Position, Source
 from covey.config.utilities.known_secrets import scrub

@@ -1,7 +1,5 @@
 """Binding reports every mismatch between a controller class and its description file."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The catalog of a node's classes: their owners, versions and dependencies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Validation of single values, controllers' reports and callers' input against a class."""
 
-from __future__ import annotations
-
 import json
 import math
 from datetime import UTC, datetime, timedelta, timezone

@@ -1,7 +1,5 @@
 """A controller's method sees the context variables of its request, and nothing that outlasts the request does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import closing

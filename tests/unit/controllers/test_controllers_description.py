@@ -1,7 +1,5 @@
 """Valid description files become classes, and errors in invalid ones are reported with their positions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import jsonschema

@@ -1,7 +1,5 @@
 """The built-in controllers that the authors' guide offers as examples use only what any author may use."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The `exec` controller, with description files and real commands."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

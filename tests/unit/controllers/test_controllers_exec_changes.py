@@ -1,7 +1,5 @@
 """The commands `get`, `define`, `set` and `undefine` of `exec` classes."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which placeholders of an `exec` command are code or options, and so take no free text from a caller below admin."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import Any

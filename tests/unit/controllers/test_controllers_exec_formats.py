@@ -1,7 +1,5 @@
 """The `exec` controller's placeholders, output formats and type conversions."""
 
-from __future__ import annotations
-
 import math
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """The executor gives its caller a result or a located error, whatever a controller's method does."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator

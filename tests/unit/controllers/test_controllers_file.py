@@ -1,7 +1,5 @@
 """The `File` controller, on real files and with a fake node."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import hashlib

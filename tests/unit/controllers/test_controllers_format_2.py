@@ -1,7 +1,5 @@
 """Description format 2: its errors, its values in each direction, and what stays the same for format 1."""
 
-from __future__ import annotations
-
 import json
 import re
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Description format 3 marks counters, without changing what nodes must agree on."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Description format 4: the deadline and role of changes, unordered lists, and values of any type."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

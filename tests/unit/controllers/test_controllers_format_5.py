@@ -1,7 +1,5 @@
 """Description format 5: the scope and the settle time of a class, and attributes that are given only at creation."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Description format 6: a class whose removals precede its creations."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

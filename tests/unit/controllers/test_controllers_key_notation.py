@@ -1,7 +1,5 @@
 """Every form of a key names the same resource."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

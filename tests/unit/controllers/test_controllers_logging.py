@@ -1,7 +1,5 @@
 """A controller that configures logging does not cut itself off from the node's log."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The controller of class `Network`, with a fake bus that returns fixed responses."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Numbers from database drivers and numpy are accepted when their value fits the declared type."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from fractions import Fraction
 from typing import Any

@@ -1,7 +1,5 @@
 """The controller `ocf`, with a minimal test agent. Debian's agents are tested in tests/netns."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Draining and stopping a controller's operations, and cancellation of the commands that they run."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

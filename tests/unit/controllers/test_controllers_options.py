@@ -1,7 +1,5 @@
 """Options of controllers, and classes that a controller makes from them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

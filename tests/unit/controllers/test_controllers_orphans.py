@@ -1,7 +1,5 @@
 """What a controller starts without `run_command` ends with its process, unless it has its own session."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """`pidfd_open` also works on Python builds that lack `os.pidfd_open`."""
 
-from __future__ import annotations
-
 import os
 import select
 import subprocess

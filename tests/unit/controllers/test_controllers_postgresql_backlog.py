@@ -1,7 +1,5 @@
 """Which WAL files a new PostgreSQL primary inherits, and which history files only reserve a number."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A series of previews in one call of the executor."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing

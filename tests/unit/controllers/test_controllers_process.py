@@ -1,7 +1,5 @@
 """The controller `process` with real processes that the tests start."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -3,8 +3,6 @@
 The database is a model in memory. Each running instance has a real process, so that it can be killed and suspended.
 """
 
-from __future__ import annotations
-
 import subprocess
 import threading
 import uuid

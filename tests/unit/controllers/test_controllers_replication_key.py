@@ -1,7 +1,5 @@
 """The class key `replication` of description files."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import covey

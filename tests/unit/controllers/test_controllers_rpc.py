@@ -1,7 +1,5 @@
 """A controller's RPC methods, called without a bus, and their handling of controller bugs."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator

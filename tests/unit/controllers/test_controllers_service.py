@@ -1,7 +1,5 @@
 """The `service` controller, with recorded `systemctl` output. tests/netns uses a real systemd."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from fnmatch import fnmatch
 from pathlib import Path

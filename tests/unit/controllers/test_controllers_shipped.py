@@ -1,7 +1,5 @@
 """The built-in controllers agree with /proc, psutil and df."""
 
-from __future__ import annotations
-
 import errno
 import os
 import platform

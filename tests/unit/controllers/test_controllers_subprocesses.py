@@ -1,7 +1,5 @@
 """External commands: the output limit, timeouts, and the children that a command leaves running."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`covey.testing`, the public names of `covey`, and the example package."""
 
-from __future__ import annotations
-
 import ast
 import os
 import subprocess

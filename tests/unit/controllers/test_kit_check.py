@@ -1,7 +1,5 @@
 """`covey plugin check` finds each error injected into a valid package, without running the package."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

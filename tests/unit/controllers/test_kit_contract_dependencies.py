@@ -1,7 +1,5 @@
 """Contract tests of a controller with several classes and a remote backend."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

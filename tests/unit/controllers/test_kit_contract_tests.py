@@ -1,7 +1,5 @@
 """A valid controller passes its contract tests, and each kind of fault fails the matching test."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`covey plugin new` validates names, writes valid packages and never overwrites the author's files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

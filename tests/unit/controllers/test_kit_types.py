@@ -1,7 +1,5 @@
 """`covey plugin types`, and `mypy --strict` on scaffolds, examples and generated modules."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

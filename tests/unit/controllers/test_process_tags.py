@@ -1,7 +1,5 @@
 """What a tagged command leaves behind can be found and killed."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import signal

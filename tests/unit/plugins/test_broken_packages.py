@@ -1,7 +1,5 @@
 """A package with broken metadata is named, and stops nothing that does not need it."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Names of middleware: what they resolve to, and the errors for those that cannot be used."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A faulty plugin is listed with its reason, and the other plugins keep running."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from importlib.metadata import distribution

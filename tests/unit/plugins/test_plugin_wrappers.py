@@ -1,7 +1,5 @@
 """pluggy hook wrappers see and change results, and hook plugins fail alone."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Callable
 from pathlib import Path

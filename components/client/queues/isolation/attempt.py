@@ -1,7 +1,5 @@
 """The process of one isolated attempt. It gives the handler what it would have on a thread of the worker."""
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import inspect

@@ -4,8 +4,6 @@ Two processes can agree on a variable only by its name, so it must be a module's
 pickling. OpenTelemetry's span is neither, and travels as it does between services.
 """
 
-from __future__ import annotations
-
 import logging
 import pickle
 import sys

@@ -4,8 +4,6 @@ Pickling alone is not enough. It drops causes and tracebacks, fails for a local 
 and calls the class with `args`, which many constructors do not accept.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections import deque
 from contextlib import suppress

@@ -5,8 +5,6 @@ read the response to another's request, or wait for ever for a pool. Files that 
 that each process flushes its buffers.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import io

@@ -1,7 +1,5 @@
 """Passes an isolated attempt's log records to the worker, whose configuration decides what becomes of them."""
 
-from __future__ import annotations
-
 import logging
 import pickle
 import socket

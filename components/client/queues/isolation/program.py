@@ -4,8 +4,6 @@ A blocking connection is carried as its options, if it is bound to the handler o
 A program usually opens it under its main guard, where importing would not.
 """
 
-from __future__ import annotations
-
 import inspect
 import io
 import multiprocessing  # noqa: F401  # Importing it makes `__mp_main__` an alias of `__main__`, for unpickling.

@@ -1,7 +1,5 @@
 """The worker's side: starts the fork server, and has it run attempts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

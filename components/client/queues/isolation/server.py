@@ -1,7 +1,5 @@
 """The fork server and its keepers. Both adopt orphans."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

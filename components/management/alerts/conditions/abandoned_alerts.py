@@ -4,8 +4,6 @@ A record with open or due responses gets an end, and moves to the cluster's scop
 cluster then delivers and deletes it, like the record of any other condition that it does not evaluate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec

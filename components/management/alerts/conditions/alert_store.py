@@ -5,8 +5,6 @@ responses, so an interrupted response runs again with the same number. The recor
 An alert ends when its rules change, and the record of a removed condition stays until that end is delivered.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """The sections `conditions` and `responses` of a cluster file."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any

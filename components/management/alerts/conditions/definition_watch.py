@@ -1,7 +1,5 @@
 """Watch the registry for changes to the definitions of conditions, responses and silences."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

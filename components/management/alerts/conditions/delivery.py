@@ -6,8 +6,6 @@ shows that result, so even after a crash a receiver never sees an older state fo
 wait for the same response are served by severity, and then by age.
 """
 
-from __future__ import annotations
-
 import bisect
 import heapq
 import itertools

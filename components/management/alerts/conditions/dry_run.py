@@ -1,7 +1,5 @@
 """Dry runs of a condition against current or recorded resources."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Evaluate a condition over successive samples of a resource. Samples with an unknown result are skipped."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from datetime import datetime

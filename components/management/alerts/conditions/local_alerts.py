@@ -5,8 +5,6 @@ stalled disk, so it is delivered from memory if the file cannot be written. An e
 marks the records as outdated. After a restart, that mark puts every alert in doubt, as a recovery of the registry does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

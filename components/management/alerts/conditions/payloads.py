@@ -1,7 +1,5 @@
 """What a response receives: the details of a transition, as data, a line of text or a webhook's body. Pure: no I/O."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

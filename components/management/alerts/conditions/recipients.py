@@ -9,8 +9,6 @@ while, an alert is *in doubt* if it is unresolved, or if its start may have been
 The receivers that track alerts are sent the state of each such alert once.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 from datetime import datetime

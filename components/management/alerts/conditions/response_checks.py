@@ -1,7 +1,5 @@
 """Checks of response definitions: who may store them, and whether every node can run them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ Commands run as the daemon's user, without a shell. They receive the transition 
 standard input.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable, Mapping

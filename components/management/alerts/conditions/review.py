@@ -1,7 +1,5 @@
 """Find valid definitions that would notify nobody, or send less than their author meant."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any

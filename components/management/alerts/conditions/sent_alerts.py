@@ -10,8 +10,6 @@ A third has the time at which this node first saw each node, since any of them m
 recovered registry may lack some of those nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -5,8 +5,6 @@ An alert that fired ends as `rearmed` only on values that were read. It becomes 
 again. When a `for` period ends between polls, the resource is read again.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Iterator, Mapping

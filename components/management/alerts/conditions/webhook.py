@@ -6,8 +6,6 @@ fixed description of the error: nothing from the request, and no text from the r
 Only HTTPS uses a proxy, as a tunnel, so a proxy in the daemon's environment learns no more than the receiver's host.
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import ipaddress

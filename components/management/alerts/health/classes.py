@@ -1,7 +1,5 @@
 """The descriptions of the health classes, and which of them a plugin's class of the same name hides."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Decide when the conditions on cluster-wide classes change state. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tell whether an open alert about a failover service has something new to say. Pure: no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Turn the status of nodes, registry, failover and doctor into rows of the health classes. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 

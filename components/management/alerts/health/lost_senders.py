@@ -5,8 +5,6 @@ in doubt. Otherwise the rows of each class's first listing after the recovery ar
 the next evaluating node does not take a newer row for an old one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 

@@ -4,8 +4,6 @@ Invariant: a class is evaluated only on listings that began after its evaluation
 transition that the previous evaluating node has recorded.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Collection, Mapping
 from typing import Any

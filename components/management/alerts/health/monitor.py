@@ -1,7 +1,5 @@
 """Keep the health classes current while a condition or a watcher needs them, and read them on demand otherwise."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

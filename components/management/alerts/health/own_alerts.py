@@ -1,7 +1,5 @@
 """Evaluate the conditions on this node's `NodeHealth`, which must work without the registry."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from covey.components.management.alerts.conditions.evaluation import Evaluator, Reading, Rule

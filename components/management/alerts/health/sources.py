@@ -1,7 +1,5 @@
 """Read the health classes from the components that know the facts."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Collection, Mapping

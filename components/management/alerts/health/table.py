@@ -1,7 +1,5 @@
 """The last listing of one health class. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from covey.components.resources.local.polling import ChangeListener, Poller

@@ -4,8 +4,6 @@ A placeholder such as `{condition}` or `{key.Name}` is replaced once, by text th
 value can therefore neither change the structure of the body nor act as a placeholder itself.
 """
 
-from __future__ import annotations
-
 import bisect
 import json
 import re

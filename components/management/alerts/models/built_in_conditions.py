@@ -1,7 +1,5 @@
 """The built-in conditions, and the settings that a definition of the same name takes from them. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

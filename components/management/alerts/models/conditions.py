@@ -1,7 +1,5 @@
 """Parsing and validation of condition and response files, including type checks of their expressions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Literal

@@ -1,7 +1,5 @@
 """The model of a `webhook` response. No message quotes a URL or a header's value, because either may be a secret."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Files are applied atomically. Commands and webhooks have the daemon's rights, so defining one requires the admin role.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 Expressions are checked here against each node's version of the class.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress

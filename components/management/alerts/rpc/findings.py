@@ -1,7 +1,5 @@
 """The Resource Manager's findings for `covey doctor`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from covey.components.interfaces.conditions import FailingResponse

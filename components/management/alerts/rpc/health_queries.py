@@ -1,7 +1,5 @@
 """Listings of the health classes. The node that is asked computes them, so each row appears once."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """RPC handlers for `covey condition silence`, `unsilence` and `silences`."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The reports of `covey cluster drift`, and their comparison. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Literal, TypeVar

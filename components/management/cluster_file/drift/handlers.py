@@ -1,7 +1,5 @@
 """RPC methods for `covey cluster drift`, and its findings for `covey doctor`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Collection, Mapping

@@ -3,8 +3,6 @@
 An operator may read the differences, so they name settings but never quote the node file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import sys

@@ -1,7 +1,5 @@
 """The DCM's part of the content store: it shows contents in changes, and deletes those that nothing refers to."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """RPC methods for the history of the cluster's settings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.bus.messages import Role

@@ -6,8 +6,6 @@ the last version. That happens before each commit, and on the registry servers w
 Every change passes through here, so this is also where the owners are written, and where a deleted entry loses its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import pwd

@@ -3,8 +3,6 @@
 An *ending* is the stored final state of one version's rollout. See `components/management/declared/model/endings.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """Reads the variables of a template with `Syntax: ansible` as Ansible would: with its scalars, and in their order."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re

@@ -1,7 +1,5 @@
 """Checks the section against the running cluster: its limits, its classes and their validators."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """What the steps of planning an apply share."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

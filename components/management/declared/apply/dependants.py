@@ -7,8 +7,6 @@
 covey saves a copy only of what it removes itself, so a removal that has a dependant is irreversible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The effects of declared changes on what runs: the actions of `on_change`, and units that stop. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from covey.components.interfaces.cluster_file import Effect, NodeChange

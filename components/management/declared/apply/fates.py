@@ -3,8 +3,6 @@
 The steps of planning read and change only the `fate` of a row. `explain_row` fills in what follows from it, last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ Without a `Mode`, the `File` controller makes a new file private only if it sees
 `{file: PATH}`. The entries here are as they are written, so they still name their sources.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from covey.components.interfaces.cluster_file import ContentSource

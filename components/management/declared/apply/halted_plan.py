@@ -5,8 +5,6 @@ A step is *halted* if its one attempt to delete or restore a resource has failed
 the step's id in `file.attempts`, and the row then has that action.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A rollback without `--undefine` drops declarations but leaves their resources on
 *leftovers*, which `store/leftovers.py` keeps in the registry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

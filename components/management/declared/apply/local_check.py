@@ -1,7 +1,5 @@
 """Checks the section without a cluster, for `covey cluster check`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 
 from covey.components.management.declared.model.declaration import Declaration

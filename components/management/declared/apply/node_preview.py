@@ -8,8 +8,6 @@ which `file.undefine` lists by class, key and node. An *adopted* resource is one
 created. `file.classes` has the classes of the controllers whose settings the same file changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 The parser is imported only when it is needed, because most nodes never plan a file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 

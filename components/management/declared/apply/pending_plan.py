@@ -8,8 +8,6 @@ released, and cancels the removal unless the user confirms it again.
 has confirmed it, since they may take the place of its resource.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 The declaration from before the apply decides, so lifting the protection takes an apply of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from covey.errors import Refused

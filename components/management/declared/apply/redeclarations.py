@@ -3,8 +3,6 @@
 A node may have missed that version, so its own record cannot tell. See `_has_missed_release` in `model/fate.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Checks the references of declarations. It needs no cluster. `model/references.py` defines the terms."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the values that references will have after an apply, as far as they are known before it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import textwrap

@@ -5,8 +5,6 @@ A resource that is no longer declared stays on its nodes, unless the user confir
 out. An *absence* is a declaration that a file must not exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

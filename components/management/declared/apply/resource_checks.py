@@ -4,8 +4,6 @@ A cluster-scoped class has its resources on no particular node. One node at a ti
 changes them. The selectors here are bound: see `model/selectors.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 

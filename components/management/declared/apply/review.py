@@ -7,8 +7,6 @@ An entry is a declaration as plain data. Its `gives_back` lists the attributes t
 nodes set back to the values that they had found. Any other dropped attribute keeps its present value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from functools import partial
 from typing import Any

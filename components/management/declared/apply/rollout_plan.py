@@ -4,8 +4,6 @@
 terms of a rollout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from contextlib import suppress

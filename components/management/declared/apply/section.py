@@ -16,8 +16,6 @@ Planning it takes these steps, each of which has a module of its own:
 `dependants.py` defines *dependant*.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import suppress

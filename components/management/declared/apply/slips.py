@@ -7,8 +7,6 @@ To *release* a resource is to stop declaring it. The declarations here have thei
 has the matching nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from covey.bus.messages import Role

@@ -4,8 +4,6 @@ A validator that does not answer refuses nothing, since the nodes check each cha
 approved anything either, so the plan then says which declarations it has not checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

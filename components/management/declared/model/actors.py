@@ -7,8 +7,6 @@ Declarations are stored as they were written. Whoever reads them replaces their 
 real node is then concerned, and so no change of the nodes can release or remove such a resource.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from typing import Any

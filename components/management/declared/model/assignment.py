@@ -1,7 +1,5 @@
 """What a rollout asks of a node."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

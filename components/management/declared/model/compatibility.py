@@ -4,8 +4,6 @@
 not say that a file can be restored.
 """
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import msgspec

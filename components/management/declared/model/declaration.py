@@ -1,7 +1,5 @@
 """A declaration as it is stored, and what it means for a class. Pure: no I/O."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple

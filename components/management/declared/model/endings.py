@@ -8,8 +8,6 @@ it finds the version's declarations finished or changes an unfinished one. A sou
 its dependants is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec

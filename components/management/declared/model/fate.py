@@ -4,8 +4,6 @@ A plan calls `decide_fate` with the facts that each node has sent, and stores on
 calls it again, with its present facts, when it makes a change. The manual has the rules for removals as a table.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from covey.components.interfaces.fates import Cause, Fate

@@ -5,8 +5,6 @@ attempt has failed, or if its outcome is unknown. A *verdict* is a user's decisi
 id, and the next attempt has another id, so no verdict works twice.
 """
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import msgspec

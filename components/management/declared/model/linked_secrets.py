@@ -4,8 +4,6 @@ A key and its certificate are often two declarations, of which one comes `after`
 a renewal would change the other on all nodes at once, and a failed turn would leave every node with half of the pair.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 

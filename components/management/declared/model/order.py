@@ -1,7 +1,5 @@
 """The order in which a node applies declarations: by `after`, and by the `depends` of their classes. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter

@@ -8,8 +8,6 @@ A node reads the sources that it enforces itself. For the others, it *collects* 
 actor have stored in the registry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 

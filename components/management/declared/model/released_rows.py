@@ -1,7 +1,5 @@
 """Converts the rows that a node exchanges with one of 0.9.0, which has some facts only as texts. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from covey.components.interfaces.fates import TEXTS, Cause

@@ -1,7 +1,5 @@
 """The resources that `--undefine` has confirmed, and that their nodes have yet to remove. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 

@@ -6,8 +6,6 @@
 - *Bound*, `nodes` has the names of the nodes that match now. A plan checks and previews it like a list of names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 

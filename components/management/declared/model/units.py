@@ -4,8 +4,6 @@ The first time that a declaration has a plain number for an attribute, the clust
 record never changes, so it also holds for the versions in the history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any

@@ -5,8 +5,6 @@ A *term* is the time for which a node holds the controller's lock and so is its 
 more node, with a name of its own and a negative number.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

@@ -1,7 +1,5 @@
 """Follows the declarations, and runs the tasks that make this node match them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

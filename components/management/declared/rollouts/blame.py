@@ -5,8 +5,6 @@ it from its nodes. The driver then starts a successor that parks that owner's ch
 count as those of one further owner. `state.py` defines the other terms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from .state import HALTING, Failure, Node, Rollout

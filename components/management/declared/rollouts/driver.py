@@ -6,8 +6,6 @@ There is no leader. The online node with the lowest number stores each step at o
 service is *vacant* if it should run, but no node has begun to start it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ A node corrects a resource only after `catch_up` has shown that the copy is curr
 rollout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any

@@ -7,8 +7,6 @@ prove a change of the server, so the one with the address goes last.
 This is only a preference. `turns.py` still lets a node go first if it is the only one that can check a change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from enum import IntEnum
 

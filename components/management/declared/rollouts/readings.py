@@ -5,8 +5,6 @@ from all nodes is therefore *queued*: no turn includes it. Once its sources are 
 their readings, a successor takes over the queued changes. `model/references.py` defines the other terms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from covey.components.management.declared.model.assignment import Assignment

@@ -3,8 +3,6 @@
 `ServiceRecords` decides which nodes can run a service, here as in failover itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal, NamedTuple
 

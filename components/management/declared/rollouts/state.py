@@ -18,8 +18,6 @@ A node's labels may change at any time. A turn uses the labels that the node had
 and the node that reads its report agree on which changes the turn includes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Mapping
 from functools import cached_property
 from typing import Literal, NamedTuple

@@ -4,8 +4,6 @@
 there outside a turn, and the node no longer tries it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from covey.components.interfaces.rollouts import OwnerFailure, RolloutNode, RolloutStatus

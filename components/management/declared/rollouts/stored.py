@@ -1,7 +1,5 @@
 """How a rollout and its nodes are kept in the registry. Pure: no I/O."""
 
-from __future__ import annotations
-
 import base64
 import zlib
 from collections.abc import Collection, Mapping

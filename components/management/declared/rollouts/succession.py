@@ -10,8 +10,6 @@ A node has *given up* a declaration if that has failed there outside a turn, and
 its apply has changed, one of which may replace the removed resource.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from typing import Literal, NamedTuple
 

@@ -17,8 +17,6 @@ it has a policy, unless one of its failover services was failing everywhere befo
 An *actor* manages a controller's cluster-scoped resources. It takes turns as if it were one more node.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

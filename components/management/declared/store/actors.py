@@ -4,8 +4,6 @@
 resources, and its journal is kept in the registry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

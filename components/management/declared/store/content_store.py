@@ -8,8 +8,6 @@ A *content* is the bytes of a value of `type: content`, and its *reference* is `
 of an entry where one may appear. To *collect* a content is to delete it once nothing refers to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import copy

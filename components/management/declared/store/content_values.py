@@ -4,8 +4,6 @@ A *content* is the bytes of a value of `type: content`, such as a file's. A decl
 `sha256:HEX`. A cluster file gives it as text, as a reference, or as a *source*: a file that the client has read.
 """
 
-from __future__ import annotations
-
 import copy
 import re
 from collections.abc import Iterator, Mapping

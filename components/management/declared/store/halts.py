@@ -1,7 +1,5 @@
 """Reads the halted steps of all nodes, and stores the verdicts about them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

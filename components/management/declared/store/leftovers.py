@@ -4,8 +4,6 @@ They are stored until the next change of a declaration, so that the rollback can
 history is not enough for that: it lacks their approvals, and which nodes had applied them.
 """
 
-from __future__ import annotations
-
 import base64
 import zlib
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Each apply that changes the settings makes a new version of them. An *ending* is
 rollout, such as "complete" or "halted".
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress

@@ -4,8 +4,6 @@ The first time that a declaration has a plain number for an attribute, the attri
 The number then keeps its meaning if a later version of the class has another unit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ port, sends one packet on each, and sees which sizes the other host's kernel ack
 busy the node is. The node counts each connection as a refused handshake, so only a path that has failed is tested.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import socket

@@ -4,8 +4,6 @@ A check is a function that yields findings. To add one, list it in `DOCTOR_CHECK
 `covey explain`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

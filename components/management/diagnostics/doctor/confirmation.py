@@ -1,7 +1,5 @@
 """Repeats the failed parts of a survey, because a busy host can miss one timeout without any fault."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from covey.bus.rpc.calls.fan_out import call_each

@@ -1,7 +1,5 @@
 """Checks the fixed limits of Group Services."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from covey.bus.rpc.client import Client

@@ -1,7 +1,5 @@
 """Read-only RPC methods for `covey doctor`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator, Mapping

@@ -3,8 +3,6 @@
 One bad line affects every link that crosses it, so each check yields one finding that lists the worst links.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from covey.bus.counters import LinkLoad

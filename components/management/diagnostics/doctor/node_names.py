@@ -1,7 +1,5 @@
 """Finds the names that settings use although no node has them, and the hosts that wait for an administrator."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from covey.bus.rpc.client import Client

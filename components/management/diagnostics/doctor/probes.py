@@ -1,7 +1,5 @@
 """Collects facts about this host and its links for `covey doctor`, also when the daemon does not respond."""
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

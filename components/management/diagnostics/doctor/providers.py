@@ -1,7 +1,5 @@
 """The checks of a broker's clients: providers that have stopped answering, and limits that are nearly reached."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from covey.bus.messages import MAX_CLIENTS, MAX_SERVICES, MAX_SUBSCRIPTIONS, ROLE_SHARES, Role

@@ -1,7 +1,5 @@
 """Checks that queues have a dispatcher. Their component makes the other checks, but cannot report its own absence."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from covey.bus.rpc.client import Client

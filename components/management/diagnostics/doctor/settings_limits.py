@@ -1,7 +1,5 @@
 """Checks the fixed limits on what the cluster file and its declarations store."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

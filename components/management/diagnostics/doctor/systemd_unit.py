@@ -1,7 +1,5 @@
 """Checks the systemd unit that runs this node for the settings that `covey node install` writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from covey.components.interfaces.health import Finding, Severity

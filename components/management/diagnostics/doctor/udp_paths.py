@@ -1,7 +1,5 @@
 """The `covey doctor` check for liveness probes that do not arrive, typically because a firewall blocks UDP."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 

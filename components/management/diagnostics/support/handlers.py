@@ -1,7 +1,5 @@
 """RPC methods for `covey log` and `covey support-bundle`. Files are streamed and responses are bounded."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Mapping

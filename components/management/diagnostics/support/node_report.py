@@ -1,7 +1,5 @@
 """Reads a node's settings, logs and crash records for a support bundle. Needs no daemon, and changes nothing."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

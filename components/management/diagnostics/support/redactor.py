@@ -4,8 +4,6 @@ Text that may quote anything is left out: the details of an error in a YAML file
 external programs have written. What remains is searched for the values that the bundle withholds elsewhere.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any

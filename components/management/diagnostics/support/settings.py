@@ -4,8 +4,6 @@ A path has one pattern per key or list index, and covers everything below it. A 
 field is marked as a public `Setting`, or a plugin component lists it in its `public_settings`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`components.failover.options` in the node file."""
 
-from __future__ import annotations
-
 from pydantic import BaseModel, Field
 
 

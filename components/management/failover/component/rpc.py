@@ -1,7 +1,5 @@
 """The RPC methods of the service `failover`. They work on any node, through the registry."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The failover component. While no service is defined, it only answers requests and watches the registry."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 

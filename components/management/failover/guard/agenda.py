@@ -3,8 +3,6 @@
 Stops and recurring checks can overlap, and so have schedules of their own: see `stopping.py` and `monitoring.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from covey.components.interfaces.failover import Definition, ResourceRef

@@ -1,7 +1,5 @@
 """Counts failed checks, and decides how long to wait after a failure or the loss of a requirement. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import covey

@@ -4,8 +4,6 @@ Each move has a stop and a start, which should raise no alert. One that takes to
 failure, is *stalled*: the service then counts as down.
 """
 
-from __future__ import annotations
-
 from covey.components.interfaces.failover import Definition
 
 from .checks import STALLED_START_SECONDS

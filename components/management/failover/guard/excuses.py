@@ -4,8 +4,6 @@ The clocks of controllers, of their commands and of systemd may run on while the
 progress then times out without having had its time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from covey.components.interfaces.failover import ResourceRef

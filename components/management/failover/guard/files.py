@@ -1,7 +1,5 @@
 """The guard's log, and its records of what it has started. A thread writes them, since the disk may hang."""
 
-from __future__ import annotations
-
 import logging
 import queue
 import threading

@@ -5,8 +5,6 @@ now. So the plan in use and the worker are replaced only while it is stopped. A 
 keeps its settings. A stop that fails is repeated with the current settings, if those differ.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging

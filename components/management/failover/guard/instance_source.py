@@ -4,8 +4,6 @@ All replicas get new settings at the same moment. If those named another data di
 copy for an empty one, and commits would wait for the clones.
 """
 
-from __future__ import annotations
-
 import covey
 from covey.components.management.failover.model.messages import Hazard, Plan, Source
 from msgspec.structs import replace

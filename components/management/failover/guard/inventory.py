@@ -4,8 +4,6 @@ The guard may confirm a stop only if no resource can be active. So a resource in
 here means "needs a stop". That includes one whose start or stop has begun and has not succeeded yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from covey.components.interfaces.failover import ResourceRef

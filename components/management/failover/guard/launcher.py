@@ -1,7 +1,5 @@
 """Starts the guard's workers and kills its services' processes. `hosted.py` has a variant without processes."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

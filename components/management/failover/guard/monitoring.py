@@ -4,8 +4,6 @@ A *monitor* reads a resource of a running service, and its failure leads to a re
 a standby node too, and its failure rules the node out. `Check` decides how many failures are tolerated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from covey.components.interfaces.failover import Definition, ResourceRef

@@ -5,8 +5,6 @@ requirement or a check before the service has moved. Once the order to run has e
 service's state instead, and the next node to claim the service reports it.
 """
 
-from __future__ import annotations
-
 from covey.components.management.failover.model.messages import FOUND_ACTIVE, NO_RENEWAL, Order, Recovery, Status
 
 from .runner import FOUND_FAILED, UNAVAILABLE

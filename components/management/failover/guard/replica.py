@@ -9,8 +9,6 @@ that loses no acknowledged write. 3. A replica never follows an older term. 4. A
 changed.
 """
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 import covey

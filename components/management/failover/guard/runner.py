@@ -27,8 +27,6 @@ Invariants:
 5. A probe that cannot be read never leads to a stop of a resource that was last seen stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 import msgspec

@@ -5,8 +5,6 @@ So it still stops services in time when the daemon is killed or hangs. It exits 
 is left to stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import logging

@@ -4,8 +4,6 @@ A service that is not active here is only probed, and shares a process with the 
 has a worker of its own, so that no controller of another service can delay it. That worker loads the controllers anew.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine

@@ -7,8 +7,6 @@ are killed when a stop fails and when the lease is about to expire, and none is 
 4. A kill is repeated until the stop has finished.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """Tells from the statuses of an instance whether its replicas, or its own replay, keep up. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping
 

@@ -1,7 +1,5 @@
 """The guard's connection to one worker process."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

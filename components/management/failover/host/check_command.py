@@ -1,7 +1,5 @@
 """Runs the `check` of a requirement, in the same way for the guard's workers and for an apply."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

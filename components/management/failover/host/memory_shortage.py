@@ -7,8 +7,6 @@ With strict accounting (`vm.overcommit_memory=2`), Linux instead refuses a fork 
 Nothing counts those refusals, so the only sign is that little more memory would fit.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 PROC = Path("/proc")

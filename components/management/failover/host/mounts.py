@@ -4,8 +4,6 @@ A process uses a mount if its directory, its root, an open file or a mapped file
 devices, as `fuser -m` makes, would also find the users of the file system that a bind mount comes from.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

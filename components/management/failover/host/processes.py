@@ -5,8 +5,6 @@ because `su` can move a daemon into the cgroup of a login session. For that reas
 the processes are signalled one by one instead of through `cgroup.kill`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

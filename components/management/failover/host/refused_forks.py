@@ -8,8 +8,6 @@ Nothing counts the refusals for the user's limit (`ulimit -u`) or the host's. Fo
 tasks would fit.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A Linux watchdog device, fed only while its next reset would come before any lease of an active service expires."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import logging

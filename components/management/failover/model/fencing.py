@@ -9,8 +9,6 @@ paused service, that the registry needs, or that is in another cluster is never 
 early. 4. A fencing ends neither the claim nor the lease of a host that has had the name before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import groupby, takewhile

@@ -4,8 +4,6 @@ The values that the core reads too, such as `Definition` and `State`, are in `in
 Nodes are identified by name. Deadlines are seconds on `covey.lease_clock()`, and never leave their host.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import takewhile
 from typing import Any, Literal

@@ -7,8 +7,6 @@ A node's *backlog* is the declarations that the service may need, and that the n
 node that runs the service, or ran it last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -47,8 +47,6 @@ No acknowledged write is lost as long as these rules hold:
 With asynchronous writes the primary waits for nobody, and `synced` means only that a copy was within `max_lag`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Interprets a resource's attributes: whether it runs, and what about it is unsafe. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from covey.components.interfaces.failover import OTHER_UNIT_SUFFIXES, Definition, ResourceRef

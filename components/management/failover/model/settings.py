@@ -1,7 +1,5 @@
 """Tells which settings of a resource differ between nodes, and which services a reload concerns. Pure: no I/O."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any

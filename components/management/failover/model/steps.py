@@ -3,8 +3,6 @@
 Steps are compared by identity, so the result of one that was abandoned cannot be mistaken for that of a later one.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The lines between the guard and a service's worker. Pure: no I/O."""
 
-from __future__ import annotations
-
 import covey
 import msgspec
 from covey.components.interfaces.failover import ResourceRef

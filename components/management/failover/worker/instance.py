@@ -1,7 +1,5 @@
 """Performs the guard's steps on a replicated resource, through the methods of `covey.Replicable`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

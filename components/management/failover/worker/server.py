@@ -4,8 +4,6 @@ It keeps the code and the secrets that it has loaded until the guard replaces it
 Services that are only probed share a process, in which each has its own `Worker` and controllers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

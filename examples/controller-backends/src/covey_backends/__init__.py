@@ -1,7 +1,5 @@
 """A controller whose servers pick their own ports, so that only a reference can tell nginx where they are."""
 
-from __future__ import annotations
-
 import subprocess
 import threading
 from collections.abc import Iterator

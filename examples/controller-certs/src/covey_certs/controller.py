@@ -1,7 +1,5 @@
 """The `certs` controller."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Ask a TLS server which certificate it presents."""
 
-from __future__ import annotations
-
 import hashlib
 import ssl
 

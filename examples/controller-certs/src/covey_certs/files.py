@@ -1,7 +1,5 @@
 """Find and parse certificate files."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from pathlib import Path

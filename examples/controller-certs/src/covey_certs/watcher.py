@@ -1,7 +1,5 @@
 """Report certificates as soon as their files change."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The smallest useful controller: the load average of a node, one resource per window."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import Any

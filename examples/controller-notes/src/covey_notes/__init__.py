@@ -1,7 +1,5 @@
 """A controller that changes, restores and previews its resources, which are text files in a directory."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

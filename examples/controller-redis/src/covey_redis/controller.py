@@ -1,7 +1,5 @@
 """The `redis` controller."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from typing import Any

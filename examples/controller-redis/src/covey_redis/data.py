@@ -1,7 +1,5 @@
 """The identity of the data in a server's directory, which is kept beside the data so that a wipe removes both."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

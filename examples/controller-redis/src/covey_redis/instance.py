@@ -5,8 +5,6 @@ prevent that, it logs in as a user that exists only in one run of one primary. A
 replica stays disconnected until `follow` has compared their histories.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import signal

@@ -1,7 +1,5 @@
 """The controller's options, and the Redis configuration that follows from them."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Annotated

@@ -4,8 +4,6 @@ The server inherits a lock on its pid file, and so do the children that it forks
 lock when the last of them exits. A free lock therefore proves a stop, which a refused connection does not.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pwd

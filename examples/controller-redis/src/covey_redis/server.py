@@ -1,7 +1,5 @@
 """Operations on one Redis server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field

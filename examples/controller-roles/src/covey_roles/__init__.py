@@ -1,7 +1,5 @@
 """A controller for the roles, databases and grants of one PostgreSQL that the whole cluster shares."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from base64 import b64decode

@@ -8,8 +8,6 @@ fencing token, so whole sessions are fenced instead. Each one has its token in i
 3. It ends the sessions with smaller tokens. This stops an earlier actor that has passed step 2 already.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

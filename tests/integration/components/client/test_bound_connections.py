@@ -1,7 +1,5 @@
 """A connection that is bound to a cluster exchanges nothing with another one, and an unbound one follows its node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

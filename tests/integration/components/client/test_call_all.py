@@ -1,7 +1,5 @@
 """`call_all` gives an outcome for every selected node, under one deadline and in one trace."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """The client API against real brokers: node names, discovery, workers, models and handler signatures."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The blocking classes have the members of the async ones, and every class in a public signature can be imported."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Headers in the client: what carries them, what inherits them, and that concurrent messages keep their own."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 

@@ -1,7 +1,5 @@
 """Middleware on both kinds of connection: its order, its context, its failures, and what it does not wrap."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -1,7 +1,5 @@
 """How values travel between clients, and how annotations turn them back into their types."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, namedtuple
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A component's cache of grants follows the broker without a timer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A handler's failure is logged once, at the level that it deserves, and with the handler's context variables."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """Real brokers report what fills their links."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """`covey node restart` on the virtual clock. Leaving and rejoining stands in for the restart of the daemon."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable

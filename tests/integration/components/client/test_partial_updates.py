@@ -1,7 +1,5 @@
 """A pydantic model's unset fields stay unset on each path between two programs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Protocol

@@ -1,7 +1,5 @@
 """What `wait_for_ready` waits for, for how long, and what it leaves alone."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 

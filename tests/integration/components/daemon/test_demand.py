@@ -1,7 +1,5 @@
 """The built-in components that start on demand cost a node one watch in all."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The in-process nodes that plugin authors test with, which run on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import time

@@ -1,7 +1,5 @@
 """An author's controller under failover, on the virtual clock of the `cluster` fixture."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """What keeps in-process nodes from being ready, and what works as soon as they are."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from importlib import import_module

@@ -1,7 +1,5 @@
 """A node reports readiness, watchdog pings and shutdown to its service manager."""
 
-from __future__ import annotations
-
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

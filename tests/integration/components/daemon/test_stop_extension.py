@@ -1,7 +1,5 @@
 """`ComponentContext.extend_stop` on in-process nodes with a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`cluster offline` with failover services, judged by what the resources and the fence devices were asked to do."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """A cluster of three registry servers can be deleted whichever of them are offline."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The cost of a join for each existing node must not grow with the size of the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple

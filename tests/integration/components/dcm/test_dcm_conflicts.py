@@ -1,7 +1,5 @@
 """Operations that collide on whole nodes: a clone and its original, two undefines, and `offline` during a move."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Join tokens on complete nodes: single use, audited rejections, undefines and forgetting a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

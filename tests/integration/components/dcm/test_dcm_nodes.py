@@ -1,7 +1,5 @@
 """Complete in-process nodes: defining, joining, going offline, undefining, and damaged files."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The handler groups together serve every RPC method of `dcm`, each with its role."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The primary's node leaves slowly, with complete nodes on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

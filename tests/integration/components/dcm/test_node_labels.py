@@ -1,7 +1,5 @@
 """A node's definition follows the labels in its file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """What happens to settings and services when their node is undefined, renamed or replaced."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

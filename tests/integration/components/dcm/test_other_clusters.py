@@ -1,7 +1,5 @@
 """A node that is in another cluster is neither missed nor fenced, and takes no service with it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

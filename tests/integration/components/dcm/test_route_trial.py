@@ -1,7 +1,5 @@
 """Changes of the networks on three nodes with a virtual clock, while one of their two networks is down."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

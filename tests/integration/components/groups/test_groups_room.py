@@ -1,7 +1,5 @@
 """A whole node makes room for new groups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

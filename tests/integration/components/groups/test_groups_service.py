@@ -1,7 +1,5 @@
 """Groups on real brokers with the real registry and liveness, in a cluster of two nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

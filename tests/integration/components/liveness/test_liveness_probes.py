@@ -1,7 +1,5 @@
 """UDP probes between two nodes' sockets: authentication, closed ports and batched reads."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Liveness on real brokers and a real registry: joins, a silent node, a graceful leave and access control."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An app's methods run to their end, and its queues are its own. On a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Durable events against the real component, on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 

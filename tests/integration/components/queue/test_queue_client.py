@@ -1,7 +1,5 @@
 """`bus.queue` against the real component, on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """Queues start on first use, obey grants, and raise alerts. The calls are those that any language can make."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

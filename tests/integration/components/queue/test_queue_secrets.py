@@ -1,7 +1,5 @@
 """No tap shows a secret of a job, although its queue decodes, forwards and stores it."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`avoid_leadership` on both engines. `tests/sim/test_registry_reluctance.py` has the elections of the embedded one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

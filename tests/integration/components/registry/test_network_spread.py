@@ -1,7 +1,5 @@
 """Thirty nodes spread their requests evenly over three registry servers at equal distance."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The graceful shutdown of the primary's node, with complete nodes in one process."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

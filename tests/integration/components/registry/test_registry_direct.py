@@ -1,7 +1,5 @@
 """Registry servers use direct links while they can, and the brokers otherwise."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The conformance suite: what every registry engine must do. Each test runs on the embedded engine and on etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import itertools

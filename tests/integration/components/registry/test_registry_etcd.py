@@ -1,7 +1,5 @@
 """What is particular to the etcd engine: its layout, etcd's limits, and each way in which etcd can fail."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import gc

@@ -1,7 +1,5 @@
 """Leases and locks through the public API, on real brokers and registry servers in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

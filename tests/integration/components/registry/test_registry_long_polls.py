@@ -1,7 +1,5 @@
 """Watches that are closed or abandoned, and deletion by prefix, on both engines and through another node."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable

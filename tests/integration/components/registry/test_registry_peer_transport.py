@@ -1,7 +1,5 @@
 """`PeerTransport` on real sockets: the choice between a direct link and the brokers, ordering, and security."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The quota through a node that is not a registry server: changing it, and `doctor`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Several registry servers on real brokers in one process are added, removed, stopped and damaged under load."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

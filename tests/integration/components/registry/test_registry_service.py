@@ -1,7 +1,5 @@
 """The registry service on real brokers and files, with one server node and one client node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A registry server never syncs on its event loop, so it keeps responding while its disk is stalled."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

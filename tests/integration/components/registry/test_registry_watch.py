@@ -1,7 +1,5 @@
 """`bus.registry` against a real registry: reads, writes, and watches through outages, compaction and pagination."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Long actions on complete in-process nodes: queueing, progress, cancellation, history and draining."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Cancelling a removal or an action needs the role that its class requires, and is reported and audited."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import contextmanager
 

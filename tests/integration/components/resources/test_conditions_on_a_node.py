@@ -1,7 +1,5 @@
 """Conditions on a node with a virtual clock, over a class in description format 2."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

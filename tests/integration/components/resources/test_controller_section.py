@@ -1,7 +1,5 @@
 """The section `controllers` of the cluster file, on in-process nodes."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Resource Manager's service on the real brokers of two nodes, with fakes for the other components."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

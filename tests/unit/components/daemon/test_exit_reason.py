@@ -1,7 +1,5 @@
 """The reason that a failing process sends explains its exit."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Only a raised priority is dropped, and a kernel that refuses is no error."""
 
-from __future__ import annotations
-
 import os
 from unittest.mock import Mock
 

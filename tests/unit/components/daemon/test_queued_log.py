@@ -1,7 +1,5 @@
 """A log that hangs delays nobody."""
 
-from __future__ import annotations
-
 import json
 import logging
 import subprocess

@@ -1,7 +1,5 @@
 """A node starts on a container's volumes, or says how to mount them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

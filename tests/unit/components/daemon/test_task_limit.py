@@ -1,7 +1,5 @@
 """The daemon and the guard keep working while the kernel refuses new threads and processes."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

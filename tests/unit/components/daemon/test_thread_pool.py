@@ -1,7 +1,5 @@
 """A component's thread pool reports calls that hang, and ends their subprocesses."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

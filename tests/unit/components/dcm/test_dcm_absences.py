@@ -1,7 +1,5 @@
 """A node counts as down only with evidence, and the status never waits for that evidence."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The order in which a service's addresses are tried: a worked example, and properties of all lists."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import pairwise
 

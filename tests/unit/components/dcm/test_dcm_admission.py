@@ -3,8 +3,6 @@
 The tests use `define_world` in mode curve, where every connection has an authenticated key.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The audit log is complete, hash-chained and bounded."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Planning a balance for arbitrary pools and placements, and the balance file with its schedule."""
 
-from __future__ import annotations
-
 import datetime
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The table of boot steps, and the log of the last boot."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

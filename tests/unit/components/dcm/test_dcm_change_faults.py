@@ -3,8 +3,6 @@
 Undefine and modify run in `change_world`, and a join in `move_world`.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 

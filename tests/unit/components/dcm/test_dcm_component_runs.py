@@ -1,7 +1,5 @@
 """Component runs: an idle process is reused in the next cluster, and one that does not stop is killed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

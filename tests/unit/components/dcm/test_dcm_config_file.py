@@ -1,7 +1,5 @@
 """Comparing two versions of a node file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

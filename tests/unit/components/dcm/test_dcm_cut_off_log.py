@@ -1,7 +1,5 @@
 """A node that is cut off keeps asking for its definition, and must not fill its log meanwhile."""
 
-from __future__ import annotations
-
 import logging
 from unittest.mock import AsyncMock, Mock
 

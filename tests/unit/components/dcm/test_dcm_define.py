@@ -3,8 +3,6 @@
 The simulation is in `define_world`. `test_dcm_admission.py` covers defines with join tokens.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Dependency graphs built from declarations (INV-30); cycles are rejected."""
 
-from __future__ import annotations
-
 import pytest
 from covey.components.dcm import covey_component
 from covey.components.dcm.plugins.dependencies import build_graphs, format_dot, format_text, topological_order

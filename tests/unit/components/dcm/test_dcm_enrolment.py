@@ -1,7 +1,5 @@
 """The parts of enrolment: recognizing the own host, the proofs, the admission policy and the datagrams."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

@@ -1,7 +1,5 @@
 """What keeps a node from bootstrapping a second cluster: its survey over real sockets, and the members it has heard."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from types import SimpleNamespace

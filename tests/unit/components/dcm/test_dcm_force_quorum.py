@@ -1,7 +1,5 @@
 """Forced recovery chooses the best replica, reports what may be lost, and is atomic under crashes."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A component that lacks CPU time is not treated as hung, but one that really hangs is."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The join identity check, for every combination of the three ids."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

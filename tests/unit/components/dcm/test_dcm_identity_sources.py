@@ -1,7 +1,5 @@
 """The built-in sources of a host's id, and those of other packages."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Applying changes to the configuration gives the same result as reading all of it."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

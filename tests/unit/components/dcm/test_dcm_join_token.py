@@ -1,7 +1,5 @@
 """Join tokens are single shell words with a checksum, and their proofs do not reveal the secret."""
 
-from __future__ import annotations
-
 import random
 import shlex
 import string

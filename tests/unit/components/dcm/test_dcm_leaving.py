@@ -1,7 +1,5 @@
 """The order in which a node that leaves gives up the leadership, its plugin components and the view."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """The RPC methods that read the audit log and the node log."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

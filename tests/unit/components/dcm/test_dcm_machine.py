@@ -1,7 +1,5 @@
 """The node lifecycle: the start order, the results of the identity check, leaving, and crashes."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A move ends in one of the two clusters, despite a crash, a message fault or a partition at any step."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

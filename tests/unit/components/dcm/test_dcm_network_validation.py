@@ -1,7 +1,5 @@
 """Allowed and refused changes of networks, subnetworks and addresses, with their messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The log that all processes of a node write into, and that `covey log show` reads."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """`LocalNode`: what components and the broker receive, and when the local configuration is refreshed."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Concurrent defines, modifies and undefines with stale reads and repeated requests keep the registry consistent."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node that is in no cluster says how it gets into one."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

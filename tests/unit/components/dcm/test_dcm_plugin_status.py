@@ -1,7 +1,5 @@
 """The state that `plugin ls` shows for controllers that are installed, running, failed or blocked."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Decisions about nodes whose addresses differ from their definitions."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The hint with which `covey node replace` refuses a node that may still run failover services."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

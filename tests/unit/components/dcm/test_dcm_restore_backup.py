@@ -1,7 +1,5 @@
 """Restoring a backup: which node the host becomes, which it may not, and atomicity under crashes."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Which routes are tried before a change of the networks, and which results allow it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection
 from itertools import product

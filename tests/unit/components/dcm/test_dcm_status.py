@@ -1,7 +1,5 @@
 """The cluster status, composed from the reports of the components."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Local storage accepts only intact files, whatever a crash, the disk or an editor did to them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

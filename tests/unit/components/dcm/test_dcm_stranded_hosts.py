@@ -1,7 +1,5 @@
 """The records of stranded hosts, which unauthenticated peers can cause."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

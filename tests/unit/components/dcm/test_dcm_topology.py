@@ -1,7 +1,5 @@
 """The subnetwork and network of an address, and the address orders that follow from them."""
 
-from __future__ import annotations
-
 from covey.bus.messages import SubnetRoute
 from covey.components.dcm.definitions import NetworkDefinition, NetworkTable, NodeDefinition, SubnetDefinition
 from covey.components.dcm.network.routes import compute_routes

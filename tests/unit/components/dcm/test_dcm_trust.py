@@ -1,7 +1,5 @@
 """Trust between nodes: join tokens, tombstones, the keys that the broker accepts, and forgetting a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node that does not rejoin stops failover's guard."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Building a decision: membership changes first and together, each node's proposals in order, and none twice."""
 
-from __future__ import annotations
-
 from covey.components.groups.decision_builder import Draft, QueuedProposal, draft_decision
 from covey.components.groups.messages import Decision, Event, Member, Proposal, Settled
 from covey.components.groups.replica import Group, Replica

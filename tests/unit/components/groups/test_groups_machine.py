@@ -1,7 +1,5 @@
 """One groups state machine stepped through scripted inputs, with the test standing in for the registry."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, TypeVar
 

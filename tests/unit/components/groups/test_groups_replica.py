@@ -1,7 +1,5 @@
 """The replica: decisions apply once and in order, and a lagging node gets exactly what it lacks."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from covey.components.groups.log_recovery import recover_log

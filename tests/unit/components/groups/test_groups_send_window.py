@@ -1,7 +1,5 @@
 """The messages of groups to a node that confirms them slowly."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A vote function that hangs, is cancelled or returns invalid Unicode must not keep its member from later votes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

@@ -1,7 +1,5 @@
 """Which time a node trusts. A right clock has the offset 0."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

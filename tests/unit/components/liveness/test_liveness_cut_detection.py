@@ -1,7 +1,5 @@
 """Cut detection, by example and against an exhaustive search."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Set
 from random import Random

@@ -1,7 +1,5 @@
 """The failure detector: silence, fast probes, suspicion, and the reset after a local pause."""
 
-from __future__ import annotations
-
 import pytest
 from covey.components.liveness.failure_detector import FailureDetector
 from covey.components.liveness.settings import Settings

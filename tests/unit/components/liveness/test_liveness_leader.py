@@ -1,7 +1,5 @@
 """The leader turns alerts, joins and leaves into one committed view at a time."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from covey.bus.machine import Send

@@ -1,7 +1,5 @@
 """One node's liveness state machine: joining, views, quorum, suspicion, leaving and removal."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from covey.bus.machine import ImpossibleTransition, Send

@@ -1,7 +1,5 @@
 """Path states as seen from both ends, re-probes, and the rejoin back-off."""
 
-from __future__ import annotations
-
 import pytest
 from covey.bus.machine import Send
 from covey.components.interfaces.liveness import PathObservation

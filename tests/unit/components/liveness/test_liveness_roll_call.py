@@ -1,7 +1,5 @@
 """The leader's roll call: responses, timeouts, and pauses of the leader."""
 
-from __future__ import annotations
-
 from covey.components.liveness.roll_call import RollCall
 from covey.components.liveness.settings import Settings
 

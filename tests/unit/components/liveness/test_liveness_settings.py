@@ -1,7 +1,5 @@
 """The timeouts are consistent with each other at every heartbeat interval."""
 
-from __future__ import annotations
-
 import pytest
 from covey.components.liveness.settings import Settings
 

@@ -1,7 +1,5 @@
 """Networks, observer rings and the relay tree, which all nodes must compute identically."""
 
-from __future__ import annotations
-
 import pytest
 from covey.components.liveness.dissemination import FAN_OUT, relay_children
 from covey.components.liveness.topology import networks_of, observers, subjects

@@ -1,7 +1,5 @@
 """The chain of views: which views can be appended, and what is retained."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from covey.components.liveness.messages import NO_VIEW, Member, View

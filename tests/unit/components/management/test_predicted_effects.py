@@ -1,7 +1,5 @@
 """The effects that failover and the declared resources predict."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

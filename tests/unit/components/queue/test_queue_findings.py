@@ -1,7 +1,5 @@
 """Which states of queues the doctor reports."""
 
-from __future__ import annotations
-
 from covey.components.interfaces.health import Finding
 from covey.components.interfaces.queue import QueueStats, Stats
 from covey.components.management.alerts.health.listings import finding_listing

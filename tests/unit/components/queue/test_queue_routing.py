@@ -1,7 +1,5 @@
 """Requests to the queues while the registry's primary changes."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """Builders of replicas and state machines for the registry's unit tests."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The retries of a lease or lock while the registry is unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """Backups are written atomically and verified when read, and a restore starts a new generation."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

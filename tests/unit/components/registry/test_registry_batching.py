@@ -1,7 +1,5 @@
 """The requests of one event loop iteration share an entry, a message and a read round."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """After a crash at any sync, every acknowledged write is present once, and the next term continues from it."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

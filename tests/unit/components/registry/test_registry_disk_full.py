@@ -1,7 +1,5 @@
 """On a full disk, a write leaves no trace and fails with an error, and writes resume when there is space."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -4,8 +4,6 @@ Otherwise a server that has long been dead would count as a follower just after 
 would be accepted although it costs the quorum.
 """
 
-from __future__ import annotations
-
 from covey.components.registry.messages import Status
 from covey.components.registry.settings import Settings
 from covey.errors import Busy, Refused

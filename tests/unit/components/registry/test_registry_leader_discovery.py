@@ -1,7 +1,5 @@
 """Leader discovery in scripted steps: finding the primary, following it and noticing its loss."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Leases on one server's state machine: expiry, owners, limits, restarts, backups and recovery."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

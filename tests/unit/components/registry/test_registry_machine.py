@@ -1,7 +1,5 @@
 """A single server's state machine in scripted steps: phases, responses, retries, watches and limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

@@ -3,8 +3,6 @@
 A long random history with kills, torn writes and full disks is also checked against a model.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

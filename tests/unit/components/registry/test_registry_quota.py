@@ -1,7 +1,5 @@
 """The quota on one server's state machine: what it counts, what it refuses and what continues."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

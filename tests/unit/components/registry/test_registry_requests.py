@@ -1,7 +1,5 @@
 """Every request type must be forwardable: its fields are the arguments of the RPC method that it names."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

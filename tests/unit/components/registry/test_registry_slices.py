@@ -1,7 +1,5 @@
 """Work that grows with the data is done in slices. These tests count the work of each step, and never measure time."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from typing import Any

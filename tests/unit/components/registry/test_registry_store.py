@@ -1,7 +1,5 @@
 """The store, checked against a naive model that keeps the whole state of every revision."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Any
 from unittest.mock import Mock

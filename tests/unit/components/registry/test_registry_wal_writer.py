@@ -1,7 +1,5 @@
 """The log writer: ordering, group commit and failure handling."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """A replica's files: synced data is always loaded, damage is always reported, and nothing is partly loaded."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

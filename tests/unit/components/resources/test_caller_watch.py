@@ -1,7 +1,5 @@
 """A caller's disconnection is noticed although a full line drops the event about it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Set, define, undefine and run: the controller calls, the stored values and the replies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

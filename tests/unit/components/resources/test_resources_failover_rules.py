@@ -1,7 +1,5 @@
 """Which manual changes to the resources of a failover service are allowed on which node."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

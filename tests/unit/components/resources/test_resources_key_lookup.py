@@ -1,7 +1,5 @@
 """Every way to write a key leads back to the resource's id."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Discovery, controller failures, boot steps and class versions in the Resource Manager's state machine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Which stored resources count as orphans, given the plugins of their node."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import AsyncMock, Mock

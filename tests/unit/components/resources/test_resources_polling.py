@@ -1,7 +1,5 @@
 """The schedule of reads, the age of dynamic attributes, and failed reads."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.components.resources import messages

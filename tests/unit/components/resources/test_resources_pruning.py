@@ -1,7 +1,5 @@
 """The registry keeps a bounded number of gone resources. Those with an operator's value stay longer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

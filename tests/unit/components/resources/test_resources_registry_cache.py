@@ -1,7 +1,5 @@
 """Applying transactions to a model registry gives exactly what was discovered, and writes nothing else."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

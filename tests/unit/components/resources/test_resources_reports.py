@@ -1,7 +1,5 @@
 """Pushed reports, paged discoveries and the size of transactions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

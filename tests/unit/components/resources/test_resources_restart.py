@@ -1,7 +1,5 @@
 """Reports and requests while a controller starts or its process is replaced."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

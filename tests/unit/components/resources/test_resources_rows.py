@@ -1,7 +1,5 @@
 """The rows of `resource ls` and `resource show`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A value that an operator set survives discoveries, absences, restarts and class versions, or is reported."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A value that could not be read is unknown, and reads that hang delay no others."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

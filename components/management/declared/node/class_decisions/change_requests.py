@@ -1,7 +1,5 @@
 """Step 1 of a change: what to save first, what the journal needs, the request, and its outcome. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

@@ -9,8 +9,6 @@ A discovery shows an attribute of `type: content` as a content reference, or as 
   attribute to that same name protects the content without changing it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -9,8 +9,6 @@ is to come), "failed", "unknown", "skipped" (it must be left alone) or "absent" 
 says why a difference must be left alone.
 """
 
-from __future__ import annotations
-
 import math
 
 from covey.components.management.declared.node.state.declared_class import DeclaredClass

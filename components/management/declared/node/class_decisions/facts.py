@@ -1,7 +1,5 @@
 """Collects what a node knows about a resource, for `decide_fate` in a plan and before a change. Pure: no I/O."""
 
-from __future__ import annotations
-
 from covey.components.interfaces.resources import DeclaredChange
 from covey.components.management.declared.model.fate import ability_of
 from covey.components.management.declared.node.state.declared_class import DeclaredClass, Identity

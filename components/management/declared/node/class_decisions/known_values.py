@@ -6,8 +6,6 @@ it had when it last matched its declaration, or when a plan last showed its remo
 A file's attributes depend on its declaration, so the controller of files applies this rule itself, to the content.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

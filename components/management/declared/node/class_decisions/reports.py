@@ -4,8 +4,6 @@ An `Assessment` compares a resource with its declaration. Its `action` is the ch
 `obstacle` says why a difference must be left alone. An entry's `wait` names the declaration that must go first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ or dropped, or a failed change may be tried again. `states.py` explains the stat
 `SetBack` sets previous values, `Undefine` removes a new resource, and `Restore` brings a removed one back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 The *outcome* of a change, as the audit log has it, is "done" or the code of its error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterator, MutableSequence, Sequence

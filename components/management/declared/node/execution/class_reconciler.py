@@ -1,7 +1,5 @@
 """Makes this node's resources of one class match their declarations, through the ordinary queue of changes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence

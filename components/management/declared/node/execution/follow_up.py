@@ -1,7 +1,5 @@
 """Runs the actions of `on_change` and the checks of `rollout`."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

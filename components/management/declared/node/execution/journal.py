@@ -1,7 +1,5 @@
 """Keeps a node's records of declared resources in its state directory, and an actor's in the registry."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import logging

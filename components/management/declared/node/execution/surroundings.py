@@ -1,7 +1,5 @@
 """The parts of a node through which its declarations are observed and carried out."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Collection, Mapping

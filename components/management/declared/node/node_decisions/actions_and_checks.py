@@ -4,8 +4,6 @@ Many changes usually share one action, such as a reload, and one check. So a job
 to it, and then runs once on behalf of all their records.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container
 from typing import NamedTuple

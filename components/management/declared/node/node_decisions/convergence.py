@@ -10,8 +10,6 @@ To *close* a change is to settle its record and drop its undo. Two sets of an as
 - `lacking` has the declarations of which this node has no version now, and which a later turn brings.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

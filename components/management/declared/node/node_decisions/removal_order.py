@@ -11,8 +11,6 @@ A removal is a declaration with a `tombstone`. Its `group` stands for all remova
 the removals that must precede it. `workload.linked` names the declarations whose order matters, predecessors first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from covey.components.management.declared.node.state.entries import Entry

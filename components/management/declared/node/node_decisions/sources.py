@@ -5,8 +5,6 @@ left alone. They keep the last known value meanwhile, so that an unchanged value
 `model/references.py` defines the terms.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from typing import Any

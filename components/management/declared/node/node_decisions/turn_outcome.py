@@ -15,8 +15,6 @@ The `standing` of a declaration's entry is the result of its last plan: "ok" if 
 change or a discovery is to come, "failed", or "unknown" if the resource cannot be checked or keeps changing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -19,8 +19,6 @@ A *turn* is this node's step in a rollout (see `turn_outcome.py`). `names_in_tur
 that the current turn applies. Without a turn, there are none.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 

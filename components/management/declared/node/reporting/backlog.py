@@ -6,8 +6,6 @@ covey does not know which files a service reads. So a service is assumed to need
 the cluster file, or the same owner as the service. `Prerequisites` follows the same rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A controller asks for the *listing* of a class when it discovers. Some controlle
 listed, so a listing also has those that `on_change` acts on, and those that are still to be removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable, Mapping

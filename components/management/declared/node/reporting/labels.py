@@ -1,7 +1,5 @@
 """How far a node has got with the declarations that its labels select. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from covey.components.interfaces.catch_up import CaughtUp, Prerequisites

@@ -4,8 +4,6 @@ A resource is *released* if it is no longer declared. It then stays as it is, un
 is *previewable* if its controller can look at declarations before they are applied, and warn about them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Collects this node's part of `covey cluster drift`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 

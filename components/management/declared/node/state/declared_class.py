@@ -1,7 +1,5 @@
 """The declarations of one class on this node, and the records of their resources. Pure: no I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple

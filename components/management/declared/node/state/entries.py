@@ -1,7 +1,5 @@
 """The values that the deciding modules exchange: what is declared, what is observed, and what is due. Pure: no I/O."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Mapping, Sequence

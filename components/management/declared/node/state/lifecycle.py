@@ -4,8 +4,6 @@ Each is a union that only events change: the `note_` methods of `Lifecycle`. A *
 declaration. The *original* is what the controller has saved before covey's first change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """What a node must remember about a declared resource across a crash. Pure: no I/O."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from covey.components.interfaces.resources import Origin

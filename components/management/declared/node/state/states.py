@@ -34,8 +34,6 @@ These are the other ways between the states:
 - A removal is verified by the first discovery that shows its result, even if its actions have yet to run.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

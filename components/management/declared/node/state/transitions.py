@@ -1,7 +1,5 @@
 """The events of a declared resource, and the state to which each leads. Pure: no I/O."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import cached_property

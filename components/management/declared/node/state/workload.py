@@ -1,7 +1,5 @@
 """All that a node is assigned, across classes and in order. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 
 from covey.components.management.declared.model.assignment import Assignment

@@ -1,7 +1,5 @@
 """Predicts what a command does to a service, by asking the code that will decide it. Pure: no I/O."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection, Iterator, Sequence
 from typing import Literal, NamedTuple

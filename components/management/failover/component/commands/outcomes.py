@@ -4,8 +4,6 @@ A command stores a request, and then polls one of these conditions. The conditio
 report or a confirmed stop, and False while that may still come. Otherwise it raises Failed, and says what is unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import covey

@@ -4,8 +4,6 @@ An instance is *unfit* if its controller says that it could not be restarted or 
 files. It goes on working until something needs either.
 """
 
-from __future__ import annotations
-
 import covey
 from covey.components.management.failover.model.placement import Situation
 

@@ -3,8 +3,6 @@
 The service's state names the node that is to resume it, and an operator's `pause` or `resume` erases that name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Tells `covey cluster offline` what is left of a service. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from covey.components.interfaces.shutdown import Remainder

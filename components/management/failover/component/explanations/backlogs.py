@@ -4,8 +4,6 @@ Those unapplied declarations are a node's *backlog*, which is None while it is u
 has the service's lock. The cluster is `held` after a restore, until `covey cluster resume`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 

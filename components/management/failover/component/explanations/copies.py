@@ -1,7 +1,5 @@
 """Describes the copies of a replicated service, for `explain.py`. Pure: no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import covey

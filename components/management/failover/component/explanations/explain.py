@@ -1,7 +1,5 @@
 """Describes services for `covey failover ls`, `why` and `covey doctor`. Pure: no I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Sequence
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 During the *hold*, which lasts until `covey cluster resume`, no node takes a service, fences or applies declarations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -7,8 +7,6 @@ can renew a lease. The *owner* is the node that runs the service.
 `state.paused` has another meaning: covey has been told to leave the service as it is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

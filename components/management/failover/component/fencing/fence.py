@@ -1,7 +1,5 @@
 """Runs fence commands, and the standard `fence_*` agents of devices."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

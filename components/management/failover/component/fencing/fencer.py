@@ -1,7 +1,5 @@
 """Performs the decisions of `FenceMachine`: fences a node under its fence lock, and releases its services."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine

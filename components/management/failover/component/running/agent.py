@@ -1,7 +1,5 @@
 """Performs the decisions of `ServiceMachine` for one service on this node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

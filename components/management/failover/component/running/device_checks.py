@@ -1,7 +1,5 @@
 """Checks the fence devices that this node would use, and reports the broken ones."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

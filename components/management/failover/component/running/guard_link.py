@@ -1,7 +1,5 @@
 """The component's connection to the node's guard, which it starts, and replaces if it dies, hangs or is outdated."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

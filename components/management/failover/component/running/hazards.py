@@ -1,7 +1,5 @@
 """Finds out what this host lacks to run a service safely."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

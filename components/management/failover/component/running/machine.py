@@ -12,8 +12,6 @@ service whose owner a restore may have forgotten.
 not renewed, and no stop is confirmed while it exists.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Runs this node's part in failover while services are defined: the guard, an agent per service, and its report."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

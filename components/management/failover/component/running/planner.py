@@ -1,7 +1,5 @@
 """Turns definitions into plans, with the current settings of this node's controllers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

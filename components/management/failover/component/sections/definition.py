@@ -1,7 +1,5 @@
 """The `failover` section of a file: the model of a service, and its stored form."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 import covey

@@ -1,7 +1,5 @@
 """The `fencing` section of `covey cluster apply`, checked against the agents on the nodes that would run them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds misspelt values in a `running` or `when` expression, which would make a healthy resource look failed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

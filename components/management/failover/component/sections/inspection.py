@@ -1,7 +1,5 @@
 """Asks the nodes what they would lack to run some services."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Refuses a change after which a service could be active on two nodes, because one of them cannot be fenced."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Suggests the `requires` line that a floating address needs, and finds out which nodes would meet a new one."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from ipaddress import ip_address, ip_interface
 

@@ -1,7 +1,5 @@
 """The `failover` section of `covey cluster apply`, checked against the cluster's nodes and classes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Runs the `check` of each new requirement on the nodes before an apply, since a wrong one stops the service."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Mapping
 from dataclasses import replace

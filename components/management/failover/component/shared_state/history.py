@@ -1,7 +1,5 @@
 """The recent events of each service. They are written in the background, and never hold up a start or a stop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

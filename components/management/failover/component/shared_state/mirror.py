@@ -1,7 +1,5 @@
 """A local copy of failover's registry keys and lock holders, and the writes to a service's state."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Deletes the marker of a restore once all leases are over, so that a node that starts later does not wait again."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

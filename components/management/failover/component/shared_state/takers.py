@@ -5,8 +5,6 @@ still runs the service. So a node *signs* a lease before it takes a lock under i
 node's definition and the host's boot. A lock is thus never without its signature, and both end together.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """What a webhook's receiver gets when conditions and nodes are undefined, time windows close and silences end."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any

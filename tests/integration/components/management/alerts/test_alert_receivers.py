@@ -1,7 +1,5 @@
 """Alerts reach receivers that have rules of their own, and the built-in conditions fire in what they describe."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Which ends of cluster-wide alerts a webhook's receiver gets after a recovery of the registry."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 

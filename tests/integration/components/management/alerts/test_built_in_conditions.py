@@ -1,7 +1,5 @@
 """Built-in conditions need only the settings to change, and definitions that would notify nobody are pointed out."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

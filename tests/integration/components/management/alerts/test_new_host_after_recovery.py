@@ -1,7 +1,5 @@
 """A host that joins after a recovery of the registry has been dealt with ends no alert that never fired."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Webhooks on in-process nodes with a virtual clock, sent to a local receiver and to a real Alertmanager."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The `backups` section and its writers, on nodes with a virtual clock."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import stat

@@ -1,7 +1,5 @@
 """The section `applications`, and what an operator may not overwrite, on in-process nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """`cluster_apply` and `cluster_dump` on in-process nodes, including a section that a plugin contributes."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Versions of the cluster's settings on in-process nodes: `cluster_history`, `cluster_diff` and `cluster_rollback`."""
 
-from __future__ import annotations
-
 import asyncio
 import getpass
 import sys

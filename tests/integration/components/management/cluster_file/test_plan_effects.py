@@ -1,7 +1,5 @@
 """The effects that a plan names are those that then happen."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

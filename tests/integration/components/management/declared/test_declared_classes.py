@@ -1,7 +1,5 @@
 """What a class means for its changes: their role and deadline, the units of declared numbers, and removals."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Declared contents and what a controller learns about its cluster, on in-process nodes with a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import importlib

@@ -1,7 +1,5 @@
 """A plan names the declared resources that a removal may take with it, and `protect` on one of them refuses it."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Order, `on_change`, checks and returns on an in-process node, judged by the calls that a controller receives."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable, Iterator

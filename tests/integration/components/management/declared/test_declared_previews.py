@@ -1,7 +1,5 @@
 """A plan shows a controller's warnings to those whose role may change its class, and to nobody else."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import sys

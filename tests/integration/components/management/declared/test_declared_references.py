@@ -1,7 +1,5 @@
 """References between declarations on in-process nodes, judged by what the controllers receive."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from typing import Any

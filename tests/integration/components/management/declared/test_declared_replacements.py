@@ -1,7 +1,5 @@
 """The order of removals and changes, with a backend that refuses them in any other order."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable, Iterator

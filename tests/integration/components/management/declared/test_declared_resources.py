@@ -1,7 +1,5 @@
 """The section `resources` on in-process nodes with a virtual clock, judged by the calls that a controller receives."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import sys

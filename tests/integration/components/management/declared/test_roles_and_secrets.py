@@ -1,7 +1,5 @@
 """An operator's text in declarations and forwarded changes stays text, and plans and reports print no secrets."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

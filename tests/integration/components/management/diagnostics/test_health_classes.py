@@ -1,7 +1,5 @@
 """The health classes on nodes with a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

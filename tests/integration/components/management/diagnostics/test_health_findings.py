@@ -1,7 +1,5 @@
 """The built-in alerts need only a part of `covey doctor`. A user's condition, watch or listing gets all of it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Starts that hang, requirements that flap, and the checks of new requirements, on in-process nodes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

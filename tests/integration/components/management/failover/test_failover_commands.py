@@ -1,7 +1,5 @@
 """Failover definitions, failing resources and the operator's commands, on in-process nodes."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Fence devices on in-process nodes: the section, the checks, and fencing by hand and after a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Manual changes to the resources of a failover service, on in-process nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What commands say before an outage, and what alerts and explanations say after one, on in-process nodes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The promotion of an OCF agent as a start action, which released versions accepted."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

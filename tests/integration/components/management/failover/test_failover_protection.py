@@ -1,7 +1,5 @@
 """A service that could be active on two nodes is refused, unless it was stored earlier or accepts that."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A webhook's receiver hears of each restart in place, each second copy and each unplanned move."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A replicated service on the virtual clock, judged by what its copies hold."""
 
-from __future__ import annotations
-
 import pytest
 from covey.components.management.failover.component.shared_state import mirror
 from covey.errors import CoveyError, Refused

@@ -1,7 +1,5 @@
 """What commands refuse and alerts report when an administrator has damaged a replicated service."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 
 import pytest

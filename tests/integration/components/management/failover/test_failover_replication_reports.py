@@ -1,7 +1,5 @@
 """What an operator learns about a replicated service, from commands, findings and alerts."""
 
-from __future__ import annotations
-
 import pytest
 from covey.testing import clock, cluster
 from support.failover.ledger import ledger

@@ -1,7 +1,5 @@
 """Failover services that select their nodes by labels, on in-process nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

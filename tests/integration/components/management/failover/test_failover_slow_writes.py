@@ -1,7 +1,5 @@
 """An operator's command outlasts a slow registry."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

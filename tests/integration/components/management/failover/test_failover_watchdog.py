@@ -1,7 +1,5 @@
 """A watchdog that another program uses. /dev/null stands in for the device, and a directory for sysfs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

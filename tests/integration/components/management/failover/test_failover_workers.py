@@ -1,7 +1,5 @@
 """The guard's worker processes: which steps share one, and what happens when it hangs or dies."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

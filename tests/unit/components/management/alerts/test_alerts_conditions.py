@@ -1,7 +1,5 @@
 """Each transition of an alert is recorded once, despite lost responses, restarts and changed definitions."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Responses are delivered in order, retried across restarts, isolated from each other, and bounded."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from datetime import UTC, datetime

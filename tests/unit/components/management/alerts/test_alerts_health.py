@@ -1,7 +1,5 @@
 """The rows of the health classes, and the alerts that pass from one evaluating node to the next."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The line that an alert leaves in the log."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Every response that was given an alert's start is given its end, through edits, silences and recoveries."""
 
-from __future__ import annotations
-
 import random
 from datetime import datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Alerts never end on missing information: unknown values, gone resources, changed classes and failed controllers."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """A webhook's request: its body, its secrets, TLS, and receivers that misbehave."""
 
-from __future__ import annotations
-
 import base64
 import html
 import json

@@ -1,7 +1,5 @@
 """Scheduled backups are written only where they are safe, and reported only from evidence."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

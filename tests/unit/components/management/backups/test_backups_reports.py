@@ -1,7 +1,5 @@
 """The reports from which doctor judges a schedule."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

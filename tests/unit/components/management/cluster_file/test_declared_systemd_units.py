@@ -1,7 +1,5 @@
 """A declared unit may neither contradict a failover service nor stop covey."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """Comparing the nodes' reports for `covey cluster drift`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """One node's order, actions, checks and returns on a simulated host, with crashes before and after every effect."""
 
-from __future__ import annotations
-
 import copy
 import json
 import math

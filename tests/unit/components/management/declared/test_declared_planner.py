@@ -1,7 +1,5 @@
 """The planner of declared resources."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

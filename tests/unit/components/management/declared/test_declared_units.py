@@ -1,7 +1,5 @@
 """What a node does with its numbers when a plugin upgrade changes their unit."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 from covey.components.management.declared.model.declaration import Declaration, RolloutPolicy

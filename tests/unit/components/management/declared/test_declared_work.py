@@ -1,7 +1,5 @@
 """The work of an apply does not grow with the product of its declarations and its inputs or nodes."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Each finding of `covey doctor` and of the preflight checks follows from the facts that should cause it."""
 
-from __future__ import annotations
-
 import fcntl
 from pathlib import Path
 from typing import Any

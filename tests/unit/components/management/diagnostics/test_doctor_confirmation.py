@@ -1,7 +1,5 @@
 """`covey doctor` reports a failure to respond only if it repeats, and an error only if nothing contradicts it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

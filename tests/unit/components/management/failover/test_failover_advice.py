@@ -1,7 +1,5 @@
 """Advice about registry servers suits each kind of cluster."""
 
-from __future__ import annotations
-
 from covey.components.interfaces.failover import describe_way_out
 from covey.components.management.failover.component.explanations.explain import WITNESS_HINT
 

@@ -1,7 +1,5 @@
 """When a failed stop is resolved by fencing, and when it is left to an operator."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 import pytest

@@ -1,7 +1,5 @@
 """The component's connection to a guard that hangs or is outdated."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """What failover does while the cluster is held after a restore, and what it predicts for the end of the hold."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Repeated kills, the stop of a hung resource, and what is reported about units and mounts."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

@@ -1,7 +1,5 @@
 """What a node reports while it cannot probe, and when it hands its services over."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What an apply learns about a service that does not simply start."""
 
-from __future__ import annotations
-
 import pytest
 from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.component.commands.outcomes import assess_start

@@ -1,7 +1,5 @@
 """The watchdog, the reading of attributes, and the imports of a worker."""
 
-from __future__ import annotations
-
 import errno
 import struct
 import subprocess

@@ -1,7 +1,5 @@
 """What a node that has just started waits for before it probes, and what `why` says meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

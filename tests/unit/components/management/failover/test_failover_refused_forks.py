@@ -1,7 +1,5 @@
 """A script's word that a resource is inactive does not count if tasks or memory were short meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """What failover says about settings that differ or change, and about resources that it cannot kill."""
 
-from __future__ import annotations
-
 import pytest
 from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.component.explanations import explain

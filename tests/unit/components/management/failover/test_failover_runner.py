@@ -1,7 +1,5 @@
 """The guard's state machine: stopping, killing, counting failed checks, and requirements."""
 
-from __future__ import annotations
-
 import pytest
 from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.management.failover.component.shared_state.history import describe_change

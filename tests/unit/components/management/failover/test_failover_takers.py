@@ -1,7 +1,5 @@
 """Which locks a node may adopt."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import covey
