@@ -8,7 +8,7 @@ may share its code with others, so it is also identified by name.
 import copy
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 EXIT_CODES: dict[int, str] = {
     0: "ok",
@@ -84,16 +84,14 @@ class CoveyError(Exception):
 
 by_code[CoveyError.code] = CoveyError
 
-_Error = TypeVar("_Error", bound=CoveyError)
 
-
-def not_run(error: _Error) -> _Error:
+def not_run[Error: CoveyError](error: Error) -> Error:
     """Mark and return the error of a request that no handler has seen, and that none will see."""
     error.may_have_run = False
     return error
 
 
-def declined(error: _Error) -> _Error:
+def declined[Error: CoveyError](error: Error) -> Error:
     """Return a copy of an error, with which a handler promises its caller that the request has had no effect.
 
     `may_have_run` cannot say this, because in a handler it is about the handler's own calls. The promise is not sent

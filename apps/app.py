@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from datetime import timedelta, tzinfo
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import covey
 
@@ -16,8 +16,6 @@ from .jobs import QueuePlan
 from .parameters import check_parameters
 from .process import run_until_signal
 from .schedule import make_schedule
-
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class App:
@@ -66,7 +64,7 @@ class App:
                     return copy.exposed[name]
             raise AttributeError(f"`app.{name}` exists only while the app runs, and not in an isolated job")
 
-    def method(self, function: Function) -> Function:
+    def method[Function: Callable[..., Any]](self, function: Function) -> Function:
         """Serve a function as the method of its name. It needs the operator role, or that of `covey.verb`.
 
         Once started, it runs to its end even if its caller gives up, unless it is a generator or a long poll.
@@ -79,7 +77,9 @@ class App:
         self._handlers.methods[function.__name__] = function
         return function
 
-    def event(self, topic: str, *, queue: str | None = None, **options: Any) -> Callable[[Function], Function]:
+    def event[Function: Callable[..., Any]](
+        self, topic: str, *, queue: str | None = None, **options: Any
+    ) -> Callable[[Function], Function]:
         """Handle the events of a topic, or of all topics that match `prefix.*`. The first parameter gets the body.
 
         Without `queue`, each copy of the app gets the events of all nodes while it runs. A parameter `event` gets the
@@ -101,7 +101,7 @@ class App:
 
         return register
 
-    def job(
+    def job[Function: Callable[..., Any]](
         self,
         queue: str,
         *,

@@ -19,7 +19,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import filterfalse
-from typing import Any, TypeVar
+from typing import Any
 
 import covey
 
@@ -33,7 +33,6 @@ from .unhandled import UnhandledJobs
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 State = str | os.PathLike[str] | None
 
 THREAD_COUNT = 16
@@ -238,7 +237,7 @@ class Copy:
     async def _enter(self, stack: AsyncExitStack, make_context: Callable[[], AbstractAsyncContextManager[Any]]) -> None:
         await self._when_node_allows(lambda: stack.enter_async_context(make_context()))
 
-    async def _when_node_allows(self, step: Callable[[], Awaitable[T]]) -> T:
+    async def _when_node_allows[T](self, step: Callable[[], Awaitable[T]]) -> T:
         """Repeat a step of the start while its error is due to an outage, or to a node that is still starting."""
         has_warned = False
         was_online = False

@@ -5,22 +5,16 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import cached_property, partial, update_wrapper
-from typing import Any, Concatenate, Protocol, TypedDict, TypeVar, Unpack, cast, overload
+from typing import Any, Concatenate, Protocol, TypedDict, Unpack, cast, overload
 
 import covey
 
 from .handler import BodyHandler, bind_bus
 from .listing import QUEUE_SERVICE
 
-Function = TypeVar("Function", bound=Callable[..., Any])
-Function_co = TypeVar("Function_co", covariant=True)
-Body = TypeVar("Body")
-Added_co = TypeVar("Added_co", covariant=True)
-"""A `SyncJob`, or a coroutine that returns a `Job`."""
-
-_TakesBusFirst = (
-    Callable[Concatenate["covey.Connection", Body, ...], object]
-    | Callable[Concatenate["covey.SyncConnection", Body, ...], object]
+type _TakesBusFirst[Body] = (
+    Callable[Concatenate[covey.Connection, Body, ...], object]
+    | Callable[Concatenate[covey.SyncConnection, Body, ...], object]
 )
 
 
@@ -33,15 +27,17 @@ class _PutOptions(TypedDict, total=False):
     give_up_after: float | timedelta | str | None
 
 
-class _Queue(Protocol[Added_co]):
-    def put(self, body: object) -> Added_co: ...
+class _Queue[Added](Protocol):
+    """`Added` is a `SyncJob`, or a coroutine that returns a `Job`."""
+
+    def put(self, body: object) -> Added: ...
 
 
-class _Bus(Protocol[Added_co]):
-    def queue(self, name: str) -> _Queue[Added_co]: ...
+class _Bus[Added](Protocol):
+    def queue(self, name: str) -> _Queue[Added]: ...
 
 
-class JobHandler(Protocol[Function_co]):
+class JobHandler[Function](Protocol):
     """A function that `@app.job` has decorated. Its body is its first parameter other than `bus`, if it has one.
 
     `put(bus, body, **options)` checks the body and adds a job, with the options and the result of `Queue.put`.
@@ -50,27 +46,27 @@ class JobHandler(Protocol[Function_co]):
     __name__: str
 
     @property
-    def __call__(self) -> Function_co:
+    def __call__(self) -> Function:
         """Run the function."""
 
     @overload
-    def put(self, bus: _Bus[Added_co], /, **options: Unpack[_PutOptions]) -> Added_co: ...
+    def put[Added](self, bus: _Bus[Added], /, **options: Unpack[_PutOptions]) -> Added: ...
 
     @overload
-    def put(
+    def put[Body, Added](
         self: JobHandler[Callable[Concatenate[Body, ...], object]],
-        bus: _Bus[Added_co],
+        bus: _Bus[Added],
         body: Body,
         **options: Unpack[_PutOptions],
-    ) -> Added_co: ...
+    ) -> Added: ...
 
     @overload
-    def put(
+    def put[Body, Added](
         self: JobHandler[_TakesBusFirst[Body]],
-        bus: _Bus[Added_co],
+        bus: _Bus[Added],
         body: Body,
         **options: Unpack[_PutOptions],
-    ) -> Added_co: ...
+    ) -> Added: ...
 
 
 class _Put:
@@ -86,7 +82,7 @@ class _Put:
         """This is made late, because an annotation may name a class that is defined after the function."""
         return BodyHandler(bind_bus(self.function, None), "job", is_empty=self._is_scheduled)
 
-    def __call__(self, bus: _Bus[Added_co], body: object = None, **options: Any) -> Added_co:
+    def __call__[Added](self, bus: _Bus[Added], body: object = None, **options: Any) -> Added:
         """Check the body against the handler's annotation, and pass it with the options to `Queue.put`."""
         if not hasattr(bus, "queue"):
             raise covey.UsageError(f"expected a connection, not {type(bus).__name__}", "write HANDLER.put(bus, body)")
@@ -103,7 +99,7 @@ class _Put:
         return bus.queue(queue).put(body, **options)
 
 
-def add_put(function: Function, queue: str, is_scheduled: bool) -> JobHandler[Function]:
+def add_put[Function: Callable[..., Any]](function: Function, queue: str, is_scheduled: bool) -> JobHandler[Function]:
     """Return the function with the attribute `put`. It stays the same object, which an isolated job imports by name."""
     handler: Any = function
     put = getattr(function, "put", None)

@@ -6,9 +6,8 @@ Commands do not use uvloop, which loads slowly and delays a second Ctrl-C. Its c
 import asyncio
 from collections.abc import Callable, Coroutine
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any
 
-Result = TypeVar("Result")
 Factory = Callable[[], asyncio.AbstractEventLoop]
 
 
@@ -24,7 +23,7 @@ def _find_loop_factory() -> Factory:
 new_event_loop = _find_loop_factory()
 
 
-def run(main: Coroutine[Any, Any, Result]) -> Result:
+def run[Result](main: Coroutine[Any, Any, Result]) -> Result:
     """Run a coroutine to completion on a new loop, like `asyncio.run`."""
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(main)

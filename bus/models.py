@@ -12,7 +12,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache, partial
 from pathlib import PurePath
-from typing import Any, NamedTuple, TypeVar, get_origin
+from typing import Any, NamedTuple, get_origin
 
 import msgspec
 from covey.errors import Malformed, TooLarge, UsageError
@@ -21,8 +21,6 @@ from . import pydantic_types, secret_values, unset_fields
 from .annotations import unresolved_error
 from .pydantic_aliases import refusing_lost_fields
 from .pydantic_types import StandIn, explain_failure, is_model, is_pydantics
-
-T = TypeVar("T")
 
 NUMPY_KINDS = "biufSUO"
 """The kinds of numpy data that have an exact plain form: booleans, integers, floats, bytes, strings and objects."""
@@ -64,7 +62,7 @@ class _Conversion(NamedTuple):
 _conversions: dict[type, _Conversion] = {}
 
 
-def register_type(cls: type[T], encode: Callable[[T], object], decode: Callable[[Any], T] | None = None) -> None:
+def register_type[T](cls: type[T], encode: Callable[[T], object], decode: Callable[[Any], T] | None = None) -> None:
     """Let this process send instances of a class and its subclasses, as the plain data that `encode` returns.
 
     `decode` rebuilds an instance where an annotation asks for one: in a handler's arguments, `call_as`, `value_as`
@@ -79,7 +77,7 @@ def register_type(cls: type[T], encode: Callable[[T], object], decode: Callable[
     _find_model_validator.cache_clear()
 
 
-def convert(value: Any, annotation: type[T], subject: str) -> T:
+def convert[T](value: Any, annotation: type[T], subject: str) -> T:
     """Validate plain data as a type; raises Malformed, whose message starts with `subject`."""
     try:
         return msgspec.convert(value, adapt(annotation), dec_hook=decode)  # type: ignore[no-any-return]

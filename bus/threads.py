@@ -7,9 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
-from typing import NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple
 
 THREAD_RETRY_SECONDS = 0.5
 
@@ -31,7 +29,7 @@ _DEFAULT = ThreadPolicy()
 thread_policy: ContextVar[ThreadPolicy] = ContextVar("thread_policy", default=_DEFAULT)
 
 
-def run_on_daemon_thread(work: Callable[[], T], name: str) -> Future[T]:
+def run_on_daemon_thread[T](work: Callable[[], T], name: str) -> Future[T]:
     """Run a function on a thread that does not keep the process from exiting."""
     result: Future[T] = Future()
     # A running future cannot be cancelled, so the thread can still set its result after the caller has timed out.
@@ -48,7 +46,7 @@ def run_on_daemon_thread(work: Callable[[], T], name: str) -> Future[T]:
     return result
 
 
-async def run_detached(work: Callable[[], T], name: str) -> T:
+async def run_detached[T](work: Callable[[], T], name: str) -> T:
     """Run blocking `work` on a thread that nothing waits for once the caller is cancelled.
 
     At a limit of tasks, this waits until a thread can be started. The work may hang, so it cannot share one.

@@ -15,12 +15,9 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any
 
 from .threads import ThreadPolicy, thread_policy
-
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 POLL_INTERVAL_ITERATIONS = 8
 """While callbacks are ready, sockets are polled once in this many iterations."""
@@ -124,7 +121,7 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self.now
 
-    def run_until_complete(self, future: Awaitable[T]) -> T:
+    def run_until_complete[T](self, future: Awaitable[T]) -> T:
         """Run an awaitable, with this loop's thread policy injected into every task that it starts."""
         token = thread_policy.set(self._thread_policy)
         try:
@@ -132,7 +129,7 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
         finally:
             thread_policy.reset(token)
 
-    def call_soon_threadsafe(
+    def call_soon_threadsafe[*Arguments](
         self, callback: Callable[[*Arguments], object], *args: *Arguments, context: Context | None = None
     ) -> asyncio.Handle:
         """Schedule a callback with this loop's thread policy, which the context of another thread lacks.
@@ -178,7 +175,7 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
         self.awaited_threads -= 1
 
 
-def run_in_real_time(main: Coroutine[Any, Any, T]) -> T:
+def run_in_real_time[T](main: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, but the loop's clock stands still while it is `suspended`."""
     loop = VirtualClockLoop()
     # A count that never returns to 0 makes every wait a real one.

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pkgutil import resolve_name
-from typing import Any, TypeVar
+from typing import Any
 
 from covey.config.utilities.broken_packages import explain_broken_plugins, find_broken_packages
 from covey.config.utilities.install_hints import install_hint, requirements_of
@@ -17,8 +17,6 @@ from covey.errors import CoveyError, NotFound, PluginError, UsageError
 from .discovery import NAME_PATTERN, Candidate
 from .manager import PluginManager
 from .tracebacks import find_plugin_root, format_failure
-
-T = TypeVar("T")
 
 _GROUP = "covey"
 _TARGET_PATTERN = re.compile(r"[\w.]+:[\w.]+")
@@ -83,7 +81,7 @@ class InstalledMiddleware:
         return NotFound(f"no middleware {name!r} is installed", " ".join(hints))
 
 
-def resolve_middleware(entries: Sequence[T | str], base: type[T]) -> list[T]:
+def resolve_middleware[T](entries: Sequence[T | str], base: type[T]) -> list[T]:
     """Replace each name with a new instance of that middleware, which must be a `base`. Blocks while it imports.
 
     Raises UsageError for a repeated name, NotFound for an unknown one, and PluginError if a plugin is at fault.
@@ -101,7 +99,7 @@ def _find_offers(names: list[str]) -> dict[str, Offer]:
     return {name: installed.find(name) for name in names}
 
 
-def _create(offer: Offer, base: type[T]) -> T:
+def _create[T](offer: Offer, base: type[T]) -> T:
     step = f"middleware {offer.name!r}"
     try:
         factory = resolve_name(offer.factory) if isinstance(offer.factory, str) else offer.factory

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from covey.bus import codec
@@ -117,8 +117,6 @@ REQUEST, REPLY, ERROR, EVENT, *_ = Kind  # Looking up an enum member costs as mu
 encode, encode_item = codec.encode, codec.encode_item
 _welcome_decoder = msgspec.msgpack.Decoder(Welcome)
 
-T = TypeVar("T")
-ClientT = TypeVar("ClientT", bound="Client")
 
 _open_clients: weakref.WeakSet[Client] = weakref.WeakSet()
 
@@ -382,11 +380,11 @@ class Client:
     async def _name_other_nodes(self, error: CoveyError, service: str, seconds: float) -> None:
         """Make an error's hint name the nodes that have a service which this one lacks. `covey.Connection` does so."""
 
-    async def _run_on_loop(self, operation: Callable[[Client], Awaitable[T]]) -> T:
+    async def _run_on_loop[T](self, operation: Callable[[Client], Awaitable[T]]) -> T:
         """Run an operation that needs the event loop. This is where a blocking call leaves its own thread."""
         return await operation(self)
 
-    async def call_as(
+    async def call_as[T](
         self,
         annotation: type[T],
         service: str,
@@ -1035,7 +1033,7 @@ async def connect(
 
 
 @asynccontextmanager
-async def opened(client: ClientT) -> AsyncIterator[ClientT]:
+async def opened[C: Client](client: C) -> AsyncIterator[C]:
     """Keep a client open for the duration of the context."""
     await client.open()
     try:

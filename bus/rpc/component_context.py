@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 from covey.bus.messages import SubnetRoute
@@ -17,7 +17,6 @@ from .typed.results import Maybe, Result
 if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
     from .client import Client
 
-T = TypeVar("T")
 
 FUNCTION_POLL_SECONDS = 5.0
 """Duration of one long poll for a function, in seconds."""
@@ -121,6 +120,6 @@ class ComponentContext:
         await _call_dcm(self.bus).ready(component=self.name, functions=list(functions))
 
     @staticmethod
-    async def run_blocking(function: Callable[..., T], *arguments: Any) -> T:
+    async def run_blocking[T](function: Callable[..., T], *arguments: Any) -> T:
         """Run a blocking function in a thread."""
         return await asyncio.to_thread(function, *arguments)

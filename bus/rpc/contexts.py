@@ -4,13 +4,11 @@ import types
 from collections.abc import Coroutine, Generator
 from contextvars import Context
 from functools import partial
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 @types.coroutine
-def run_in_context(context: Context, coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+def run_in_context[T](context: Context, coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
     """Await a coroutine in the current task, but run each of its steps in `context`."""
     step = partial(coroutine.send, None)
     while True:

@@ -10,7 +10,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 from covey.bus.codec import DECODE_ERRORS
@@ -22,20 +22,16 @@ from .client import Client
 log = logging.getLogger(__name__)
 
 
-E = TypeVar("E")
-E_co = TypeVar("E_co", covariant=True)
-
-
-class Steppable(Protocol[E_co]):
+class Steppable[E](Protocol):
     """The part of `Machine` that a driver needs, with any type of effects."""
 
     @property
     def deadline(self) -> float | None: ...
 
-    def step(self, now: float, input: Any = None) -> Sequence[E_co]: ...
+    def step(self, now: float, input: Any = None) -> Sequence[E]: ...
 
 
-class Driver(Generic[E]):
+class Driver[E]:
     """Drive a state machine. An exception in it ends the component, which its supervisor then restarts."""
 
     def __init__(

@@ -5,14 +5,11 @@ A *refusal* is a transient error of an operation that certainly did not run. Not
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from covey.errors import CoveyError, Timeout
 
 from .services.execution import remaining_seconds
 from .timing.retry_delay import RetryDelay
-
-T = TypeVar("T")
 
 FIRST_RETRY_SECONDS = 0.02
 LONGEST_RETRY_SECONDS = 0.25
@@ -29,7 +26,7 @@ def is_refusal(error: CoveyError) -> bool:
     return error.is_transient and not error.may_have_run
 
 
-async def until_ready(
+async def until_ready[T](
     attempt: Callable[[float], Awaitable[T]], timeout: float, is_closed: Callable[[], bool] = lambda: False
 ) -> T:
     """Repeat `attempt` until it is not refused, and return its result. It gets the seconds that remain of `timeout`.

@@ -6,13 +6,11 @@ A helper method for sending would avoid the recursion, but would slow down every
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from .header_context import HeaderBlock
 from .middleware import Message, Middleware, Wrapping
 from .readiness import until_ready
-
-T = TypeVar("T")
 
 
 class Sender(Protocol):
@@ -25,7 +23,7 @@ class Sender(Protocol):
         """Whether it has been closed."""
 
 
-async def send_wrapped(
+async def send_wrapped[T](
     sender: Sender,
     middleware: Sequence[Middleware],
     message: Message,

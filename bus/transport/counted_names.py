@@ -5,9 +5,7 @@ served by one of its clients. It does not learn when a service ends on another n
 """
 
 from collections.abc import Callable, Hashable
-from typing import Generic, NamedTuple, TypeVar
-
-Name = TypeVar("Name", bound=Hashable)
+from typing import NamedTuple
 
 IDLE_SECONDS = 300.0
 """Time without use after which a name is idle."""
@@ -24,7 +22,7 @@ class _Use(NamedTuple):
     was_provided: bool
 
 
-class CountedNames(Generic[Name]):
+class CountedNames[Name: Hashable]:
     """At most `limit` names. `on_forget` is called for each one that leaves."""
 
     def __init__(self, limit: int, is_provided: Callable[[Name], bool], on_forget: Callable[[Name], None]) -> None:

@@ -3,12 +3,9 @@
 import ipaddress
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class Prefixes(Generic[T]):
+class Prefixes[T]:
     """A table from prefixes, such as 10.1.0.0/16 or fd00::/64, to values."""
 
     def __init__(self, table: Mapping[str, T]) -> None:

@@ -6,17 +6,14 @@ import select
 import stat
 import sys
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from .options import Settings
-
-T = TypeVar("T")
 
 GRACE_SECONDS = 0.5
 """Seconds to wait first, so that a command that has printed its last line ends with its own exit code."""
 
 
-async def until_stdout_closes(work: Awaitable[T], settings: Settings) -> T:
+async def until_stdout_closes[T](work: Awaitable[T], settings: Settings) -> T:
     """Await `work`. If it streams and standard output is closed, cancel it and raise BrokenPipeError."""
     pipe = _output_pipe()
     if pipe is None:

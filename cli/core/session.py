@@ -6,7 +6,7 @@
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 from covey.components.client.operations.operation import Operation
@@ -35,8 +35,7 @@ CONNECT_TIMEOUT_SECONDS = 10.0
 RECONNECT_DELAY_SECONDS = 0.2
 """The time between attempts to reach a daemon that is still starting."""
 
-T = TypeVar("T")
-Render = Callable[[T], Iterable[Block]]
+type Render[T] = Callable[[T], Iterable[Block]]
 
 
 OUTAGES = (ConnectionLost, Unreachable, Timeout, NoService, ServiceDied, Overloaded)
@@ -152,7 +151,7 @@ def _check_cluster(bus: Client, expected: str | None) -> None:
         )
 
 
-def run_in_session(
+def run_in_session[T](
     work: Callable[[Session], Awaitable[T]], *, timeout: float = 10.0, endless: bool = False, await_daemon: bool = False
 ) -> T:
     """Run a coroutine in a session. `timeout` is the default for --timeout; it is not enforced if `endless`."""
@@ -179,7 +178,7 @@ def run_in_session(
         raise KeyboardInterrupt from None  # A stream was interrupted twice.
 
 
-def run_query(
+def run_query[T](
     work: Callable[[Session], Awaitable[T]],
     render: Render[T],
     *,
@@ -201,7 +200,7 @@ def run_query(
     return code(data)
 
 
-def print_local_result(data: T, render: Render[T], *, code: int = 0) -> int:
+def print_local_result[T](data: T, render: Render[T], *, code: int = 0) -> int:
     """Print a result that needs no daemon; the envelope's cluster and node are null."""
     print_result(Envelope(command_schema()), data, render(data), settings())
     return code

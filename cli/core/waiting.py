@@ -2,7 +2,6 @@
 
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import click
 from covey.errors import (
@@ -10,9 +9,6 @@ from covey.errors import (
 )
 
 from .session import Session, run_in_session
-
-T = TypeVar("T")
-
 
 SUBJECT_TIMEOUT_SECONDS = 60.0
 """Default timeout for reading what a prompt is about."""
@@ -43,7 +39,7 @@ def confirm(prompt: str, yes: bool) -> None:
     click.confirm(prompt, abort=True, err=True)
 
 
-def confirm_subject(
+def confirm_subject[T](
     prompt: str, yes: bool, read: Callable[[Session], Awaitable[T]], describe: Callable[[T], str] = lambda _: ""
 ) -> None:
     """Confirm an operation on what `read` returns. Raises ChangedMeanwhile if that changes while the prompt waits.

@@ -4,7 +4,7 @@ Each node serves its own logs; `--node all` merges those of online nodes by time
 directly if the daemon is not running.
 """
 
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 from covey.cli.core.command_types import CommandGroup
@@ -32,8 +32,6 @@ command = CommandGroup(
 LEVELS = ("debug", "info", "warning", "error", "critical")
 FOLLOW_INTERVAL_SECONDS = 0.5
 
-Entry = TypeVar("Entry", bound="LogEntry")
-
 
 class _Source(NamedTuple):
     """A node whose log is read. `target` is None for the local node, which has no number outside a cluster."""
@@ -42,7 +40,7 @@ class _Source(NamedTuple):
     number: int | None = None
     name: str | None = None
 
-    def label(self, entries: list[Entry]) -> list[Entry]:
+    def label[Entry: LogEntry](self, entries: list[Entry]) -> list[Entry]:
         """Return the entries with this node's number and name."""
         import msgspec
 

@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 from covey.cli.cluster.confirmation import create_change, run_confirmed
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
         UndefinedService,
     )
 
-T = TypeVar("T")
 
 WAIT_TIMEOUT_SECONDS = 600.0
 """Default timeout in seconds of the commands that wait for resources to stop or start."""
@@ -44,7 +43,7 @@ command = CommandGroup(
 )
 
 
-async def _call(session: Session, request: Callable[[FailoverMethods], Awaitable[T]]) -> T:
+async def _call[T](session: Session, request: Callable[[FailoverMethods], Awaitable[T]]) -> T:
     """Call the component, which has no process until it is first needed."""
     from covey.components.management.failover.interface import call_failover
 
@@ -63,13 +62,13 @@ async def _call(session: Session, request: Callable[[FailoverMethods], Awaitable
         ) from None
 
 
-def _run(
+def _run[T](
     request: Callable[[FailoverMethods], Awaitable[T]], render: Callable[[T], Iterable[Block]], timeout: float = 10.0
 ) -> int:
     return run_query(lambda session: _call(session, request), render, timeout=timeout)
 
 
-async def _call_and_wait(session: Session, request: Callable[[FailoverMethods], Awaitable[T]], goal: str) -> T:
+async def _call_and_wait[T](session: Session, request: Callable[[FailoverMethods], Awaitable[T]], goal: str) -> T:
     """Call a method that stores a request and waits for its outcome. A timeout says that the `goal` is unknown."""
     session.timeout_message = f"timed out after {session.timeout:g} s, and it is unknown whether {goal}"
     session.timeout_hint = "the request may still take effect; see `covey failover ls`, or use --timeout to wait longer"

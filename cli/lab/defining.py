@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from covey.bus.rpc.timing.retry_delay import RetryDelay
 from covey.cli.core.session import Session
@@ -27,8 +26,6 @@ from covey.errors import (
 from .layout import Lab, Node
 from .progress import Progress
 
-T = TypeVar("T")
-
 NODES_PER_WAVE = 16
 """Nodes that begin to join together, and so share membership views. More would only compete for the CPUs."""
 
@@ -48,7 +45,7 @@ RETRY_DELAY_SECONDS = (1.0, 8.0)
 _TRANSIENT_ERRORS = (Busy, CompareFailed, NoQuorum, NotOnline, Overloaded, Preflight, ReadOnly, Timeout, Unreachable)
 
 
-async def for_each(items: Iterable[T], concurrency: int, work: Callable[[T], Awaitable[None]]) -> None:
+async def for_each[T](items: Iterable[T], concurrency: int, work: Callable[[T], Awaitable[None]]) -> None:
     """Run `work` for the items in order, `concurrency` at a time. The first error cancels the rest and is raised."""
     remaining = iter(items)
 

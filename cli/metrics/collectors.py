@@ -5,7 +5,7 @@ import shutil
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from covey.bus.counters import FORGOTTEN_SERVICES, LinkLoad
 from covey.cli.core.options import Settings
@@ -25,8 +25,6 @@ from .queue_samples import add_queues
 from .request_samples import add_requests
 from .resource_samples import add_resources
 from .series import Samples
-
-T = TypeVar("T")
 
 DAEMON_TIMEOUT_SECONDS = 5.0
 """Time for the daemon to report its status, after which it counts as down."""
@@ -227,7 +225,7 @@ class _Scrape:
         samples.add("covey_registry_size_bytes", registry.size_bytes)
         samples.add("covey_registry_quota_bytes", registry.quota_bytes)
 
-    async def _list_on_demand(self, listing: Awaitable[list[T]], prefix: str) -> list[T]:
+    async def _list_on_demand[T](self, listing: Awaitable[list[T]], prefix: str) -> list[T]:
         """Await a call to a component that has no process until a key exists under `prefix`."""
         try:
             return await listing

@@ -1,7 +1,7 @@
 """Runs the commands that change networks, subnets and addresses."""
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from covey.cli.core.output import Block
 from covey.cli.core.session import Session, run_query
@@ -19,12 +19,10 @@ if TYPE_CHECKING:
 CHANGE_TIMEOUT_SECONDS = 30.0
 """The nodes may try the new routes twice before the change is written."""
 
-Outcome = TypeVar(
-    "Outcome", bound="ChangedAddress | ChangedNetwork | ChangedSubnet | RemovedAddress | RemovedNetwork | RemovedSubnet"
-)
 
-
-def run_change(change: Callable[[Session], Awaitable[Outcome]], render: Callable[[Outcome], Iterable[Block]]) -> int:
+def run_change[
+    Outcome: ChangedAddress | ChangedNetwork | ChangedSubnet | RemovedAddress | RemovedNetwork | RemovedSubnet
+](change: Callable[[Session], Awaitable[Outcome]], render: Callable[[Outcome], Iterable[Block]]) -> int:
     """Make a change, and print its result and its warnings about unconfirmed routes."""
 
     async def request(session: Session) -> Outcome:

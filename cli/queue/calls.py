@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from covey.bus.codec import encode_item
@@ -49,8 +49,6 @@ from msgspec.structs import asdict
 from .traced_job import TracedJob
 from .views import PauseChange, SubscriptionChange, format_job_count
 
-T = TypeVar("T")
-
 NEARLY_FULL_SHARE = 0.8
 """The share of the queues' byte limit from which a listing warns."""
 
@@ -68,7 +66,7 @@ class Selection(NamedTuple):
     cluster_id: str
 
 
-async def _result_if_queues_used(session: Session, call: Awaitable[T]) -> T | None:
+async def _result_if_queues_used[T](session: Session, call: Awaitable[T]) -> T | None:
     """Return the result of a call to the queue component, or None if the cluster does not use queues.
 
     The component does not run in such a cluster. Raises QueuesDown if it is absent although queues are in use.
@@ -81,7 +79,7 @@ async def _result_if_queues_used(session: Session, call: Awaitable[T]) -> T | No
     raise QueuesDown(f"the queues cannot be read: {SERVICE} is not running", f"see `covey plugin why {SERVICE}`")
 
 
-async def _await_job_call(session: Session, call: Awaitable[T]) -> T:
+async def _await_job_call[T](session: Session, call: Awaitable[T]) -> T:
     """Await a call that concerns one job. Raises JobNotFound."""
     result = await _result_if_queues_used(session, call)
     if result is None:
@@ -141,7 +139,7 @@ async def _warn_if_unknown(session: Session, queue: str) -> None:
         session.warnings.append(f"no queue named {queue} has jobs or workers; see `covey queue ls`")
 
 
-async def _call_for_job(session: Session, method: Callable[..., Awaitable[T]], queue: str, job_id: str) -> T:
+async def _call_for_job[T](session: Session, method: Callable[..., Awaitable[T]], queue: str, job_id: str) -> T:
     """Call a method for the job with this id, or else for the one that `_complete_id` finds."""
     try:
         return await _await_job_call(session, method(queue=queue, id=job_id))
@@ -215,7 +213,7 @@ async def add_job(session: Session, queue: str, given_id: str | None, body: Any,
     return added
 
 
-async def _call_after_start(session: Session, call: Callable[[], Awaitable[T]]) -> T:
+async def _call_after_start[T](session: Session, call: Callable[[], Awaitable[T]]) -> T:
     """Make a call to the queue component, which is started if need be."""
     with suppress(NoService):
         return await call()

@@ -10,7 +10,7 @@ import hashlib
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Literal, TypedDict, TypeVar
+from typing import Any, Literal, TypedDict
 
 from covey.cli.core.file_arguments import input_name, read_input
 from covey.cli.core.output import print_warning
@@ -78,9 +78,6 @@ class Export(StrictModel):
     end: Trailer | None = None
 
 
-M = TypeVar("M", bound=BaseModel)
-
-
 class TransactionArguments(TypedDict):
     """The arguments of `registry.txn`."""
 
@@ -132,7 +129,7 @@ def _read_input(file: str) -> tuple[str, bytes]:
     return input_name(file), read_input(file, LIMITS.bytes + 1)
 
 
-def _parse(name: str, data: bytes, model: type[M], check: Check) -> M:
+def _parse[M: BaseModel](name: str, data: bytes, model: type[M], check: Check) -> M:
     parsed, findings = read_bytes(data, model, file=name, check=check, literal=True, limits=LIMITS)
     if parsed is None:
         raise InvalidFile(

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
@@ -34,8 +34,6 @@ from covey.errors import Denied, NoService, NotFound, WrongCluster
 
 from . import traffic
 from .archive import Bundle, encode_json
-
-T = TypeVar("T")
 
 DEFAULT_TIMEOUT_SECONDS = 60.0
 CALL_TIMEOUT_SECONDS = 10.0
@@ -279,7 +277,9 @@ class Collector:
         if (content := await self._attempt(name, fetch)) is not None:
             self._bundle.add(name, content)
 
-    async def _attempt(self, name: str, fetch: Callable[[], Awaitable[T]], timeout: float = float("inf")) -> T | None:
+    async def _attempt[T](
+        self, name: str, fetch: Callable[[], Awaitable[T]], timeout: float = float("inf")
+    ) -> T | None:
         """Return the result of `fetch`, or else list `name` as missing and return None."""
         try:
             async with asyncio.timeout_at(min(self._deadline, asyncio.get_running_loop().time() + timeout)):

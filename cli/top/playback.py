@@ -5,7 +5,7 @@ them the state is unknown until an event reports it.
 """
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from covey.cli.tap.sources.brokers import Histograms
@@ -21,8 +21,6 @@ if TYPE_CHECKING:
 _CONTROLLER_TOPICS = "controller."
 _MAX_HEADER_LAG_SECONDS = 1.0
 """The header state applies if the first message is at most this many seconds older."""
-
-T = TypeVar("T")
 
 
 class _ReadRequest(msgspec.Struct):
@@ -161,7 +159,7 @@ class RecordingSampler:
         ]
 
 
-def _body(record: Record | None, expected: type[T]) -> T | None:
+def _body[T](record: Record | None, expected: type[T]) -> T | None:
     """Return a message's payload, or None if it is missing, malformed or of another type. Any client can send those."""
     from covey.bus.codec import DECODE_ERRORS, unpack_body
     from covey.errors import Malformed

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from typing import TypeVar
 
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.local_endpoint import find_endpoint
@@ -13,8 +12,6 @@ from covey.cli.core.session import Session, connect_to_node, start_session
 from covey.components.client.operations.waiting import polling
 from covey.config.utilities.routine import POLL_PREFIX
 from covey.errors import Timeout
-
-T = TypeVar("T")
 
 
 class Connection:
@@ -35,7 +32,7 @@ class Connection:
                 self._client = await self._stack.enter_async_context(opening)
         return start_session(self._client, self._settings, timeout)
 
-    async def run(self, timeout: float, work: Callable[[Session], Awaitable[T]]) -> T:
+    async def run[T](self, timeout: float, work: Callable[[Session], Awaitable[T]]) -> T:
         """Run `work` in a session. `timeout` is the default for --timeout, and includes connecting."""
         seconds = self._settings.timeout_or(timeout)
         try:

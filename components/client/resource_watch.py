@@ -10,7 +10,7 @@ import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from covey.bus.rpc.calls.long_polls import PollingIterator
@@ -25,7 +25,6 @@ from .resource_results import ResourceChange, ResourceList, ResourceRow
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 POLL_SECONDS = 10.0
 """Duration of one long poll."""
@@ -174,7 +173,7 @@ class ResourceWatch(PollingIterator[ResourceChange]):
         while not (self._pending or self._is_closed or self._bus.closed):
             await self._wait_for_steps()
 
-    def _start_poll(self, poll: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def _start_poll[T](self, poll: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.create_task(poll)
         self._polls.add(task)
         task.add_done_callback(self._polls.discard)

@@ -7,7 +7,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar, Unpack
+from typing import Unpack
 
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.typed.interface import CallOptions
@@ -18,14 +18,13 @@ from .node.crash_points import reach_step
 from .node.state import LocalNode
 from .node_transactions import Transaction
 
-Result = TypeVar("Result")
 Submit = Callable[[Transaction], Awaitable[int | None]]
 
 MAX_WRITE_ATTEMPTS = 5
 """Attempts before giving up on write conflicts."""
 
 
-async def compare_and_swap(
+async def compare_and_swap[Result](
     bus: Client,
     plan: Callable[[], Awaitable[tuple[Transaction | None, Result]]],
     conflict_error: CoveyError,
@@ -57,7 +56,7 @@ async def compare_and_swap(
     raise conflict_error
 
 
-async def modify_definition(
+async def modify_definition[Result](
     local_node: LocalNode,
     plan: Callable[[], Awaitable[tuple[Transaction | None, Result]]],
     subject: str,

@@ -1,7 +1,5 @@
 """Client requests to the groups state machine. `outside` lets a non-member address a non-empty group."""
 
-from typing import Generic, TypeVar
-
 import msgspec
 from covey.components.interfaces.groups import (
     AwaitedVote,
@@ -18,10 +16,8 @@ from covey.components.interfaces.groups import (
 
 from .messages import VoteRules
 
-Result = TypeVar("Result")
 
-
-class GroupRequest(msgspec.Struct, Generic[Result], frozen=True):
+class GroupRequest[Result](msgspec.Struct, frozen=True):
     """A request that yields a `Result`."""
 
 

@@ -9,7 +9,7 @@ import logging
 import time
 from collections import deque
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from covey.bus.machine import Address, Effect, Notify, Publish, Received, Send
@@ -59,8 +59,6 @@ from .requests import (
 )
 from .send_window import SendWindow
 from .settings import Settings
-
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -115,7 +113,7 @@ class GroupsEngine:
             self._driver.stop()
             await self._background.close()
 
-    async def submit(self, operation: GroupRequest[T], cause: str) -> T:
+    async def submit[T](self, operation: GroupRequest[T], cause: str) -> T:
         """Submit a request and return its result, or raise its error."""
         submit = self._driver.long_poll if isinstance(operation, Poll) else self._driver.request
         result: T = await submit(operation, cause)

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Literal, Protocol, Self, TypeVar
+from typing import Annotated, Literal, Protocol, Self
 from urllib.parse import unquote
 
 import msgspec
@@ -674,15 +674,12 @@ class StartSummary(msgspec.Struct, frozen=True):
     boot_id: str
 
 
-_Start = TypeVar("_Start", bound=StartSummary)
-
-
 def has_guard(state_dir: str) -> bool:
     """Return whether a guard may be left from an earlier run."""
     return Path(state_dir, GUARD_DIRECTORY, GUARD_SOCKET).exists()
 
 
-def read_start_records(directory: Path, kind: type[_Start]) -> dict[Path, _Start]:
+def read_start_records[Start: StartSummary](directory: Path, kind: type[Start]) -> dict[Path, Start]:
     """Return the readable records in the guard's directory, of any boot. Blocks."""
     records = {}
     for path in directory.glob(f"*{START_SUFFIX}"):

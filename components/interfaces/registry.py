@@ -1,6 +1,6 @@
 """The methods and results of the service `registry`."""
 
-from typing import Annotated, Any, Literal, Protocol, TypeVar
+from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
 from covey.bus import models
@@ -11,8 +11,6 @@ from msgspec import UNSET
 
 from .hold import Hold
 from .job_keys import JobUsage
-
-T = TypeVar("T")
 
 Phase = Literal["offline", "stale", "reads", "writes"]
 Consistency = Literal["linear", "stale"]
@@ -53,7 +51,7 @@ class RegistryEntry(Result, frozen=True, omit_defaults=True):
     mod_revision: int
     lease: str | None = None
 
-    def value_as(self, annotation: type[T]) -> T:
+    def value_as[T](self, annotation: type[T]) -> T:
         """Return the value as a type such as `int`, `list[str]` or a model; raises Malformed if it does not fit."""
         return models.convert(self.value, annotation, f"the value of '{self.key}'")
 

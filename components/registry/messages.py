@@ -4,7 +4,7 @@ An index counts log entries, a revision counts transactions that changed somethi
 """
 
 from mmap import mmap
-from typing import ClassVar, Generic, Literal, TypeVar
+from typing import ClassVar, Literal
 
 import msgspec
 from covey.bus.machine import Message
@@ -34,13 +34,12 @@ Change = Literal["define", "undefine", "start", "stop"]
 SERVICE = "registry"
 LEADING_TOPIC = "registry.leading"
 PHASE_TOPIC = "registry.phase"
-Result = TypeVar("Result")
 
 
 # --- kinds of client request ---
 
 
-class RegistryRequest(msgspec.Struct, Generic[Result], frozen=True):
+class RegistryRequest[Result](msgspec.Struct, frozen=True):
     """A client request that yields a `Result` on every engine.
 
     A node forwards it to the primary by calling the RPC `method`, so its fields must be that method's arguments.
@@ -50,15 +49,15 @@ class RegistryRequest(msgspec.Struct, Generic[Result], frozen=True):
     changes_state: ClassVar[bool] = False  # If the response is lost, the outcome is unknown.
 
 
-class StoreQuery(RegistryRequest[Result], frozen=True):
+class StoreQuery[Result](RegistryRequest[Result], frozen=True):
     """A read that `requests/queries.py` executes, once the engine has confirmed its leadership."""
 
 
-class LeaseQuery(RegistryRequest[Result], frozen=True):
+class LeaseQuery[Result](RegistryRequest[Result], frozen=True):
     """Like `StoreQuery`, but it needs the primary's lease timers, and `requests/leases.py` executes it."""
 
 
-class Write(RegistryRequest[Result], frozen=True):
+class Write[Result](RegistryRequest[Result], frozen=True):
     """A change of the replicated state. If it may be retried and `id` is empty, the first node generates one."""
 
     changes_state = True

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from pathlib import Path as FilePath
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 from covey import errors
 from covey.config.utilities.atomic_files import write_atomic
@@ -33,8 +33,6 @@ from .yaml_tree import LIMITS, MAX_BYTES, Limits, Tree, parse, plain
 
 __all__ = ["Check", "Part", "Problem", "apply_safe_fixes", "load", "read", "read_bytes", "validation_error"]
 
-M = TypeVar("M", bound=BaseModel)
-
 
 MAX_FIX_PASSES = 10
 """Maximum passes of `apply_safe_fixes`. Fixing a syntax error can reveal further errors."""
@@ -42,7 +40,7 @@ MAX_FIX_PASSES = 10
 Check = Callable[[Any, Mapping[str, Any]], Iterable[Problem | Part | VerbatimAt | Expected]]
 
 
-def load(
+def load[M: BaseModel](
     path: str | os.PathLike[str],
     model: type[M],
     *,
@@ -59,7 +57,7 @@ def load(
     return instance
 
 
-def read(
+def read[M: BaseModel](
     path: str | os.PathLike[str],
     model: type[M],
     *,
@@ -105,7 +103,7 @@ def _read_once(stream: BinaryIO) -> bytes:
     return stream.read(MAX_BYTES + 1)
 
 
-def read_bytes(
+def read_bytes[M: BaseModel](
     data: bytes,
     model: type[M],
     *,
@@ -125,7 +123,7 @@ def read_bytes(
     return instance, source.localize(findings)
 
 
-def _build_model(
+def _build_model[M: BaseModel](
     root: Tree | None,
     findings: list[Finding],
     source: Source,
@@ -147,7 +145,7 @@ def _build_model(
     return None if any(finding.severity == "error" for finding in findings) else instance, findings
 
 
-def _validate_tree(
+def _validate_tree[M: BaseModel](
     root: Tree, model: type[M], context: dict[str, Any], check: Check | None, locator: ErrorLocator
 ) -> M | None:
     """Validate a tree once, adding its errors to `locator`."""

@@ -4,13 +4,10 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any
 
 
-class Job(Future[T]):
+class Job[T](Future[T]):
     """The result of a call. A job is *abandoned* once its caller has cancelled it, although its thread runs on."""
 
     is_abandoned = False
@@ -31,7 +28,7 @@ class PoolWithReserve(ThreadPoolExecutor):
         self._reserve = ThreadPoolExecutor(1, "reserve")
         self._reserve.submit(lambda: None)
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule a call, which runs at most once."""
         result: Job[T] = Job()
         claim = threading.Lock()

@@ -8,12 +8,10 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, ClassVar, Protocol, Self, SupportsFloat, SupportsIndex, TypeVar
+from typing import Any, ClassVar, Protocol, Self, SupportsFloat, SupportsIndex
 
 from covey.bus.annotations import list_class_members
 from covey.errors import Failed, Retry, Unsupported
-
-Method = TypeVar("Method", bound=Callable[..., Any])
 
 GROUP = "covey.controllers"
 """The entry point group for controllers."""
@@ -252,7 +250,7 @@ def _unsupported_error(controller: Controller, method: str, consequence: str, hi
     return Unsupported(f"{type(controller).__name__} does not implement {method}(), so {consequence}", hint)
 
 
-def action(class_name: str, name: str = "") -> Callable[[Method], Method]:
+def action[Method: Callable[..., Any]](class_name: str, name: str = "") -> Callable[[Method], Method]:
     """Mark `method(resource, *, Argument=…)` as the action `name` of a class.
 
     The description must declare the action, its arguments and the mapping it returns. Decorators can be stacked.

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from covey.bus.rpc.header_context import housekeeping
 from covey.controllers.api.base import Member, Resource
@@ -26,8 +26,6 @@ MEMBERS_CACHE_SECONDS = 10.0
 """How long the members are reused while no new view is published. A new name, address or label takes this long."""
 
 VIEW_TOPIC = "liveness.view"
-
-T = TypeVar("T")
 
 
 class Dependencies:
@@ -127,7 +125,7 @@ class Dependencies:
                 finally:
                     self._members = None
 
-    def _query_from_thread(
+    def _query_from_thread[T](
         self, subject: str, call: Callable[[ResourceQueries], Awaitable[T]], timeout: float = READ_TIMEOUT_SECONDS
     ) -> T:
         async def query() -> T:

@@ -8,9 +8,9 @@ import inspect
 import logging
 from collections.abc import Callable, Sized
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any
 
-from covey.controllers.api.base import Controller, Method, Resource, Seconds, validate_deadline
+from covey.controllers.api.base import Controller, Resource, Seconds, validate_deadline
 from covey.controllers.api.reporter import Reporter, Reports
 from covey.errors import CoveyError, PluginError
 
@@ -20,7 +20,6 @@ from .tasks import TaskFailure, Tasks, takes_reporter
 
 log = logging.getLogger(__name__)
 
-ControllerClass = TypeVar("ControllerClass", bound=type[Controller])
 
 TEARDOWN_TIMEOUT_SECONDS = 5.0
 """The timeout of each tear-down hook."""
@@ -35,7 +34,7 @@ _HOOK_ATTRIBUTE = "__covey_hook__"
 _SINGLE_THREADED_ATTRIBUTE = "__covey_one_thread__"
 
 
-def setup(method: Method) -> Method:
+def setup[Method: Callable[..., Any]](method: Method) -> Method:
     """Mark a plain or async method to run before the first discovery. It may take a `Reporter` as its argument.
 
     It must return; use `task` for lasting work. If it raises, the controller fails and it is retried with backoff.
@@ -43,7 +42,7 @@ def setup(method: Method) -> Method:
     return _mark_hook(method, "setup")
 
 
-def task(method: Method) -> Method:
+def task[Method: Callable[..., Any]](method: Method) -> Method:
     """Mark a plain or async method to run in the background after set-up. It may take a `Reporter` as its argument.
 
     If it raises or returns, the failure is reported and it is restarted with back-off. The values that only it reports
@@ -53,7 +52,7 @@ def task(method: Method) -> Method:
     return _mark_hook(method, "task")
 
 
-def actor_task(method: Method) -> Method:
+def actor_task[Method: Callable[..., Any]](method: Method) -> Method:
     """Like `task`, but the method runs only while this node acts for the controller's cluster-scoped classes.
 
     If the controller has no other classes, that is true of all its tasks.
@@ -61,7 +60,7 @@ def actor_task(method: Method) -> Method:
     return _mark_hook(method, "actor_task")
 
 
-def teardown(method: Method) -> Method:
+def teardown[Method: Callable[..., Any]](method: Method) -> Method:
     """Mark a plain or async method to run when a controller that was set up stops. A crash skips it."""
     return _mark_hook(method, "teardown")
 
@@ -71,7 +70,7 @@ def discovery_deadline(method: Callable[[Any], Seconds]) -> Callable[[Any], Seco
     return _mark_hook(method, "discovery_deadline")
 
 
-def validator(method: Method) -> Method:
+def validator[Method: Callable[..., Any]](method: Method) -> Method:
     """Mark a method that checks new declarations before they are stored, on the node that applies the cluster file.
 
     It takes a list of resources of one class, as from `Node.declared`, and returns a message for each: why it would be
@@ -82,7 +81,7 @@ def validator(method: Method) -> Method:
     return _mark_hook(method, "validator")
 
 
-def secret_check(method: Method) -> Method:
+def secret_check[Method: Callable[..., Any]](method: Method) -> Method:
     """Mark a `method(resource, attribute, value)` that returns whether a resource still has a sensitive value.
 
     `value` is what covey last set, and only the answer leaves the controller. It is called after each discovery, within
@@ -106,7 +105,7 @@ def untrusted_arguments(method: Callable[..., None]) -> Callable[..., None]:
     return _mark_hook(method, "untrusted_arguments")
 
 
-def single_threaded(controller: ControllerClass) -> ControllerClass:
+def single_threaded[ControllerClass: type[Controller]](controller: ControllerClass) -> ControllerClass:
     """Run all methods of this controller class, including `__init__`, on one thread.
 
     Use it for objects that belong to a thread, such as a `sqlite3` connection. A slow call delays all others.
@@ -137,7 +136,7 @@ def list_actor_tasks(controller: type[Controller]) -> list[str]:
     return _find_hook_names(controller, "actor_task")
 
 
-def _mark_hook(method: Method, hook: str) -> Method:
+def _mark_hook[Method: Callable[..., Any]](method: Method, hook: str) -> Method:
     if not inspect.isfunction(method) or inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method):
         raise TypeError(f"@covey.{hook} takes no arguments and marks a method that does not yield")
     setattr(method, _HOOK_ATTRIBUTE, hook)

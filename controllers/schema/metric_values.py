@@ -6,14 +6,12 @@ That is its key, and the attributes that are numbers, booleans, times or states 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
 from .classes import NUMERIC, ClassDescription, Field
 from .queries import Row
-
-_Field = TypeVar("_Field", bound=Field)
 
 
 def is_exported(field: Field) -> bool:
@@ -37,7 +35,7 @@ def exported_row(description: ClassDescription, row: Row) -> Row:
     return Row(row.cls, row.id, row.key, row.node, attributes, row.age_s, unreadable=row.unreadable)
 
 
-def _exported_field(field: _Field) -> _Field:
+def _exported_field[F: Field](field: F) -> F:
     fields = tuple(_exported_field(each) for each in field.fields if is_exported(each))
     values = field.values and _exported_field(field.values)
     return replace(field, default=None, has_default=False, fields=fields, values=values)

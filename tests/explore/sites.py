@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 import psutil
@@ -34,8 +34,6 @@ from support.nodes.wrong_clocks import wrong_clocks
 from .directory import CALLS, ENTRIES
 from .disks import Disks
 from .host import CHECK_SCRIPT, FENCE_SCRIPT, JOB_SCRIPT
-
-T = TypeVar("T")
 
 SERVERS = ("n1", "n2", "n3")
 CONTROLLERS = {"simulated": "explore.controller:SimulatedHost", "directory": "explore.directory:SharedDirectory"}
@@ -146,7 +144,7 @@ class Site(ABC):
                 logging.root.removeHandler(handler)
 
     @abstractmethod
-    def run(self, main: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, main: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the site's clock."""
 
     def was_started(self, name: str) -> bool:
@@ -197,7 +195,7 @@ class InProcess(Site):
         self._power_losses = Counter[str]()
         put_ledger(self.folder / "site")
 
-    def run(self, main: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, main: Coroutine[Any, Any, T]) -> T:
         async def run_with_guards() -> T:
             with self._own_boot_ids(), wrong_clocks(_running_node) as self.clock_errors:
                 async with hosted_guards():
@@ -279,7 +277,7 @@ class Daemons(Site):
 
     kind, isolation = "daemons", "process"
 
-    def run(self, main: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, main: Coroutine[Any, Any, T]) -> T:
         with self._logging(lambda: time.time() % 3600):
             return asyncio.run(main)
 

@@ -10,9 +10,7 @@ import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
-
-Method = TypeVar("Method", bound=Callable[..., Any])
+from typing import Any
 
 Choices = Sequence[Any] | Callable[[random.Random], Any]
 
@@ -52,7 +50,7 @@ class StepKind:
 KINDS: dict[str, StepKind] = {}
 
 
-def step(
+def step[Method: Callable[..., Any]](
     theme: str, *, weight: float = 1.0, site: str | None = None, commands: Iterable[str] = (), **parameters: Choices
 ) -> Callable[[Method], Method]:
     """Declare a method of an area as a step. Each further keyword gives the values of one of its parameters."""

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import covey
 from covey.components.client.connection import Connection
@@ -18,8 +18,6 @@ from .host import Host
 from .sites import NODES, SERVERS, Site
 from .terminal import Outcome, run_command
 from .wanted import Settings
-
-AreaT = TypeVar("AreaT", bound="Area")
 
 Judge = Callable[[Outcome], Awaitable[None]]
 
@@ -152,7 +150,7 @@ class World:
         self.tasks: set[asyncio.Task[Any]] = set()
         self._crashes: list[BaseException] = []
 
-    def area(self, kind: type[AreaT]) -> AreaT:
+    def area[A: Area](self, kind: type[A]) -> A:
         return next(area for area in self.areas if isinstance(area, kind))
 
     def report(self, kind: str, detail: str) -> None:

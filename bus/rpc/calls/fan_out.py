@@ -2,15 +2,11 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TypeVar
 
 from covey.errors import CoveyError
 
-Node = TypeVar("Node")
-T = TypeVar("T")
 
-
-async def call_each(nodes: Iterable[Node], call: Callable[[Node], Awaitable[T]]) -> dict[Node, T | CoveyError]:
+async def call_each[Node, T](nodes: Iterable[Node], call: Callable[[Node], Awaitable[T]]) -> dict[Node, T | CoveyError]:
     """Return each node's result or error, in the order of `nodes`. `call` must have a timeout."""
 
     async def outcome_of(node: Node) -> tuple[Node, T | CoveyError]:
@@ -22,6 +18,6 @@ async def call_each(nodes: Iterable[Node], call: Callable[[Node], Awaitable[T]])
     return dict(await asyncio.gather(*map(outcome_of, nodes)))
 
 
-def without_errors(outcomes: Mapping[Node, T | CoveyError]) -> dict[Node, T]:
+def without_errors[Node, T](outcomes: Mapping[Node, T | CoveyError]) -> dict[Node, T]:
     """Return the results of the nodes whose call succeeded."""
     return {node: outcome for node, outcome in outcomes.items() if not isinstance(outcome, CoveyError)}

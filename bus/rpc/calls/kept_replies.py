@@ -2,12 +2,10 @@
 
 from collections.abc import Awaitable
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from covey.bus import models, unset_fields
 from covey.bus.pydantic_types import has_models
-
-T = TypeVar("T")
 
 
 class KeptReply:
@@ -39,7 +37,7 @@ class KeptReply:
 current_keeper: ContextVar[KeptReply | None] = ContextVar("current_keeper", default=None)
 
 
-async def convert_result(call: Awaitable[Any], annotation: type[T], subject: str) -> T:
+async def convert_result[T](call: Awaitable[Any], annotation: type[T], subject: str) -> T:
     """Await a call that has not started yet, and validate its result as `models.convert` does."""
     if not has_models(annotation):
         return models.convert(await call, annotation, subject)

@@ -7,12 +7,10 @@ The service keeps the encoded result for a short time and raises `TooLarge` with
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from covey.errors import NotFound, TooLarge
-
-T = TypeVar("T")
 
 MAX_DIRECT_BYTES = 15 * 1024 * 1024
 """Size up to which a result is returned as it is."""
@@ -33,7 +31,7 @@ class LargeResults:
     def __init__(self) -> None:
         self._stored: dict[str, bytes] = {}
 
-    def return_or_store(self, result: T) -> T:
+    def return_or_store[T](self, result: T) -> T:
         """Return a result that fits a message. Keep a larger one and raise TooLarge."""
         data = msgspec.msgpack.encode(result)
         if len(data) <= MAX_DIRECT_BYTES:

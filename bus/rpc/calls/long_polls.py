@@ -3,15 +3,12 @@
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from covey.bus.messages import Envelope, Role
 from covey.bus.rpc.header_context import housekeeping
 from covey.bus.transport.priorities import USER_LABEL, is_for_user
 from covey.errors import Timeout
-
-T = TypeVar("T")
-Item = TypeVar("Item")
 
 MAX_LONG_POLLS = 4_000
 """Long polls that one client serves at once. It is below the capacity of the registry's and the groups' tables."""
@@ -62,7 +59,7 @@ class LongPolls:
             del self._by_caller[caller]
 
 
-class PollingIterator(ABC, Generic[Item]):
+class PollingIterator[Item](ABC):
     """An async iterator that waits by long polls. As a context manager, it closes on exit."""
 
     def __init__(self) -> None:
@@ -112,7 +109,7 @@ class PollingIterator(ABC, Generic[Item]):
         """Like `close`, for `contextlib.aclosing`."""
         self.close()
 
-    async def _unless_closed(self, receive: Callable[[], Awaitable[T]]) -> T | None:
+    async def _unless_closed[T](self, receive: Callable[[], Awaitable[T]]) -> T | None:
         """Return the result of `receive`, or cancel it and return None as soon as this iterator is closed."""
         if self._is_closed:
             return None

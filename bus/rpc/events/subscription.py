@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import chain, repeat
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from covey.bus import codec, models, unset_fields
@@ -45,7 +45,6 @@ from .losses import NodeLosses
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 MAX_QUEUED_EVENTS = 10_000
 """Maximum number of queued events per subscription."""
@@ -109,7 +108,7 @@ class Event(msgspec.Struct, frozen=True, gc=False):
         """When the event was published, in UTC by its node's clock. A retained or late event keeps that time."""
         return UNIX_EPOCH + timedelta(microseconds=self.at)
 
-    def body_as(self, annotation: type[T]) -> T:
+    def body_as[T](self, annotation: type[T]) -> T:
         """Return the body as a type such as `int`, `list[str]` or a model; raises Malformed if it does not fit."""
         body = models.convert(self.body, annotation, f"the body of '{self.topic}'")
         unset_fields.restore(body, self.encoded_body)

@@ -12,11 +12,9 @@ import traceback
 import types
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from . import child_signals  # noqa: F401  # Its hooks must be in place wherever a handler runs.
-
-T = TypeVar("T")
 
 before_child_exits: list[Callable[[], None]] = []
 """Functions that such a child calls before it ends."""
@@ -33,7 +31,7 @@ def _update_pid() -> None:
 os.register_at_fork(after_in_child=_update_pid)
 
 
-def call_ending_children(function: Callable[..., T], *arguments: Any) -> T:
+def call_ending_children[T](function: Callable[..., T], *arguments: Any) -> T:
     """Call a handler. Only the calling process returns or raises."""
     pid = _pid
     try:
@@ -48,7 +46,7 @@ def call_ending_children(function: Callable[..., T], *arguments: Any) -> T:
 
 
 @types.coroutine
-def await_ending_children(awaitable: Awaitable[T]) -> Generator[Any, Any, T]:
+def await_ending_children[T](awaitable: Awaitable[T]) -> Generator[Any, Any, T]:
     """Await a handler. Only the calling process returns, raises, or suspends to the event loop."""
     steps = awaitable if isinstance(awaitable, types.CoroutineType) else _await(awaitable)
     resume: Callable[[Any], Any] = steps.send
@@ -76,7 +74,7 @@ def await_ending_children(awaitable: Awaitable[T]) -> Generator[Any, Any, T]:
             resume = steps.throw
 
 
-async def _await(awaitable: Awaitable[T]) -> T:
+async def _await[T](awaitable: Awaitable[T]) -> T:
     return await awaitable
 
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import cached_property, lru_cache, partial
 from types import FunctionType, MethodType, UnionType
-from typing import Annotated, Any, Generic, Literal, NamedTuple, Protocol, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, NamedTuple, Protocol, Union, get_args, get_origin
 
 import msgspec
 from covey.bus import models, unset_fields
@@ -31,8 +31,6 @@ from .method_schemas import describe_arguments, describe_items, describe_result
 MAX_CACHED_METHODS = 1024
 """Methods and classes whose analysis is cached. A program may define a new class for each job."""
 
-Function = TypeVar("Function", bound=Callable[..., Any])
-Arguments = TypeVar("Arguments", bound=msgspec.Struct)
 
 Seconds = Annotated[float, msgspec.Meta(ge=0.0)]
 """A duration argument. Rejects negative numbers and NaN."""
@@ -69,7 +67,7 @@ class Request(msgspec.Struct, frozen=True):
         return f"{self.service}@{self.node}"
 
 
-def verb(
+def verb[Function: Callable[..., Any]](
     role: Role = Role.OPERATOR,
     *,
     anywhere: bool = False,
@@ -106,7 +104,7 @@ def verb(
     return mark
 
 
-class Requests(Generic[Arguments]):
+class Requests[Arguments: msgspec.Struct]:
     """The requests passed to a batch handler."""
 
     __slots__ = ("_envelope", "_make_request", "_positions", "arguments", "role")

@@ -1,12 +1,8 @@
 """The provider's state of one stream: its unread items, the waiting pull, and how it has ended. Pure: no I/O."""
 
-from typing import Generic, TypeVar
-
 import msgspec
 from covey.bus.streams import SILENCE_SECONDS
 from covey.errors import CoveyError, UsageError
-
-Pull = TypeVar("Pull")
 
 FULL_BYTES = 1024 * 1024
 FULL_ITEMS = 4096
@@ -26,7 +22,7 @@ class Batch(msgspec.Struct, frozen=True):
     end: bool = False
 
 
-class Outflow(Generic[Pull]):
+class Outflow[Pull]:
     """Hands each item to exactly one pull, and the outcome only to a reader that has confirmed all of them."""
 
     def __init__(self, now: float) -> None:

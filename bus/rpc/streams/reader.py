@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 import msgspec
 from covey.bus import models
@@ -15,8 +15,6 @@ from covey.bus.rpc.header_context import housekeeping
 from covey.bus.rpc.services.execution import remaining_seconds, wait_within_deadline
 from covey.bus.streams import CLOSE, PULL, RENEW, SILENCE_SECONDS, START_SUFFIX, Started
 from covey.errors import Cancelled, ConnectionLost, CoveyError, NoVerb, Timeout, Unreachable, UsageError, not_run
-
-T = TypeVar("T")
 
 RENEW_SECONDS = 3.0
 
@@ -42,14 +40,14 @@ class StreamSource(msgspec.Struct, frozen=True):
     call: Callable[..., Awaitable[Any]]
 
 
-class BaseStream(Generic[T]):
+class BaseStream[T]:
     """What an interface declares as the result of a method that yields items of type `T`."""
 
     item_type: Any = Any
     """The type to which each item is converted."""
 
 
-class Stream(BaseStream[T]):
+class Stream[T](BaseStream[T]):
     """The items that a method yields. Enter it with `async with`, and read it with `async for`.
 
     The iteration ends only if the generator has. After any failure, it gives the items that arrived and then raises.
@@ -210,7 +208,7 @@ class Stream(BaseStream[T]):
                 pass  # The stream may have ended well, with its last batch still on the line. The pull will tell.
 
 
-async def wait_for_items(stream: Stream[T]) -> deque[T]:
+async def wait_for_items[T](stream: Stream[T]) -> deque[T]:
     """Return a stream's own queue of unread items, from which the caller takes them. It is empty only at the end."""
     await stream._wait_for_items()
     return stream._arrived

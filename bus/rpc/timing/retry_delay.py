@@ -5,7 +5,6 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from covey.bus.backoff import backoff
 from covey.errors import (
@@ -20,8 +19,6 @@ from covey.errors import (
     Timeout,
     Unreachable,
 )
-
-T = TypeVar("T")
 
 OUTAGES = (ConnectionLost, NoQuorum, NoService, NotOnline, Overloaded, ReadOnly, ServiceDied, Timeout, Unreachable)
 """The errors of a node or a cluster that is unavailable. Alerts report that, so a retry need not."""
@@ -68,7 +65,7 @@ class RetryDelay:
         """Start over after a success."""
         self._failures = self._errors = 0
 
-    async def until_success(
+    async def until_success[T](
         self,
         attempt: Callable[[], Awaitable[T]],
         report: Callable[[CoveyError], object] = lambda error: None,

@@ -6,16 +6,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, cast, get_args, get_origin
+from typing import Any, NamedTuple, Protocol, TypedDict, Unpack, cast, get_args, get_origin
 
 from covey.bus.annotations import evaluate_annotation, read_parameters
 from covey.bus.rpc.calls.kept_replies import convert_result
 from covey.bus.rpc.calls.large_results import fetch_complete
 from covey.bus.rpc.streams.reader import BaseStream
 from covey.config.fields.quantity_text import DurationLike
-
-Methods = TypeVar("Methods")
-Result = TypeVar("Result")
 
 
 class CallOptions(TypedDict, total=False):
@@ -42,7 +39,7 @@ class BlockingCaller(ABC):
     """The blocking form of a connection, or of a part of it that makes calls."""
 
     @abstractmethod
-    def _run_calls(self, operation: Callable[[Any], Coroutine[Any, Any, Result]], /) -> Result:
+    def _run_calls[Result](self, operation: Callable[[Any], Coroutine[Any, Any, Result]], /) -> Result:
         """Run a coroutine function that awaits only calls with the asyncio form, and return its result."""
 
 
@@ -61,7 +58,7 @@ class OneWay:
         await self._sender.send(service, verb, *arguments, **keywords)
 
 
-class Interface(Generic[Methods]):
+class Interface[Methods]:
     """Makes typed calls to a service: `await Interface("shop", Shop)(bus, node="n2").order(item="tea")`.
 
     `methods` is a class, usually a `Protocol`, with an annotated `async def` for each method. A trailing underscore is

@@ -7,7 +7,7 @@ that it starts next.
 
 import re
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from covey.bus.capture.record import Record
@@ -26,8 +26,6 @@ _RANDOM_ID = re.compile(r"(?P<start>(.+?:)?[0-9a-f]{4})([0-9a-f]{20}(@[0-9a-f]{1
 """The job of an event has a digest after the event's id. That of a Celery task is `NAME:TASK_ID:DIGITS`."""
 
 _LOST = {"code": NotFound.code, "message": "the worker no longer has the job", "hint": ""}
-
-Body = TypeVar("Body")
 
 
 @dataclass(frozen=True)
@@ -159,6 +157,6 @@ def _list_event_steps(event: _NewEvent, result: Published) -> list[JobStep]:
     return [JobStep(queue, result.id, outcome, event.body) for queue in result.queues]
 
 
-def _decode(record: Record, body_type: type[Body]) -> Body:
+def _decode[Body](record: Record, body_type: type[Body]) -> Body:
     """Return a message's body; raises Malformed if it was not captured."""
     return msgspec.convert(decode_body(bytes(record.body or b""), record.compressed), body_type)

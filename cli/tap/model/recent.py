@@ -1,13 +1,9 @@
 """A table of limited size, since a tap may run for days."""
 
 from collections import OrderedDict
-from typing import TypeVar
-
-Key = TypeVar("Key")
-Value = TypeVar("Value")
 
 
-class Recent(OrderedDict[Key, Value]):
+class Recent[Key, Value](OrderedDict[Key, Value]):
     """A dictionary that forgets the value that was stored longest ago, once it has more than `limit`."""
 
     def __init__(self, limit: int = 10_000) -> None:

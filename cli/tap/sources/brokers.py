@@ -4,7 +4,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from covey.cli.core.session import Session
 from covey.components.client.operations.node_numbers import node_number
@@ -14,7 +14,6 @@ from covey.errors import CoveyError
 if TYPE_CHECKING:
     from covey.bus.server.interface import BrokerMethods, BrokerStatus, LatencyHistogram, Side, SubscriptionList
 
-T = TypeVar("T")
 
 type Histograms = Mapping[str, LatencyHistogram]
 """One broker's response to `bus.latencies`."""
@@ -103,7 +102,7 @@ class Brokers:
         node = None if number == self._session.bus.node.number else number
         return self._session.broker(node=node, timeout=timeout)
 
-    async def _gather(self, fetch: Callable[[int], Awaitable[T]]) -> dict[int, T]:
+    async def _gather[T](self, fetch: Callable[[int], Awaitable[T]]) -> dict[int, T]:
         import asyncio
 
         results: dict[int, T] = {}

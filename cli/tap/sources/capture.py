@@ -6,7 +6,7 @@ import signal
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from covey.bus.server.interface import BrokerMethods, TapAttached, TapBatch
 from covey.cli.core.output import print_error
@@ -21,8 +21,6 @@ from .broker_tap import BrokerTap
 from .brokers import fetch_names
 from .selection import LIVE_HOLD_SECONDS, Selection
 from .timeline import Timeline
-
-T = TypeVar("T")
 
 FETCH_SECONDS = 0.5
 """Long-poll duration. Ctrl-C waits for the current poll, so that no fetched record is lost."""
@@ -205,7 +203,7 @@ class Capture:
             await self._learn_programs(tap.target, timeout)
             tap.selection.narrow_to_known_programs()
 
-    async def _call_all(self, method: Callable[[BrokerMethods], Awaitable[T]]) -> dict[int, T]:
+    async def _call_all[T](self, method: Callable[[BrokerMethods], Awaitable[T]]) -> dict[int, T]:
         """Call a method on the brokers that can be reached."""
         responses = {}
 

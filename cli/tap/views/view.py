@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from covey.cli.core.output import Stream, print_note, to_json, truncate
 from covey.cli.tap.model.open_requests import OpenRequests, latency_ms
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from covey.bus.capture.record import CapturedMessage, Record, RecordedPeriods, TapCounters
     from covey.bus.server.interface import BrokerMethods, BrokerStatus
 
-T = TypeVar("T")
 
 KIND_ABBREVIATIONS = {"request": "req", "reply": "rep", "error": "err", "event": "evt", "control": "ctl"}
 CLASS_FETCH_INTERVAL_SECONDS = 5.0
@@ -48,7 +47,7 @@ _FIELDS = ("node", "direction", "kind", "source", "destination", "topic", "id", 
 class CallAll(Protocol):
     """Calls a method on every tapped broker that can be reached, and returns the results by node."""
 
-    async def __call__(self, method: Callable[[BrokerMethods], Awaitable[T]], /) -> dict[int, T]: ...
+    async def __call__[T](self, method: Callable[[BrokerMethods], Awaitable[T]], /) -> dict[int, T]: ...
 
 
 @dataclass(frozen=True)

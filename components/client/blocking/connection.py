@@ -15,7 +15,7 @@ from concurrent.futures import CancelledError
 from contextlib import closing, contextmanager, suppress
 from functools import partial, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, NamedTuple, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, NamedTuple, Self
 
 from covey.bus.messages import NodeInfo
 from covey.bus.rpc.calls.batching import OneWay
@@ -49,8 +49,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-P = ParamSpec("P")
 
 EXIT_TIMEOUT_SECONDS = 10.0
 """Seconds that an exiting program waits for the broker to read the last messages of a connection that is still open."""
@@ -75,7 +73,7 @@ class SyncRegistry(SyncPart, BlockingCaller):
         super().__init__(session.current, lambda bus: bus.registry)
         self._session = session
 
-    def _run_calls(self, operation: Callable[[Registry], Coroutine[Any, Any, T]], /) -> T:
+    def _run_calls[T](self, operation: Callable[[Registry], Coroutine[Any, Any, T]], /) -> T:
         return self._session.run_calls(lambda bus: operation(bus.registry))
 
 
@@ -163,7 +161,7 @@ def _deliver(loop: LoopThread, bus: Connection) -> None:
         log.debug("cannot reach the broker to deliver the last messages: %s", error)
 
 
-def _make_sending(
+def _make_sending[**P](
     method: Callable[Concatenate[Connection, P], Awaitable[None]],
     prepare: Callable[Concatenate[Connection, P], OneWay | None],
 ) -> Callable[Concatenate[SyncConnection, P], None]:
@@ -188,7 +186,7 @@ def _make_sending(
     return sending
 
 
-def _make_streaming(
+def _make_streaming[**P](
     method: Callable[Concatenate[Connection, P], Stream[Any]],
 ) -> Callable[Concatenate[SyncConnection, P], SyncStream[Any]]:
     """Return the blocking form of a method that returns a stream."""
@@ -232,7 +230,7 @@ class _Session:
                     self.opened = opened
         return self.opened
 
-    def run_calls(self, operation: Callable[[Connection], Coroutine[Any, Any, T]], may_need_loop: bool = False) -> T:
+    def run_calls[T](self, operation: Callable[[Connection], Coroutine[Any, Any, T]], may_need_loop: bool = False) -> T:
         """Run an operation as `DirectCalls.run` does."""
         self.current()
         return self._direct_calls.run(operation, may_need_loop)
@@ -289,7 +287,7 @@ class SyncConnection(SyncForm, BlockingCaller):
     def _resolve(self) -> tuple[LoopThread, Connection]:
         return self._current()
 
-    def _run_calls(self, operation: Callable[[Connection], Coroutine[Any, Any, T]], /) -> T:
+    def _run_calls[T](self, operation: Callable[[Connection], Coroutine[Any, Any, T]], /) -> T:
         return self._session.run_calls(operation)
 
     @property
@@ -314,7 +312,7 @@ class SyncConnection(SyncForm, BlockingCaller):
 
         return SyncNodes(self._current, lambda bus: bus.nodes)
 
-    def run_async(self, function: Callable[[Connection], Awaitable[T]], /) -> T:
+    def run_async[T](self, function: Callable[[Connection], Awaitable[T]], /) -> T:
         """Run a coroutine function with the asyncio connection behind this one, and return its result."""
         result: T = self._loop.run(function, self._bus)
         return result

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from time import monotonic
 from types import coroutine as awaitable_generator
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import zmq
 from covey.bus import codec
@@ -34,8 +34,6 @@ from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import CoveyError
 
 from .loop_thread import LoopThread, threads_are_greenlets
-
-T = TypeVar("T")
 
 CHECK_SECONDS = 0.1
 """Seconds between a waiting thread's checks whether the connection has ended."""
@@ -74,7 +72,7 @@ class DirectCaller:
         self._request = b"", b""
         self._response: tuple[bytes, Any, int] | None = None
 
-    def run(self, operation: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, operation: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
         """Run an operation that awaits only calls. What a signal handler raises during a wait does not enter it."""
         coroutine = operation(self)
         try:
@@ -136,7 +134,7 @@ class DirectCaller:
     async def _name_other_nodes(self, error: CoveyError, service: str, seconds: float) -> None:
         self._loop.run(self._bus._name_other_nodes, error, service, seconds)
 
-    async def _run_on_loop(self, operation: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
+    async def _run_on_loop[T](self, operation: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
         result: T = self._loop.run(operation, self._bus)
         return result
 
@@ -185,7 +183,7 @@ class DirectCalls:
         self._crowded_until = 0.0
         bus._calls.on_lost = self._end_all
 
-    def run(self, operation: Callable[[Connection], Coroutine[Any, Any, T]], may_need_loop: bool = False) -> T:
+    def run[T](self, operation: Callable[[Connection], Coroutine[Any, Any, T]], may_need_loop: bool = False) -> T:
         """Run an operation on this thread if that is possible. It awaits only calls, unless it `may_need_loop`."""
         caller = self._borrow()
         if caller is None:

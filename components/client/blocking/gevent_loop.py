@@ -13,9 +13,7 @@ import os
 import selectors
 import time
 from collections.abc import Awaitable, Callable
-from typing import NoReturn, TypeVar
-
-T = TypeVar("T")
+from typing import NoReturn
 
 OTHER_LOOP_POLL_SECONDS = 0.001
 
@@ -58,7 +56,7 @@ class GeventLoop(asyncio.SelectorEventLoop):
         self._is_stop_requested = True
         super().stop()
 
-    def run_until_complete(self, future: Awaitable[T]) -> T:
+    def run_until_complete[T](self, future: Awaitable[T]) -> T:
         _wait_for_other_loop()
         return super().run_until_complete(future)
 

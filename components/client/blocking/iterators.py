@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from covey.bus.rpc.events.subscription import Event, Subscription, take_arrived
 from covey.bus.rpc.services.handler_threads import HandlerThreads
@@ -14,10 +14,8 @@ from covey.errors import ConnectionLost
 from .loop_thread import LoopThread, SyncIterator
 from .methods import Forwarded, SyncForm, make_blocking
 
-T = TypeVar("T")
 
-
-class _SyncEvents(SyncIterator[T], SyncForm):
+class _SyncEvents[T](SyncIterator[T], SyncForm):
     def _resolve(self) -> tuple[LoopThread, Any]:
         return self._loop, self._events
 
@@ -81,7 +79,7 @@ class SyncGroup(SyncGroupEvents):
         self._discard_fetched()
         self._cleanup.close()
 
-    def vote(self, judge: Callable[[GroupProposal], T]) -> Callable[[GroupProposal], T]:
+    def vote[T](self, judge: Callable[[GroupProposal], T]) -> Callable[[GroupProposal], T]:
         """Set the function that votes for this member. It runs on a worker thread."""
         worker = self._cleanup.enter_context(closing(HandlerThreads("vote")))
         self._loop.run(self._events.vote, partial(worker.run, judge))

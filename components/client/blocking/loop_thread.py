@@ -22,7 +22,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, contextmanager, suppress
 from functools import partial
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 from covey.bus.rpc.client import inherited_error
 from covey.bus.rpc.services.execution import thread_execution, with_thread_deadline
@@ -33,8 +33,6 @@ from .jobs import CallJob, Job, TaskJob, resolve
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 CLOSED_MESSAGE = "this connection is closed"
 
 LOOP_TURN_SECONDS = 0.1
@@ -165,7 +163,7 @@ class LoopThread:
         function = with_thread_deadline(partial(function, *arguments, **keywords))
         return self._run_job(TaskJob(function, self._running))
 
-    def run_call(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def run_call[T](self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Like `run`, but faster, for a call that has neither middleware nor `wait_for_ready`."""
         is_in_handler = thread_execution.get() is not None
         result: T = self.run(call) if is_in_handler else self._run_job(CallJob(call, self._running))
@@ -203,7 +201,7 @@ class LoopThread:
         signal.acquire(timeout=LOOP_TURN_SECONDS)
 
     @contextmanager
-    def entered(self, context: AbstractAsyncContextManager[T]) -> Iterator[T]:
+    def entered[T](self, context: AbstractAsyncContextManager[T]) -> Iterator[T]:
         """Enter and leave an async context on the loop."""
         stack = AsyncExitStack()
         try:
@@ -266,16 +264,16 @@ class SharedLoop(LoopThread):
         """Return at once, since the thread does not end."""
 
 
-class ClosableIterator(Protocol[T_co]):
+class ClosableIterator[T](Protocol):
     """An async iterator that can be ended early."""
 
-    async def __anext__(self) -> T_co: ...
+    async def __anext__(self) -> T: ...
 
     async def aclose(self) -> None:
         """End the iteration."""
 
 
-class _Fetcher(Generic[T]):
+class _Fetcher[T]:
     """Moves an async iterator's events, or the error that ends it, to `arrived`. Its methods run on the loop.
 
     An event stays there until the reading thread returns it, so that thread may be interrupted anywhere. `signal` is a
@@ -315,7 +313,7 @@ class _Fetcher(Generic[T]):
             self.signal.release()
 
 
-class SyncIterator(Generic[T]):
+class SyncIterator[T]:
     """A blocking iterator for use by one thread, such as a watch. As a context manager, it closes on exit.
 
     A timeout or an interrupt, as by Ctrl-C, loses no event, because the wait continues in the background. It ends when

@@ -6,15 +6,12 @@ A blocking class writes a method out only if it must wrap a result or an argumen
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps
-from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, NoReturn, overload
 
 from covey.bus.rpc.typed.interface import BlockingCaller
 from covey.components.client.connection import Connection
 
 from .loop_thread import ClosableIterator, LoopThread, SyncIterator
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 CurrentConnection = Callable[[], tuple[LoopThread, Connection]]
 """Returns this process's event loop thread and async connection, which are new in a forked child."""
@@ -40,7 +37,7 @@ class SyncPart(SyncForm):
         return loop, self._part(bus)
 
 
-class Forwarded(Generic[T]):
+class Forwarded[T]:
     """A read-only attribute that has the value of the async object's attribute of the same name."""
 
     def __set_name__(self, owner: type, name: str) -> None:
@@ -55,11 +52,13 @@ class Forwarded(Generic[T]):
 
 
 @overload
-def make_blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Concatenate[SyncForm, P], T]: ...
+def make_blocking[**P, T](
+    method: Callable[Concatenate[Any, P], Awaitable[T]],
+) -> Callable[Concatenate[SyncForm, P], T]: ...
 
 
 @overload
-def make_blocking(method: Callable[Concatenate[Any, P], None]) -> Callable[Concatenate[SyncForm, P], None]: ...
+def make_blocking[**P](method: Callable[Concatenate[Any, P], None]) -> Callable[Concatenate[SyncForm, P], None]: ...
 
 
 def make_blocking(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -73,7 +72,7 @@ def make_blocking(method: Callable[..., Any]) -> Callable[..., Any]:
     return blocking
 
 
-def make_calling(
+def make_calling[**P, T](
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[BlockingCaller, P], T]:
     """Like `make_blocking`, but faster, for a method that awaits only calls."""
@@ -86,7 +85,7 @@ def make_calling(
     return calling
 
 
-def make_iterating(
+def make_iterating[**P, T](
     method: Callable[Concatenate[Any, P], ClosableIterator[T]],
 ) -> Callable[Concatenate[SyncForm, P], SyncIterator[T]]:
     """Return the blocking form of a method that returns an async iterator."""

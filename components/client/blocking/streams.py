@@ -2,16 +2,14 @@
 
 from collections import deque
 from contextlib import ExitStack
-from typing import Self, TypeVar
+from typing import Self
 
 from covey.bus.rpc.streams.reader import BaseStream, Stream, wait_for_items
 
 from .loop_thread import LoopThread
 
-T = TypeVar("T")
 
-
-class SyncStream(BaseStream[T]):
+class SyncStream[T](BaseStream[T]):
     """The blocking form of `covey.Stream`, for use by one thread. Enter it with `with`, and read it with `for`."""
 
     # This is no `SyncIterator`, which ends quietly when its connection closes. A stream must raise then.

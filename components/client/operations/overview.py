@@ -6,7 +6,7 @@ fail the command.
 
 import asyncio
 from collections.abc import Awaitable
-from typing import Any, TypeVar
+from typing import Any
 
 from covey.bus.rpc.typed.results import Result, Time
 from covey.components.interfaces.health import ClusterStatus
@@ -16,8 +16,6 @@ from covey.errors import CoveyError, NoService, NotOnline, NoVerb
 from msgspec.structs import asdict
 
 from .operation import Operation
-
-T = TypeVar("T")
 
 TIMEOUT_SECONDS = 5.0
 """Seconds after which a part is unknown. Listing alerts waits 2 s for a node that has just stopped responding."""
@@ -94,7 +92,7 @@ async def fetch_overview(operation: Operation, status: ClusterStatus) -> Overvie
     failing: list[FailingResponseSummary] = []
     timeout = min(TIMEOUT_SECONDS, operation.remaining_seconds * 0.8)
 
-    async def attempt(part: str, work: Awaitable[T]) -> T | None:
+    async def attempt[T](part: str, work: Awaitable[T]) -> T | None:
         try:
             return await asyncio.wait_for(work, timeout)
         except TimeoutError:

@@ -6,7 +6,6 @@ The failover component resumes what it paused by itself, so this process may end
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from covey.bus.rpc.typed.results import Result
 from covey.components.client.locks.client import Lock, read_holders
@@ -23,8 +22,6 @@ from .hazards import IDLE_STATES, PREDICT_TIMEOUT_SECONDS, predict_lost_quorum
 from .operation import Operation
 from .turns import LOCK_NAME, create_turn_lock
 from .waiting import POLL_INTERVAL_SECONDS, TRANSIENT_ERRORS
-
-T = TypeVar("T")
 
 RESTART_TIMEOUT_SECONDS = 300.0
 """The default for each wait: for the restarts of other registry servers, and for the node's return."""
@@ -193,7 +190,7 @@ class Restart:
         return ""
 
 
-async def _retry_refusals(attempt: Callable[[], Awaitable[T]]) -> T:
+async def _retry_refusals[T](attempt: Callable[[], Awaitable[T]]) -> T:
     loop = asyncio.get_running_loop()
     give_up_at = loop.time() + SETTLE_SECONDS
     while loop.time() < give_up_at:

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 from covey.components.interfaces.cluster_file import Applied, RolledBack
@@ -21,8 +20,6 @@ from .outcome import list_changed_since, list_removed, require_carried_out
 from .overview import fetch_hold, has_halted_steps
 from .service_starts import list_changed_services, wait_for_starts, wait_for_stops
 from .waiting import poll_until, with_transient_timeout
-
-T = TypeVar("T")
 
 WAIT_TIMEOUT_SECONDS = 3600.0
 
@@ -88,7 +85,7 @@ async def begin_wait(operation: Operation) -> bool:
     return True
 
 
-async def _fetch_patiently(operation: Operation, fetch: Callable[[], Awaitable[T]]) -> T:
+async def _fetch_patiently[T](operation: Operation, fetch: Callable[[], Awaitable[T]]) -> T:
     """Return the first result of a call, which is repeated after a transient error."""
     return await poll_until(operation, fetch, lambda _: "", lambda _: True, "the nodes")
 

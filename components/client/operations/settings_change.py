@@ -2,7 +2,6 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import msgspec
 from covey.components.interfaces.cluster_file import (
@@ -20,8 +19,6 @@ from .operation import Operation
 from .overview import has_halted_steps
 from .questions import attempt_question, irreversible_question
 from .sources import Sources
-
-WithWarnings = TypeVar("WithWarnings", bound=Applied | VersionDiff)
 
 Send = Callable[[Operation, bool, Conditions], Awaitable[Applied]]
 """Calls the daemon. The second argument says whether only to plan."""
@@ -189,7 +186,7 @@ def prepare_rollback(version: int | None, owner: str | None) -> Send:
     return send
 
 
-def take_warnings(operation: Operation, result: WithWarnings) -> WithWarnings:
+def take_warnings[WithWarnings: Applied | VersionDiff](operation: Operation, result: WithWarnings) -> WithWarnings:
     """Move the warnings of a result to the operation, which reports them."""
     operation.warnings += result.warnings or ()
     return msgspec.structs.replace(result, warnings=msgspec.UNSET)

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from itertools import count
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from covey.config.utilities.routine import POLL_PREFIX
 from covey.errors import ConnectionLost, CoveyError, NoDaemon, NoQuorum, NoService, NotOnline, ServiceDied, Timeout
@@ -13,7 +13,6 @@ from .operation import Operation
 if TYPE_CHECKING:
     from covey.bus.rpc.client import Client
 
-T = TypeVar("T")
 
 POLL_INTERVAL_SECONDS = 0.2
 
@@ -47,7 +46,7 @@ def polling(bus: Client) -> Iterator[None]:
         current_cause.reset(token)
 
 
-async def with_transient_timeout(call: Awaitable[T]) -> T:
+async def with_transient_timeout[T](call: Awaitable[T]) -> T:
     """Await a call for `poll_until`, which is to repeat it after a timeout. Losing the primary can cause one."""
     try:
         return await call
@@ -55,7 +54,7 @@ async def with_transient_timeout(call: Awaitable[T]) -> T:
         raise NoQuorum(error.message) from None
 
 
-async def poll_until(
+async def poll_until[T](
     operation: Operation,
     fetch: Callable[[], Awaitable[T]],
     describe: Callable[[T], str],

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from datetime import UTC, datetime
 from functools import cache, partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 from covey.bus import models
@@ -60,7 +60,6 @@ from .worker import Worker
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 CROWDED_POLL_SECONDS = (1.0, 10.0)
 """The first and the longest time between the polls of a waiter for which the node has no long poll left."""
@@ -102,7 +101,7 @@ class Job:
         message = f"the job {self.id} of '{self.queue}' failed in attempt {job.attempt}: {cause.message}"
         raise JobFailed(message, "`covey queue retry` runs it again", code=job.error.code) from cause
 
-    async def result_as(self, annotation: type[T], timeout: DurationLike | None = None) -> T:
+    async def result_as[T](self, annotation: type[T], timeout: DurationLike | None = None) -> T:
         """Like `result`, but validate the result and return it as the given type; raises Malformed."""
         return models.convert(await self.result(timeout), annotation, f"the result of the job {self.id}")
 
@@ -357,7 +356,7 @@ class Queue:
         return Subscriptions(self._bus, self.name).repeating_during(work)
 
 
-async def _query(bus: Client, call: Callable[[], Awaitable[T]]) -> T | None:
+async def _query[T](bus: Client, call: Callable[[], Awaitable[T]]) -> T | None:
     """Return the response to a call, or None if the cluster has never used queues, so that their component is off."""
     try:
         return await call()

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.header_context import housekeeping
@@ -11,8 +10,6 @@ from covey.bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
 from covey.components.client.queue_start import start_queues
 from covey.errors import CoveyError, NoService
 
-T = TypeVar("T")
-
 CALL_TIMEOUT_SECONDS = 5.0
 """A call to a dispatcher that has vanished must end in time for a worker to renew its lease with the next one."""
 
@@ -20,7 +17,7 @@ RETRY_SECONDS = (0.05, 1.0)
 """The first and the longest delay between tries."""
 
 
-async def start_component_if_missing(bus: Client, call: Awaitable[T]) -> T:
+async def start_component_if_missing[T](bus: Client, call: Awaitable[T]) -> T:
     """Await a call. If the component does not run, start it for the next call, and still raise NoService."""
     try:
         return await call
@@ -29,7 +26,7 @@ async def start_component_if_missing(bus: Client, call: Awaitable[T]) -> T:
         raise
 
 
-async def repeat_in_outage(bus: Client, call: Callable[[], Awaitable[T]], seconds: float) -> T:
+async def repeat_in_outage[T](bus: Client, call: Callable[[], Awaitable[T]], seconds: float) -> T:
     """Return the result of `call`, retrying for up to `seconds` while the cluster is unavailable.
 
     The tries skip the program's headers and middleware. The final error has `may_have_run` set if any may have run.

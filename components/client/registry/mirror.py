@@ -1,7 +1,7 @@
 """`covey.RegistryMirror`: a decoded copy of registry keys, which the batches of a watch keep current."""
 
 import logging
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from covey.errors import Malformed
 
@@ -9,10 +9,8 @@ from .watch import RegistryBatch, RegistryChange
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
-
-class RegistryMirror(Generic[T]):
+class RegistryMirror[T]:
     """The `values` under a prefix and their `revisions`, by the rest of their keys. With several, by whole keys.
 
     A value that is not a `value_type`, perhaps because a newer version wrote it, is never taken for a deletion: it is

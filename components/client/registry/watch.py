@@ -5,7 +5,7 @@ import builtins
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 from covey.bus import models
@@ -17,7 +17,6 @@ from covey.errors import Compacted, CoveyError, Denied, Timeout, UsageError, Wro
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 PAGE_KEYS = 2000
 """Keys per page of a listing: about a megabyte."""
@@ -37,7 +36,7 @@ class RegistryChange(msgspec.Struct, frozen=True):
     value: Any
     revision: int
 
-    def value_as(self, annotation: builtins.type[T]) -> T:
+    def value_as[T](self, annotation: builtins.type[T]) -> T:
         """Return the value as a type such as `int`, `list[str]` or a model; raises Malformed if it does not fit."""
         return models.convert(self.value, annotation, f"the value of '{self.key}'")
 

@@ -8,7 +8,6 @@ import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import TypeVar
 
 from covey.bus.rpc.component_context import ComponentContext
 from covey.bus.rpc.middleware import Manager, Message, Middleware
@@ -19,8 +18,6 @@ from covey.errors import CoveyError, PluginError
 from covey.plugins import debugger, log_handlers
 from covey.plugins.manager import PluginManager
 from covey.plugins.middleware import InstalledMiddleware, resolve_middleware
-
-T = TypeVar("T")
 
 LOAD_TIMEOUT_SECONDS = 20.0
 
@@ -116,7 +113,7 @@ def _try_creating(request: list[str]) -> tuple[str, str] | None:
     return None
 
 
-async def _run_in_thread(work: Callable[[], T]) -> T:
+async def _run_in_thread[T](work: Callable[[], T]) -> T:
     """Run plugin code that may hang, off the event loop. Raises PluginError if it takes too long."""
     seconds = max(LOAD_TIMEOUT_SECONDS, debugger.min_deadline())  # The limit is longer if debugging is enabled.
     try:

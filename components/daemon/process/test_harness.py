@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from covey.bus import wall_clock
@@ -31,8 +31,6 @@ from covey.errors import CoveyError, Timeout, UsageError
 from covey.plugins.manager import PluginManager
 
 from .inline import run_node
-
-T = TypeVar("T")
 
 SHIPPED = ("adapter", "filesystem", "host", "network", "process", "service")
 """Built-in controllers that run by default. They inspect the host, so tests disable them."""
@@ -86,7 +84,7 @@ class Clock:
         """Move only `covey.now()`, for example by "30d". No timer fires, so `advance` to the next poll afterwards."""
         self._epoch += validate_duration(duration) if isinstance(duration, str) else duration
 
-    def run(self, story: Awaitable[T]) -> T:
+    def run[T](self, story: Awaitable[T]) -> T:
         """Run a coroutine alongside the nodes and return its result. Raises Timeout after one virtual hour."""
         return self.loop.run_until_complete(_run_with_limit(story))
 
@@ -126,7 +124,7 @@ class HostedNode:
         _write_node_file(file, settings)
         return msgspec.to_builtins(self.run(call_dcm(self.bus, timeout=COMPONENTS_WAIT_SECONDS).reload()))
 
-    def run(self, story: Awaitable[T]) -> T:
+    def run[T](self, story: Awaitable[T]) -> T:
         """Run a coroutine while the node runs, and return its result."""
         return self.clock.run(story)
 
@@ -230,7 +228,7 @@ def _require_installed(kind: str, names: Iterable[str]) -> None:
             raise UsageError(f"no {kind} '{name}' is installed", suggestion_hint(name, installed))
 
 
-async def _run_with_limit(awaitable: Awaitable[T]) -> T:
+async def _run_with_limit[T](awaitable: Awaitable[T]) -> T:
     try:
         async with asyncio.timeout(STUCK_AFTER_SECONDS) as limit:
             return await awaitable

@@ -5,7 +5,7 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from covey.bus.codec import DECODE_ERRORS
@@ -17,7 +17,6 @@ from .messages import Announcement, Greeting, Hello, Rejection, Status, make_hel
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _request_decoder = msgspec.msgpack.Decoder(Hello | Announcement)
 _response_decoder = msgspec.msgpack.Decoder(Greeting | Rejection)
@@ -153,7 +152,7 @@ def decode_response(data: bytes) -> Greeting | Rejection | None:
     return _decode(_response_decoder, data)
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T | None:
+def _decode[T](decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T | None:
     try:
         return decoder.decode(data)
     except DECODE_ERRORS as error:

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from covey.bus.messages import Role
 from covey.bus.rpc.services.service import Request
@@ -18,8 +18,6 @@ from covey.errors import Ambiguous, Busy, CoveyError, Denied, NodeOnline, NotFou
 
 from .driver import Daemon
 from .stop_extensions import call_through_stop
-
-T = TypeVar("T")
 
 AUDITED_AT_START = ("define", "modify", "replace", "define_server")
 """Suffixes of operations that are also audited when they begin: they may commit even if this daemon crashes."""
@@ -143,7 +141,7 @@ class RpcContext:
             return ""
         return response.cluster if response.cluster and response.cluster_id != replica.cluster.id else ""
 
-    async def call_join_port(self, node: NodeDefinition, call: Callable[[NodeMethods], Awaitable[T]]) -> T:
+    async def call_join_port[T](self, node: NodeDefinition, call: Callable[[NodeMethods], Awaitable[T]]) -> T:
         """Call a node's join port on each of its addresses in turn; raise the last error if all fail."""
         last_error: CoveyError = NotFound(f"{node.name} has no address")
         for target in join_endpoints(node):

@@ -8,7 +8,6 @@ So the node stops its services while it is still a member, and moves only if the
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TypeVar
 
 from covey.components.client.locks.client import read_holders
 from covey.components.client.locks.queue import lock_prefix
@@ -29,8 +28,6 @@ from covey.components.interfaces.failover import (
 )
 from covey.components.interfaces.resources import call_resources
 from covey.errors import Busy, CoveyError, Refused
-
-T = TypeVar("T")
 
 UNCONFIRMED_HINT = (
     "let it rejoin its cluster first; or use --force, after which the target stops what still runs, and the source "
@@ -127,7 +124,7 @@ class HandOver:
         require_movable(self._name, states, definitions)
         return states
 
-    async def _read(self, prefix: str, kind: type[T]) -> dict[str, T]:
+    async def _read[T](self, prefix: str, kind: type[T]) -> dict[str, T]:
         entries = await read_prefix(self._local_node.bus, prefix)
         return {entry.key.removeprefix(prefix): entry.value_as(kind) for entry in entries}
 

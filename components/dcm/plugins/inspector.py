@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from pkgutil import resolve_name
-from typing import TypeVar, get_type_hints
+from typing import get_type_hints
 
 import msgspec
 from covey.bus.threads import run_on_daemon_thread, thread_policy
@@ -24,9 +24,6 @@ from covey.plugins.manager import PluginManager
 
 from .declaration import COMPONENTS_GROUP, Inspection, contributions_of
 from .loading import InspectionRequest, inspect_plugin, shipped_components
-
-T = TypeVar("T")
-Request = TypeVar("Request")
 
 _TIMED_OUT = Inspection(problem=f"import: it did not finish within {INSPECT_TIMEOUT_SECONDS:g} s")
 
@@ -47,7 +44,7 @@ async def inspect_installed() -> list[Contributions]:
     return [*map(contributions_of, shipped_components()), *map(contributions_of, declarations)]
 
 
-async def call_in_new_process(function: Callable[[Request], T], request: Request) -> T:
+async def call_in_new_process[Request, T](function: Callable[[Request], T], request: Request) -> T:
     """Call a module's function whose annotated argument and result can be JSON. Raises PluginError or OSError."""
     # -B writes no bytecode, which would hide an edit made within the same second. -P keeps the working directory off
     # the import path.
@@ -72,7 +69,7 @@ async def call_in_new_process(function: Callable[[Request], T], request: Request
         await process.wait()
 
 
-async def call_on_thread(function: Callable[[Request], T], request: Request) -> T:
+async def call_on_thread[Request, T](function: Callable[[Request], T], request: Request) -> T:
     """Like `call_in_new_process`, in this process. A function that hangs keeps its thread."""
     result = run_on_daemon_thread(lambda: function(request), function.__name__)
     with suppress(TimeoutError), thread_policy.get().waiting():

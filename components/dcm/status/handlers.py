@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from covey.bus.messages import Role
 from covey.bus.rpc.services.service import Request, verb
@@ -17,8 +16,6 @@ from covey.errors import CoveyError, Denied, NoQuorum
 from .absences import AbsenceMonitor
 from .other_clusters import OtherClusters
 from .rows import cluster_status
-
-T = TypeVar("T")
 
 
 class StatusHandlers:
@@ -76,7 +73,7 @@ class StatusHandlers:
             enrolling=bool(enrolment_wait),
         )
 
-    async def _query(self, status: Callable[[], Awaitable[T]]) -> T | None:
+    async def _query[T](self, status: Callable[[], Awaitable[T]]) -> T | None:
         """Return a component's status, or None if the component does not run or respond."""
         if self._daemon.machine.state in (*IDLE_STATES, "new"):
             return None

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from covey.components.dcm.definitions import (
@@ -43,7 +43,6 @@ SECRET_MODE = 0o600
 CACHED_TYPES = (ClusterDefinition, ServerList, NodeTable, NetworkTable)
 """Definitions whose authoritative copy is in the registry."""
 
-T = TypeVar("T")
 
 _encode = msgspec.json.Encoder(order="sorted").encode
 
@@ -91,7 +90,7 @@ def write_document(path: Path, kind: str, content: Any, mode: int | None = None,
     write_file(path, encode_document(kind, to_builtins(content)), mode, spare=spare)
 
 
-def read_document(path: Path, kind: str, type_: type[T]) -> T | None:
+def read_document[T](path: Path, kind: str, type_: type[T]) -> T | None:
     """Return a document's content, or None if the file is missing. Raises LocalDamaged."""
     try:
         data = path.read_bytes()
@@ -121,7 +120,7 @@ def read_document(path: Path, kind: str, type_: type[T]) -> T | None:
         ) from None
 
 
-def _require_present(path: Path, content: T | None) -> T:
+def _require_present[T](path: Path, content: T | None) -> T:
     """Return the content of a file that every defined cluster must have. Raises LocalDamaged if it is missing."""
     if content is None:
         raise LocalDamaged(
@@ -228,7 +227,7 @@ class Store:
             Replacement: (layout.replacement_file, "identity replacement"),
         }
 
-    def _read_with_spare(self, path: Path, kind: str, type_: type[T]) -> T | None:
+    def _read_with_spare[T](self, path: Path, kind: str, type_: type[T]) -> T | None:
         """Read a file that caches registry data. If it is corrupt or missing, restore it from its spare."""
         spare = spare_path(path)
         try:

@@ -11,7 +11,7 @@ import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from covey.bus.threads import run_detached, thread_policy
 from covey.components.dcm.settings import FREE_SPACE_LIMITS_BYTES
@@ -20,8 +20,6 @@ from covey.config.utilities.atomic_files import sync_directory
 from covey.errors import BackupDamaged, CoveyError, Refused
 
 from .interface import BackupFile
-
-Result = TypeVar("Result")
 
 CLUSTER_ID_CHARACTERS = 8
 READ_BACK_CHUNK_BYTES = 1024 * 1024
@@ -34,7 +32,7 @@ _FILE_NAME = re.compile(_NAME, re.ASCII)
 _TEMPORARY_NAME = re.compile(rf"\.{_NAME}\.[0-9a-f]+\.new", re.ASCII)
 
 
-async def call_detached(function: Callable[..., Result], *arguments: object) -> Result:
+async def call_detached[Result](function: Callable[..., Result], *arguments: object) -> Result:
     """Call a function on a thread of its own, so that a hung NFS mount blocks neither other work nor the exit."""
     with thread_policy.get().waiting():
         return await run_detached(lambda: function(*arguments), "backups")

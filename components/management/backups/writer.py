@@ -9,7 +9,7 @@ from collections.abc import Callable
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import covey
 from covey.bus.rpc.timing.wakeups import Signal, wait_for_event
@@ -24,7 +24,6 @@ from .policy import backup_age, choose_writers, expired_files
 
 log = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
 
 ROUND_SECONDS = 60.0
 """The longest time between rounds, and so until a lost file or a clock step is noticed."""
@@ -201,7 +200,7 @@ class Writer:
         log.log(logging.DEBUG if self._error else logging.WARNING, "backup schedule %s: %s", self._name, reason)
         self._error = reason
 
-    async def _call_file_system(self, function: Callable[..., Result], *arguments: object) -> Result:
+    async def _call_file_system[Result](self, function: Callable[..., Result], *arguments: object) -> Result:
         self._blocked_since = self._now()
         try:
             return await call_detached(function, *arguments)

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from covey.bus.messages import Role
 from covey.bus.rpc.client import Client
@@ -27,8 +27,6 @@ from covey.plugins.manager import PluginManager
 
 from .controller_settings import SWITCH_WAIT_SECONDS, ControllerSettingsHandlers, NodeTrial, call_trials, digest_of
 from .declared_units import read_planned
-
-T = TypeVar("T")
 
 
 class ControllerSection(Section):
@@ -154,7 +152,7 @@ class ControllerPlanner(SectionPlanner):
             trials[name][own_name] = await self._handlers.try_entry(name, entries[name], file)
         return trials
 
-    async def _call_online_nodes(self, call: Callable[[int], Awaitable[T]]) -> dict[str, T]:
+    async def _call_online_nodes[T](self, call: Callable[[int], Awaitable[T]]) -> dict[str, T]:
         """Call a function with the number of each online node. Return the results by name."""
         online = {self._local_node.require_replica().node.number, *await online_members(self._bus)}
         nodes = {node.name: number for number, node in sorted(self._local_node.nodes.items()) if number in online}

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 from mmap import mmap
-from typing import Any, TypeVar
+from typing import Any
 
 from covey.bus.rpc.driver import settle
 from covey.components.interfaces.registry import Prefix
@@ -19,10 +19,8 @@ from . import layout
 from .connection import Connection
 from .mirror import Mirror
 
-T = TypeVar("T")
 
-
-async def _run_in_slices(steps: Steps[T], settings: Settings) -> T:
+async def _run_in_slices[T](steps: Steps[T], settings: Settings) -> T:
     """Run all steps, with a pause between slices, and return the result."""
     job = Job(steps)
     job.advance(settings.slice_bytes)
@@ -63,7 +61,7 @@ class SlicedReads:
         read = partial(queries.execute, mirror, request, epoch, self._settings.max_list_bytes)
         return await self.run(queries.prefix_of(request), read)
 
-    async def run(self, prefix: Prefix, read: Callable[[queries.CountRow], T]) -> T:
+    async def run[T](self, prefix: Prefix, read: Callable[[queries.CountRow], T]) -> T:
         """Call `read` in its turn, and return its result."""
         loop = asyncio.get_running_loop()
         result: asyncio.Future[T] = loop.create_future()

@@ -2,14 +2,11 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 from covey.components.registry.storage.write_ahead_log import Disk
 
-T = TypeVar("T")
 
-
-async def open_in_thread(open_files: Callable[[], T], disk_of: Callable[[T], Disk | None]) -> T:
+async def open_in_thread[T](open_files: Callable[[], T], disk_of: Callable[[T], Disk | None]) -> T:
     """Return the result of `open_files`, in which `disk_of` finds the open files.
 
     A thread cannot be cancelled, so a cancellation waits for it and closes them. The component may be started again in

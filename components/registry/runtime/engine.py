@@ -59,7 +59,7 @@ class Engine(Protocol):
 
     # --- requests ---
 
-    def execute(self, request: RegistryRequest[messages.Result], rpc: Request) -> asyncio.Future[messages.Result]:
+    def execute[T](self, request: RegistryRequest[T], rpc: Request) -> asyncio.Future[T]:
         """Execute a request. All but stale reads fail with NotPrimary unless this server is the primary."""
 
     def submit(

@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from covey.bus import models
@@ -58,8 +58,6 @@ from msgspec.structs import replace
 from .engine import Engine
 from .leader_discovery import LeaderDiscovery, OtherNodesChanged, PollNow, ReplicaClosed, ReplicaOpened, ReplicaReported
 from .remote_call import ForwardedCall, RequestIds
-
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 _message_decoder = msgspec.msgpack.Decoder(AnyMessage | PeerMessage | DirectEndpoints)
@@ -173,7 +171,7 @@ class RequestRouter:
         """Return direct-link traffic by network."""
         return self.local_engine.traffic() if self.local_engine else []
 
-    async def fetch(self, request: RegistryRequest[T], rpc: Request, result_type: type[T]) -> T:
+    async def fetch[T](self, request: RegistryRequest[T], rpc: Request, result_type: type[T]) -> T:
         """Like `execute`, but return a `result_type` from whichever node."""
         return models.convert(await self.execute(request, rpc), result_type, f"the result of '{request.method}'")
 

@@ -5,9 +5,6 @@ Work is measured in bytes, not in time, so that a simulation is reproducible.
 
 import sys
 from collections.abc import Generator
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 type Steps[T] = Generator[int, None, T]
 """A computation that yields the cost of each small step, and returns its result."""
@@ -16,7 +13,7 @@ ROW_COST_BYTES = 256
 """The cost of handling a key or another row, in addition to its size."""
 
 
-class Job(Generic[T]):
+class Job[T]:
     """A computation in progress. To cancel it, drop it."""
 
     result: T

@@ -9,7 +9,6 @@ are detected, and equal digests imply equal log prefixes. Other kinds use a per-
 import struct
 from hashlib import blake2b
 from mmap import mmap
-from typing import TypeVar
 
 import msgspec
 from covey.bus.codec import DECODE_ERRORS
@@ -22,7 +21,6 @@ MAX_COPIED_PAYLOAD_BYTES = 4096
 DIGEST_BYTES = 16
 INITIAL_DIGEST = bytes(DIGEST_BYTES)  # The first entry of a log is chained to this.
 
-T = TypeVar("T")
 
 Encoded = bytes | mmap
 """An encoded record. A snapshot stays in the buffer that it was built in, because a copy would block for too long."""
@@ -94,7 +92,7 @@ def decode_vote(hard_state: Record) -> int:
     return decode_payload(hard_state, _Vote).voted_for or 0
 
 
-def decode_payload(record: Record, expected: type[T]) -> T:
+def decode_payload[T](record: Record, expected: type[T]) -> T:
     """Decode a record's MessagePack payload. Raises `BadRecord`."""
     try:
         return msgspec.msgpack.decode(record.payload, type=expected)

@@ -6,15 +6,12 @@ these blocks until one side changes them.
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
-from typing import Generic, TypeVar
 
 BLOCK_SIZE = 256
 """The number of entries in each half of a block that was split. A block holds at most twice as many."""
 
-V = TypeVar("V")
 
-
-class SortedMap(Generic[V]):
+class SortedMap[V]:
     """Maps strings to values other than None."""
 
     def __init__(self) -> None:

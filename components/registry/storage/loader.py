@@ -7,7 +7,6 @@ can be replayed without it. Any corruption of the log other than a torn tail mar
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from covey.components.registry.state import records
 
@@ -16,8 +15,6 @@ from .layout import DISTRUSTED_FILE, HARD_STATE_FILE, IDENTITY_FILE, snapshot_in
 from .wal_segments import Scan, scan_segments, segment_path
 from .wal_sync_mark import SYNC_MARK_FILE as MARK_NAME
 from .wal_sync_mark import MarkFile
-
-T = TypeVar("T")
 
 
 def load(directory: Path, cluster_id: str) -> tuple[Loaded, Scan | None]:
@@ -72,7 +69,7 @@ def _read_record_file(path: Path, kind: int, damaged: list[Damage]) -> records.R
     return None
 
 
-def _decode(
+def _decode[T](
     path: Path, record: records.Record | None, decode: Callable[[records.Record], T], damaged: list[Damage]
 ) -> T | None:
     """Decode the payload of a file's record. None means that either is damaged."""

@@ -13,7 +13,7 @@ import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from covey.bus import models
@@ -52,7 +52,6 @@ RUN_ID_PATTERN = re.compile(r"[0-9A-Za-z][0-9A-Za-z-]{7,63}")
 """A request id of this form becomes the id of the run."""
 
 Outcome = Row | ActionOutcome
-T = TypeVar("T")
 
 
 @dataclass
@@ -100,7 +99,7 @@ class ChangeRouter:
         if len(self.routes) > MAX_ROUTES:
             del self.routes[next(iter(self.routes))]
 
-    async def route(self, request: Request, node: int | None, change: ChangeRequest, expected: type[T]) -> T:
+    async def route[T](self, request: Request, node: int | None, change: ChangeRequest, expected: type[T]) -> T:
         """Apply a change on `node` (None for this node) on behalf of the caller. `expected` is its kind of outcome."""
         outcome: object
         change = msgspec.structs.replace(change, role=request.role)

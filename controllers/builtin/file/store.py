@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 from covey.bus.wall_clock import now
@@ -20,8 +20,6 @@ from covey.config.utilities.atomic_files import write_atomic
 from covey.controllers.api.base import Failed
 
 from .location import MAX_FOUND_BYTES, Snapshot
-
-T = TypeVar("T")
 
 MAX_COPIES = {"original": 1, "edited": 10, "previous": 3}
 """Copies per path: of what covey found first, of what others wrote later, and of what covey wrote."""
@@ -107,7 +105,7 @@ class Store:
         self._key = b""
         self._key_lock = threading.Lock()
 
-    def load(self, name: str | Path, record_type: type[T], default: T) -> T:
+    def load[T](self, name: str | Path, record_type: type[T], default: T) -> T:
         """Read a record. A damaged one counts as missing, so that it does not stop all changes."""
         try:
             return msgspec.json.decode((self.directory / name).read_bytes(), type=record_type)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import covey
 import pytest
@@ -19,7 +19,6 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-T = TypeVar("T")
 Start = Callable[..., HostedCluster]
 
 HERE = Path(__file__).resolve().parent
@@ -49,7 +48,7 @@ def watching(folder: Path) -> dict[str, Any]:
     return {"certs": {"options": {"folders": [str(folder)]}}}
 
 
-def eventually(node: HostedNode, look: Callable[[], T]) -> T:
+def eventually[T](node: HostedNode, look: Callable[[], T]) -> T:
     """Return the first true result. The watcher's thread runs in real time, so the virtual clock moves slowly."""
     until = time.monotonic() + 60
     while not (found := look()):

@@ -21,7 +21,7 @@ from kombu.exceptions import EncodeError, OperationalError
 
 from .chords import ChordCounter
 from .job_ids import sending_once
-from .outages import T, grace, repeat, wait_in_task
+from .outages import grace, repeat, wait_in_task
 from .store import get_store, guard
 from .transport import return_interrupted_job
 from .waiting import following, split_keys
@@ -63,7 +63,7 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def exception_safe_to_retry(self, exc: Exception) -> bool:
         return _is_outage(exc)
 
-    def _retry(self, operation: Callable[[], T]) -> T:
+    def _retry[T](self, operation: Callable[[], T]) -> T:
         """Repeat an idempotent operation while the node restarts or the registry elects a primary."""
         has_warned = False
 

@@ -7,7 +7,7 @@ import covey
 from kombu.transport import TRANSPORT_ALIASES
 
 from .namespace import parse_url
-from .outages import T, repeat
+from .outages import repeat
 
 # `celery report` and `celery inspect conf` parse the URL without `broker_transport`, and kombu has no entry points.
 TRANSPORT_ALIASES["covey"] = "covey:CeleryTransport"
@@ -29,7 +29,7 @@ def connect(url: str | None) -> covey.SyncConnection:
     return _connections[state]
 
 
-def call_when_online(bus: covey.SyncConnection, timeout: float, operation: Callable[[], T]) -> T:
+def call_when_online[T](bus: covey.SyncConnection, timeout: float, operation: Callable[[], T]) -> T:
     """Repeat an idempotent operation while the node is not online or has no quorum.
 
     These errors come at once, and Celery's own retries hardly pause.

@@ -9,7 +9,7 @@ import os
 import socket
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import covey
 from celery import bootsteps, current_app
@@ -20,7 +20,6 @@ from celery.worker import state
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 RETRY_SECONDS = 0.25
 
@@ -71,7 +70,7 @@ def is_stopping() -> bool:
         return SHUTDOWN_VARIABLE in os.environ and probe.connect_ex(f"\0{os.environ[SHUTDOWN_VARIABLE]}") == 0
 
 
-def repeat(operation: Callable[[], T], seconds: float, should_retry: Callable[[Exception], bool]) -> T:
+def repeat[T](operation: Callable[[], T], seconds: float, should_retry: Callable[[Exception], bool]) -> T:
     """Call an idempotent operation with `wait_in_task`, and again for `seconds` if `should_retry` allows it."""
     deadline = time.monotonic() + seconds
     while True:
@@ -83,7 +82,7 @@ def repeat(operation: Callable[[], T], seconds: float, should_retry: Callable[[E
         time.sleep(RETRY_SECONDS)
 
 
-def wait_in_task(operation: Callable[[], T]) -> T:
+def wait_in_task[T](operation: Callable[[], T]) -> T:
     """Call an idempotent operation. In a worker's task, repeat it until the outage ends or the worker must stop."""
     task = current_app.current_worker_task
     if task is None or task.request.is_eager:

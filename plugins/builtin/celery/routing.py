@@ -11,7 +11,6 @@ from kombu.transport.virtual.exchange import TopicExchange
 
 from .connection import call_when_online
 from .namespace import Namespace, to_covey_name
-from .outages import T
 
 
 class Binding(NamedTuple):
@@ -61,7 +60,7 @@ class Bindings:
         bindings = (Binding(*entry.value) for entry in entries)
         return {binding.queue for binding in bindings if binding.matches(routing_key)}
 
-    def _call(self, method: Callable[..., T], *arguments: Any) -> T:
+    def _call[T](self, method: Callable[..., T], *arguments: Any) -> T:
         return call_when_online(self._bus, self._timeout, partial(method, *arguments, timeout=self._timeout))
 
     def _to_key(self, binding: Binding) -> str:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import covey
 from covey.components.interfaces.queue import RENEW_SECONDS, Assignment, Exchanged, JobDetails, JobKey, Stats
@@ -25,9 +25,6 @@ from .offers import Offers
 from .polls import Polls, Subject, wait_up_to
 from .records import NO_DATA, Publication, Record, Submission, add_body
 from .storage import Entry, Storage
-
-T = TypeVar("T")
-Item = TypeVar("Item")
 
 TICK_SECONDS = 0.25
 MAX_TICK_SECONDS = 1.0
@@ -152,7 +149,7 @@ class Dispatcher:
         await self._loader.wait_briefly_for_all()
         return await self.query(QueueMachine.stats, prepare=self._refresh_usage)
 
-    async def query(
+    async def query[T](
         self, operation: Callable[[QueueMachine], T], lane: Lane = ("", ""), prepare: Prepare | None = None
     ) -> T:
         """Like `execute`, once the table has all jobs of the lane's queue, including those of the latest puts."""
@@ -160,7 +157,7 @@ class Dispatcher:
         await _reading(self._follower.catch_up())
         return await self.execute(operation, lane, prepare)
 
-    async def execute(
+    async def execute[T](
         self, operation: Callable[[QueueMachine], T], lane: Lane = ("", ""), prepare: Prepare | None = None
     ) -> T:
         """Apply an operation, and return its result after the next commit."""
@@ -183,7 +180,7 @@ class Dispatcher:
         data = key and self._bodies.peek(key, self._table.jobs[key])
         return add_body(self._offers.use(key, worker), data) if key and data else is_ready
 
-    async def _add_each(
+    async def _add_each[Item, T](
         self,
         operation: Callable[[QueueMachine, Item], T],
         items: Sequence[Item],
@@ -218,7 +215,7 @@ class Dispatcher:
                 self._table.now = self._now().timestamp()
                 return
 
-    async def _apply(
+    async def _apply[T](
         self,
         operation: Callable[[QueueMachine], T],
         lane: Lane = ("", ""),
@@ -364,7 +361,9 @@ class Dispatcher:
         self._polls.end_all()
 
 
-def _fill_lane(operation: Callable[[QueueMachine, Item], T], items: Sequence[Item], machine: QueueMachine) -> list[T]:
+def _fill_lane[Item, T](
+    operation: Callable[[QueueMachine, Item], T], items: Sequence[Item], machine: QueueMachine
+) -> list[T]:
     """Apply an operation to the first items, up to the one whose changes reach `LANE_BYTES`. Return the results."""
     limit = machine.table.changed_bytes + LANE_BYTES
     results = []
@@ -375,7 +374,7 @@ def _fill_lane(operation: Callable[[QueueMachine, Item], T], items: Sequence[Ite
     return results
 
 
-async def _reading(read: Awaitable[T]) -> T:
+async def _reading[T](read: Awaitable[T]) -> T:
     """Await a read for a request. A client repeats the request after NoQuorum, but not after each of these errors."""
     try:
         return await read

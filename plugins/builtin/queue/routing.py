@@ -10,7 +10,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import covey
 from covey.components.interfaces.queue import MAX_WAIT_SECONDS, PREFIX, SERVICE, explain_plugin_fault
@@ -21,7 +21,6 @@ from .storage import Storage, enable_queues
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 SEARCH_SECONDS = 3.0
 """How long a request waits for a dispatcher to start."""
@@ -95,7 +94,7 @@ class Router:
             except covey.CoveyError as error:
                 await retry.wait_after(error, log, "dispatch jobs")
 
-    async def route(
+    async def route[T](
         self,
         request: covey.Request,
         verb: str,

@@ -6,7 +6,7 @@ Permissions are checked on the node that a client calls, because a forwarded req
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import covey
 from covey.components.interfaces.job_bodies import check_value, name_new_ability
@@ -49,8 +49,6 @@ from .records import Publication, Submission
 from .routing import Router
 from .topics import ReservedNames, check_pattern, check_topic
 from .transactions import format_subscription_key
-
-T = TypeVar("T")
 
 UNUSED_POLL_SECONDS = 1.0
 POLL_RESULT: Any = bool | Assignment
@@ -367,7 +365,7 @@ class QueueService:
             request, "remove", target, Changed, lambda machine: machine.remove(queue, id, state, cutoff), recall
         )
 
-    async def _execute(
+    async def _execute[T](
         self,
         request: covey.Request,
         verb: str,

@@ -1,6 +1,6 @@
 """Annotations that only a type checker can evaluate either do not matter, or give a clear error."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 (this module stands for those of users)
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol

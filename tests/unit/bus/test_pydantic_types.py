@@ -65,7 +65,7 @@ class Options(TypedDict):
 
 
 @dataclass
-class Page(Generic[T]):
+class Page(Generic[T]):  # noqa: UP046 (users still write this form)
     number: PositiveInt
     items: list[T]
 

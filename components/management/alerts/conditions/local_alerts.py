@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 from covey.bus import wall_clock
@@ -44,7 +44,6 @@ from .responses import Responder
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 FILE_NAME = "alerts.json"
 MARK_NAME = "alerts.unsaved"
@@ -261,7 +260,7 @@ def _read_mark(path: Path) -> int:
         return 0
 
 
-def read_state_file(path: Path, kind: type[T]) -> T:
+def read_state_file[T](path: Path, kind: type[T]) -> T:
     """Decode a JSON file. If it is missing or unreadable, return an empty `kind`."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from itertools import compress
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from covey.bus import wall_clock
@@ -57,8 +57,6 @@ from msgspec import UNSET
 
 from .health_queries import HealthQueries
 from .silence_rpc import read_silences
-
-Definition = TypeVar("Definition", ConditionDefinition, ResponseDefinition)
 
 SUSPENDING = ("definition", "expression")
 """Problems under which an alert no longer counts as fired. Under the others it stays, marked as stale."""
@@ -291,7 +289,9 @@ class ConditionStatus:
         return problems
 
 
-def read_definition(name: str, stored: Mapping[str, Any], kind: type[Definition]) -> Definition:
+def read_definition[Definition: (ConditionDefinition, ResponseDefinition)](
+    name: str, stored: Mapping[str, Any], kind: type[Definition]
+) -> Definition:
     """Return a stored condition or response, without the settings that a newer release has given another type."""
     required = {"name": name, "class": str(stored.get("class", ""))}
     readable = {}

@@ -2,13 +2,11 @@
 
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 from covey.config.fields.quantities import format_seconds
 from covey.config.utilities.suggestions import format_some
-
-Value = TypeVar("Value", bound=Hashable)
 
 MAX_NAMED = 5
 """Nodes or settings that one message names."""
@@ -56,7 +54,7 @@ def compare_reports(reports: Mapping[int, Report], names: Mapping[int, str]) -> 
     for number, report in reports.items():
         yield from ((number, difference) for difference in report.differences)
 
-    def deviations(values: Mapping[int, Value]) -> Iterator[tuple[int, Value, Value, str]]:
+    def deviations[Value: Hashable](values: Mapping[int, Value]) -> Iterator[tuple[int, Value, Value, str]]:
         """Yield each deviating node, its value, the most common value, and the nodes that have that."""
         for usual, _ in Counter(values.values()).most_common(1):  # This runs once, or not at all without values.
             others = enumerate_some(names[number] for number, value in values.items() if value == usual)

@@ -8,7 +8,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from covey.components.interfaces.failover import Phase, ResourceRef
 from covey.components.management.failover.model.messages import Plan, Source
@@ -20,7 +20,6 @@ from .worker_link import WorkerLink
 
 log = logging.getLogger("covey.failover.guard")
 
-T = TypeVar("T")
 
 CODELESS_CONTROLLERS = ("exec", "ocf", "service")
 """Built-in controllers whose revisions depend on their options. Their code changes only with covey's own."""
@@ -129,7 +128,7 @@ class ServiceWorkers:
         if link is not None:
             self.track(link.close())
 
-    def track(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def track[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

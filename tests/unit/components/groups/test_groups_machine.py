@@ -1,7 +1,7 @@
 """One groups state machine stepped through scripted inputs, with the test standing in for the registry."""
 
 import asyncio
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import pytest
@@ -54,7 +54,6 @@ from covey.errors import (
 )
 
 REGISTRY = Address("registry", 1)
-M = TypeVar("M", bound=Message)
 
 
 class NodeStepper:
@@ -102,7 +101,7 @@ class NodeStepper:
         self.now = end
         self.step()
 
-    def sent(self, kind: type[M]) -> list[M]:
+    def sent[M: Message](self, kind: type[M]) -> list[M]:
         """Remove and return the recorded messages of a type."""
         messages = [e.message for e in self.effects if isinstance(e, Send) and isinstance(e.message, kind)]
         self.effects = [e for e in self.effects if not (isinstance(e, Send) and isinstance(e.message, kind))]

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from pathlib import Path
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 import msgspec
 from covey.bus.rpc.client import Client
@@ -36,7 +36,6 @@ from covey.errors import ChangedMeanwhile
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 FILE_NAME = "declared.journal"
 
@@ -240,7 +239,7 @@ class RegistryJournal(Journal):
             raise ChangedMeanwhile("it has changed, or this node has lost the lock")
         self._revision = written.revision
 
-    async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat a call to the registry until it succeeds, and return its result."""
         report = partial(log.info, "cannot use %s yet: %s", self._place)
         return await RetryDelay(*RETRY_SECONDS).until_success(attempt, report)

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import covey
 import msgspec
@@ -33,7 +33,6 @@ from .fence import Metadata, read_metadata, run_agent, run_fence_command
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 VIEW_TOPIC = "liveness.view"
 DEPARTURES = "/departures/"
@@ -83,7 +82,7 @@ class Fencer:
         """Return at the next change of the mirror or the view, or after some time."""
         await wait_for_event(self._wake, seconds)
 
-    async def run_while(self, job: Coroutine[Any, Any, T], holds: Callable[[], Awaitable[bool]]) -> T | None:
+    async def run_while[T](self, job: Coroutine[Any, Any, T], holds: Callable[[], Awaitable[bool]]) -> T | None:
         """Run a job, and test a condition after each change. Cancel the job and return None if that fails."""
 
         async def watch() -> None:
