@@ -123,11 +123,8 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
 
     def run_until_complete[T](self, future: Awaitable[T]) -> T:
         """Run an awaitable, with this loop's thread policy injected into every task that it starts."""
-        token = thread_policy.set(self._thread_policy)
-        try:
+        with thread_policy.set(self._thread_policy):
             return super().run_until_complete(future)
-        finally:
-            thread_policy.reset(token)
 
     def call_soon_threadsafe[*Arguments](
         self, callback: Callable[[*Arguments], object], *args: *Arguments, context: Context | None = None

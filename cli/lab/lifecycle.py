@@ -3,6 +3,7 @@
 import asyncio
 import math
 from collections.abc import Callable
+from itertools import batched
 from typing import Any
 
 from covey.cli.cluster.readiness import poll_until_ready
@@ -240,7 +241,7 @@ async def bring_down(lab: Lab, report: Report, only: set[int] | None = None) -> 
     results = []
     servers = range(lab.servers, 0, -1)
     others = [daemon for daemon in daemons if daemon.node.number not in servers]
-    batches = [others[start : start + NODES_PER_STOP] for start in range(0, len(others), NODES_PER_STOP)]
+    batches = [list(batch) for batch in batched(others, NODES_PER_STOP)]
     batches += [[daemon for daemon in daemons if daemon.node.number == number] for number in servers]
     for batch in batches:
         results += await asyncio.to_thread(_stop_daemons, batch, report, STOP_TIMEOUT_SECONDS)

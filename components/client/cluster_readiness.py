@@ -6,6 +6,7 @@ probed the failover services. It is ready once all of that is done.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from itertools import batched
 from typing import Any, NamedTuple
 
 import msgspec
@@ -94,8 +95,7 @@ async def find_obstacles(
     survey = _Survey(bus, nodes, timeout)
     obstacles: list[Obstacle] = []
     for check in (survey.check_view, survey.check_plugins, survey.check_classes, survey.check_failover):
-        for start in range(0, len(nodes), MAX_CONCURRENT_NODES):
-            batch = nodes[start : start + MAX_CONCURRENT_NODES]
+        for batch in batched(nodes, MAX_CONCURRENT_NODES):
             for found in await asyncio.gather(*(_run_check(check, node) for node in batch)):
                 obstacles += found
             if not only_failures(obstacles):

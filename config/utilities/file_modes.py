@@ -45,12 +45,8 @@ def daemon_user() -> DaemonUser:
 def checking_for(user: DaemonUser | None, credentials: Credentials) -> Iterator[set[str]]:
     """Judge files for a daemon in another process. Yields the names of the credentials that could not be checked."""
     unchecked: set[str] = set()
-    user_token, credentials_token = _user.set(user), _credentials.set((credentials, unchecked))
-    try:
+    with _user.set(user), _credentials.set((credentials, unchecked)):
         yield unchecked
-    finally:
-        _user.reset(user_token)
-        _credentials.reset(credentials_token)
 
 
 @contextmanager
@@ -66,11 +62,8 @@ def source_of(path: Path) -> Iterator[Path | None]:
         yield None
         return
     # systemd reads the source as root, so it may belong to anybody.
-    token = _user.set(DaemonUser(source.stat().st_uid if source.exists() else 0, frozenset(), "root"))
-    try:
+    with _user.set(DaemonUser(source.stat().st_uid if source.exists() else 0, frozenset(), "root")):
         yield source.resolve()
-    finally:
-        _user.reset(token)
 
 
 def read_obstacle(path: Path, status: os.stat_result) -> tuple[str, str] | None:

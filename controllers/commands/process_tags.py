@@ -24,11 +24,8 @@ _current_tag = ContextVar("process_tag", default="")
 @contextmanager
 def tagging_commands(tag: str) -> Iterator[None]:
     """Give a tag, unless it is "", to the commands that are run in this context."""
-    token = _current_tag.set(tag)
-    try:
+    with _current_tag.set(tag):
         yield
-    finally:
-        _current_tag.reset(token)
 
 
 def tag_command(

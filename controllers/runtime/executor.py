@@ -19,7 +19,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import ExitStack, aclosing, contextmanager, suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass
 from pathlib import Path
@@ -411,12 +411,10 @@ def _variables_of(context: Context) -> Iterator[None]:
     A single-threaded controller may set other variables in the block, and read them in a later call. They stay set on
     the thread, whereas `Context.run` would confine them to `context`.
     """
-    tokens = [variable.set(value) for variable, value in context.items()]
-    try:
+    with ExitStack() as tokens:
+        for variable, value in context.items():
+            tokens.enter_context(variable.set(value))
         yield
-    finally:
-        for token in tokens:
-            token.var.reset(token)
 
 
 def _method_name(method: Callable[..., Any]) -> str:

@@ -120,15 +120,14 @@ class _Operation:
                 raise Cancelled(f"{self.name} {self.reason}", "nothing was run")
             self._is_running = True
             self._task = task
-        token = current.set(self.control)
         try:
-            yield
+            with current.set(self.control):
+                yield
         except asyncio.CancelledError:
             if not self.control.is_cancelled:
                 raise
             self.control.noticed = True
         finally:
-            current.reset(token)
             with self._lock:
                 self._is_running = False
                 if self.abandoned:  # Otherwise `abandon` will set the event.

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial, update_wrapper
+from itertools import batched
 from typing import Any
 
 import msgspec
@@ -388,9 +389,9 @@ class ControllerService:
 
         at_once = 1 if self._require_loaded()[2].single_threaded else MAX_CONCURRENT_SAVES
         failures = []
-        for start in range(0, len(items), at_once):
+        for batch in batched(items, at_once):
             # No save may still be running when the caller learns of an error and tries again.
-            for outcome in await asyncio.gather(*map(save_one, items[start : start + at_once]), return_exceptions=True):
+            for outcome in await asyncio.gather(*map(save_one, batch), return_exceptions=True):
                 if isinstance(outcome, BaseException):
                     raise outcome
                 failures.append(outcome)

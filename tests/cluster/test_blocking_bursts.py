@@ -138,9 +138,8 @@ def test_a_message_has_the_body_headers_and_cause_of_its_moment(bus: covey.SyncC
             with covey.headers({"tenant": "acme"}):
                 bus.publish(topic, body, cause="given")
             body.append(2)
-            token = current_cause.set("inherited")
-            bus.publish(topic, body)
-            current_cause.reset(token)
+            with current_cause.set("inherited"):
+                bus.publish(topic, body)
             bus.publish(topic, None)
         received = [(event.body, event.headers, event.cause) for event in (events.get(PATIENCE) for _ in range(3))]
     assert received == [([1], {"tenant": "acme"}, "given"), ([1, 2], {}, "inherited"), (None, {}, "")]

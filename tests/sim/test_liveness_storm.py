@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from itertools import batched
 from pathlib import Path
 
 import pytest
@@ -13,10 +14,8 @@ SEEDS = [*range(18), *range(24, 30)] if "COVEY_SIM_LONG" in os.environ else [*ra
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "seeds", [SEEDS[i : i + 6] for i in range(0, len(SEEDS), 6)], ids=lambda seeds: f"{seeds[0]} to {seeds[-1]}"
-)
-def test_a_minute_of_faults_ends_in_one_chain_and_a_converged_cluster(seeds: list[int]) -> None:
+@pytest.mark.parametrize("seeds", list(batched(SEEDS, 6)), ids=lambda seeds: f"{seeds[0]} to {seeds[-1]}")
+def test_a_minute_of_faults_ends_in_one_chain_and_a_converged_cluster(seeds: tuple[int, ...]) -> None:
     total: Counter[str] = Counter()
     for seed in seeds:
         total += count_events(storm(seed))

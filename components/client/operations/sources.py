@@ -4,6 +4,7 @@ import re
 import stat
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from itertools import batched
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -57,8 +58,8 @@ class Sources:
         contents = [self.contents[reference] for reference in missing]
         if sum(map(len, contents)) > MAX_STAGED_BYTES:
             raise TooLarge(f"the new sources are larger than {MAX_STAGED_BYTES >> 20} MiB", "apply the file in parts")
-        for start in range(0, len(contents), CONTENTS_PER_REQUEST):
-            await operation.resources().content_stage(contents=contents[start : start + CONTENTS_PER_REQUEST])
+        for batch in batched(contents, CONTENTS_PER_REQUEST):
+            await operation.resources().content_stage(contents=list(batch))
         return {"sources": self._sources}
 
     def _read_source(self, written: str, place: Place) -> ContentSource:

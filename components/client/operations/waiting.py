@@ -39,11 +39,8 @@ def polling(bus: Client) -> Iterator[None]:
     """
     from covey.bus.rpc.services.service import current_cause
 
-    token = current_cause.set(f"{POLL_PREFIX}{bus.name}@{bus.node.number}#{next(_poll_numbers)}")
-    try:
+    with current_cause.set(f"{POLL_PREFIX}{bus.name}@{bus.node.number}#{next(_poll_numbers)}"):
         yield
-    finally:
-        current_cause.reset(token)
 
 
 async def with_transient_timeout[T](call: Awaitable[T]) -> T:

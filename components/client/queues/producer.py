@@ -104,16 +104,14 @@ class Producer:
     async def _send_in_middleware(self, message: Message, id: str, cause: str, seconds: float, store: Store) -> None:
         middleware = () if skips_middleware.get() else select_middleware(self._bus.middleware, "outgoing")
         topic, body = message.topic, message.body
-        cause_token = current_cause.set(cause or current_cause.get())
         try:
-            async with Wrapping(middleware, "outgoing", message) if middleware else nullcontext():
-                encoded = self._encode_body(topic, body)
-                await store(message.headers | secret_headers(encoded), encoded, seconds)
+            with current_cause.set(cause or current_cause.get()):
+                async with Wrapping(middleware, "outgoing", message) if middleware else nullcontext():
+                    encoded = self._encode_body(topic, body)
+                    await store(message.headers | secret_headers(encoded), encoded, seconds)
         except CoveyError as error:
             error.details["id"] = id
             raise
-        finally:
-            current_cause.reset(cause_token)
 
     def _encode_body(self, topic: str, body: object) -> msgspec.Raw:
         """Return a body as it is sent in every try, however other tasks change it. Raises TooLarge or UsageError."""

@@ -7,6 +7,7 @@ evaluates them against its mirror while it holds off other writes to reserved ke
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from itertools import batched
 from typing import Any
 
 from covey.bus.rpc.timing.wakeups import Signal
@@ -33,10 +34,7 @@ def is_large(body: Transaction) -> bool:
 def nest_operations(operations: list[Any]) -> list[Any]:
     """Return an equivalent list of at most `MAX_NESTED_OPERATIONS` operations."""
     while len(operations) > MAX_NESTED_OPERATIONS:
-        starts = range(0, len(operations), MAX_NESTED_OPERATIONS)
-        operations = [
-            {"request_txn": {"success": operations[start : start + MAX_NESTED_OPERATIONS]}} for start in starts
-        ]
+        operations = [{"request_txn": {"success": list(batch)}} for batch in batched(operations, MAX_NESTED_OPERATIONS)]
     return operations
 
 

@@ -8,6 +8,7 @@ with a warning. Resources of undefined nodes are omitted.
 import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from itertools import batched
 
 from covey.bus.rpc.calls.fan_out import call_each, without_errors
 from covey.bus.rpc.client import Client
@@ -219,8 +220,7 @@ class ClusterQueries:
         listed = [*await read_prefix(self._bus, PREFIX), *await read_prefix(self._bus, APPLIED_PREFIX)]
         listed = [item for item in listed if not item.key.startswith(f"{APPLIED_PREFIX}-")]  # Those are of actors.
         stale = _items_of_undefined_nodes(listed, await read_prefix(self._bus, NODES_PREFIX))
-        for start in range(0, len(stale), MAX_TRANSACTION_KEYS):
-            batch = stale[start : start + MAX_TRANSACTION_KEYS]
+        for batch in batched(stale, MAX_TRANSACTION_KEYS):
             compare = tuple(Comparison(item.key, item.mod_revision) for item in batch)
             then = tuple(Operation("delete", item.key) for item in batch)
             await call_registry(self._bus).txn(compare=compare, then=then)

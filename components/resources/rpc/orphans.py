@@ -7,6 +7,7 @@ a node that is offline. Each stored resource names its controller, unless releas
 import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import batched
 from typing import NamedTuple
 
 from covey.bus.rpc.calls.fan_out import call_each, without_errors
@@ -186,8 +187,8 @@ async def defined_nodes(bus: Client, names: NodeNames) -> list[int]:
 
 async def delete_all(bus: Client, items: Sequence[RegistryEntry]) -> None:
     """Delete registry items in order, in as many transactions as it takes."""
-    for start in range(0, len(items), MAX_DELETES_PER_TRANSACTION):
-        then = tuple(Operation("delete", item.key) for item in items[start : start + MAX_DELETES_PER_TRANSACTION])
+    for batch in batched(items, MAX_DELETES_PER_TRANSACTION):
+        then = tuple(Operation("delete", item.key) for item in batch)
         await call_registry(bus).txn(then=then)
 
 

@@ -13,11 +13,8 @@ _occasion: ContextVar[str | None] = ContextVar("occasion", default=None)
 @contextmanager
 def sending_once(occasion: str) -> Iterator[None]:
     """Make the tasks that this context sends run once, however many processes send them for the same occasion."""
-    token = _occasion.set(occasion)
-    try:
+    with _occasion.set(occasion):
         yield
-    finally:
-        _occasion.reset(token)
 
 
 def make_job_id(headers: Mapping[str, object]) -> str:

@@ -4,6 +4,7 @@ import asyncio
 import queue
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import batched
 from typing import Any
 
 import covey
@@ -19,7 +20,7 @@ NextChange = Callable[[float], covey.RegistryChange | None]
 
 def split_keys(keys: Sequence[str]) -> list[Sequence[str]]:
     """Return the keys in portions that fit into a request."""
-    return [keys[start : start + KEYS_PER_REQUEST] for start in range(0, len(keys), KEYS_PER_REQUEST)]
+    return list(batched(keys, KEYS_PER_REQUEST))
 
 
 @contextmanager

@@ -15,6 +15,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
+from itertools import batched
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
@@ -177,7 +178,7 @@ class Storage:
     async def read_done(self, keys: Sequence[JobKey]) -> dict[JobKey, Record]:
         """Return those of these jobs that are done."""
         names = [format_key(key, DONE_PREFIX) for key in keys]
-        groups = (names[start : start + MAX_PREFIXES] for start in range(0, len(names), MAX_PREFIXES))
+        groups = batched(names, MAX_PREFIXES)
         listings = await asyncio.gather(*(self._bus.registry.ls(group, timeout=TIMEOUT_SECONDS) for group in groups))
         return {parse_key(entry.key): decode_done(entry.value) for listing in listings for entry in listing}
 

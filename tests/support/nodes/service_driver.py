@@ -28,11 +28,8 @@ def cancel_start(controller: Any, resource: Resource) -> None:
         control.cancel()
 
     threading.Thread(target=cancel_when_starting).start()
-    token = progress.current.set(control)
-    try:
+    with progress.current.set(control):
         controller.start(resource)
-    finally:
-        progress.current.reset(token)
 
 
 def main(options: str, *steps: str) -> None:

@@ -5,6 +5,7 @@ cluster then delivers and deletes it, like the record of any other condition tha
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import batched
 
 import msgspec
 from covey.bus.rpc.client import Client
@@ -121,8 +122,7 @@ async def _replace(bus: Client, moves: Sequence[tuple[RegistryEntry, Iterable[Op
 
 
 async def _commit(bus: Client, changes: Sequence[tuple[Comparison, list[Operation]]]) -> None:
-    for start in range(0, len(changes), MAX_MOVES_PER_TRANSACTION):
-        batch = changes[start : start + MAX_MOVES_PER_TRANSACTION]
+    for batch in batched(changes, MAX_MOVES_PER_TRANSACTION):
         compare = tuple(comparison for comparison, _ in batch)
         then = [operation for _, operations in batch for operation in operations]
         if not (await call_registry(bus).txn(compare=compare, then=(*then, RELOAD_RECORDS))).succeeded:

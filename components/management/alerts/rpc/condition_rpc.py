@@ -5,6 +5,7 @@ Files are applied atomically. Commands and webhooks have the daemon's rights, so
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import batched
 from typing import Any
 
 import msgspec
@@ -194,8 +195,7 @@ class ConditionHandlers(SilenceHandlers):
         if key and not gone:
             hint = "only alerts whose resource is gone can be cleared; see `covey condition show`"
             raise NotFound(f"the condition '{name}' has no gone alert for '{key}'", hint)
-        for start in range(0, len(gone), MAX_CLEARS_PER_TRANSACTION):
-            batch = gone[start : start + MAX_CLEARS_PER_TRANSACTION]
+        for batch in batched(gone, MAX_CLEARS_PER_TRANSACTION):
             compare = [Comparison(item.key, item.mod_revision) for item, _ in batch]
             then = [Operation("put", item.key, _cleared_value(record)) for item, record in batch]
             then.append(Operation("put", CLEARED_KEY, {}))

@@ -26,12 +26,9 @@ class Tenancy(covey.Middleware):
 
     @contextmanager
     def incoming(self, message):
-        token = tenant.set(message.headers.pop("tenant"))
-        message.headers["checked"] = "yes"
-        try:
+        with tenant.set(message.headers.pop("tenant")):
+            message.headers["checked"] = "yes"
             yield
-        finally:
-            tenant.reset(token)
 
 
 class Custom(covey.Middleware):

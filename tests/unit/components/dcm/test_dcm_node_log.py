@@ -35,16 +35,14 @@ def messages_of(result: dict[str, Any]) -> list[str]:
 
 
 def test_a_line_records_the_component_time_cause_and_traceback(path: Path) -> None:
-    token = current_cause.set("client-1#7")
     try:
         raise ValueError("two\nlines \udcff")
     except ValueError as error:
         record = logging.LogRecord("covey.bus.x", logging.ERROR, "", 0, "no %s", ("way",), (ValueError, error, None))
         handler = LogFile(path, "dcm")
-        handler.handle(record)
+        with current_cause.set("client-1#7"):
+            handler.handle(record)
         handler.close()
-    finally:
-        current_cause.reset(token)
     (line,) = read_log(path, everything, 10)["lines"]
     assert line.pop("at").endswith("Z")
     assert line.pop("trace") == "ValueError: two\nlines ?\n"

@@ -8,6 +8,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Iterator, MutableSequence, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import batched
 from typing import get_args
 
 from covey.bus.wall_clock import current_timestamp
@@ -92,8 +93,8 @@ class ChangeSender:
         changes = [change for change in changes if not await self._refuse_before_saving(change, observation)]
         for point in get_args(SavePoint):
             needing = [change for change in changes if point in change.save_points()]
-            for start in range(0, len(needing), SAVE_BATCH_SIZE):
-                failed = await self._save_batch(needing[start : start + SAVE_BATCH_SIZE], point, observation)
+            for batch in batched(needing, SAVE_BATCH_SIZE):
+                failed = await self._save_batch(list(batch), point, observation)
                 changes = [change for change in changes if change not in failed]
         return changes
 

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import batched
 
 from covey.bus.rpc.timing.retry_delay import RetryDelay
 from covey.bus.rpc.timing.wakeups import wait_for_event
@@ -121,8 +122,8 @@ class ClassReconciler:
         await self._surroundings.journal.save()
         # Where undos create and remove resources, one may need the one before it, as a file needs its directory.
         size = 1 if self.declared.is_restorable else self._batch_size()
-        for start in range(0, len(resource_ids), size):
-            await asyncio.gather(*map(self._sender.undo, resource_ids[start : start + size]))
+        for batch in batched(resource_ids, size):
+            await asyncio.gather(*map(self._sender.undo, batch))
 
     async def _fetch_and_change(self, names: list[str], observation: Observation) -> None:
         """Fetch the contents that the declarations `names` need, and then make their changes. Raises CoveyError.
