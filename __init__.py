@@ -155,7 +155,7 @@ if TYPE_CHECKING:
     from .plugins.hookspecs import IdentitySource as IdentitySource
     from .plugins.hookspecs import hookimpl as hookimpl
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 """The version of the code that is running. Package metadata could already describe an upgrade."""
 
 _HOMES: dict[str, str] = {
