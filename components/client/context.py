@@ -3,10 +3,12 @@
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from covey.bus.rpc import component_context
 from covey.components.interfaces.dcm import call_dcm
+from covey.config.utilities.plugin_data import make_data_directory
 from covey.errors import CoveyError, UsageError
 
 from .connection import Connection
@@ -44,6 +46,14 @@ class ComponentContext(component_context.ComponentContext):
         super().__init__(name, bus, local, kept)
         self.options: Any = options
         self.grants = GrantCache(bus)
+
+    @property
+    def data(self) -> Path:
+        """The component's own directory, which only the daemon's user can enter. It is created on first use.
+
+        It outlasts restarts and moves to another cluster.
+        """
+        return make_data_directory(self.local.state_dir, self.name)
 
     async def run_on_primary(
         self,

@@ -4,13 +4,19 @@ Raise `Retry` for a temporary failure and `Failed` for a permanent one. An excep
 reported as a controller bug, with its file and line.
 """
 
+import shutil
+import tempfile
+import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import cached_property
+from pathlib import Path
 from typing import Any, ClassVar, Protocol, Self, SupportsFloat, SupportsIndex
 
 from covey.bus.annotations import list_class_members
+from covey.config.utilities.plugin_data import make_data_directory
 from covey.errors import Failed, Retry, Unsupported
 
 GROUP = "covey.controllers"
@@ -127,7 +133,10 @@ class ClusterReader(Protocol):
 
 @dataclass(frozen=True)
 class Node:
-    """The local node at the time the controller was created. `state` is its state directory.
+    """The local node at the time the controller was created.
+
+    `state` is its state directory, for `covey.connect`. All users can read what is put there, so keep files in `data`.
+    `plugin` is the controller's name.
 
     Its methods block, unlike its properties, so a coroutine calls them through `asyncio.to_thread`.
     """
@@ -139,6 +148,21 @@ class Node:
     reader: Callable[[str], list[Resource]] | None = field(default=None, repr=False, compare=False)
     cluster_reader: ClusterReader | None = field(default=None, repr=False, compare=False)
     token_reader: Callable[[], int] | None = field(default=None, repr=False, compare=False, kw_only=True)
+    plugin: str = field(default="test", kw_only=True)
+
+    @property
+    def data(self) -> Path:
+        """The controller's own directory, which only the daemon's user can enter. It is created on first use.
+
+        It outlasts restarts and moves to another cluster. In a test without a `state`, it is temporary.
+        """
+        return make_data_directory(self.state or self._temporary_state, self.plugin)
+
+    @cached_property
+    def _temporary_state(self) -> str:
+        directory = tempfile.mkdtemp(prefix="covey-")
+        weakref.finalize(self, shutil.rmtree, directory, ignore_errors=True)
+        return directory
 
     @property
     def fencing_token(self) -> int:

@@ -14,7 +14,7 @@ class FakeNode(Node):
     """A stand-in for `self.node`, to pass as `node=` to `contract` or `check_controller`. All arguments are optional.
 
     `number`, `name` and `cluster` identify the node, and default to 1, "n1" and "test". `state` is the path of its
-    state directory as a string, and is empty by default, so give one if the controller keeps files there.
+    state directory as a string. Without it, `data` is a temporary directory.
 
     `declarations` are the resources that `declared` returns, and `contents` maps references to the bytes that `content`
     returns; `declare` and `store` add to them. `member_list` is what `members` returns, and without it the node is

@@ -276,5 +276,5 @@ def instantiate(
         return options.create_controller(controller)
     configured = _configured_options(name, local)
     identity = (local.node, local.node_name, local.cluster_name, local.state_dir)
-    node = Node(*identity, dependencies, dependencies, token_reader=acting.fencing_token)
+    node = Node(*identity, dependencies, dependencies, token_reader=acting.fencing_token, plugin=name)
     return options.create_controller(controller, configured, local.settings.get("folder", ""), node)

@@ -182,7 +182,8 @@ def _describe(request: TrialRequest, bound: BoundController, model: type[BaseMod
         if model is not None:
             validate_options(model, request.options, request.folder)
         return Trial(classes=[to_wire(cls) for cls in bound.description.classes])
-    instance = create_controller(bound.controller, request.options, request.folder, request.node)
+    node = replace(request.node, plugin=bound.name)
+    instance = create_controller(bound.controller, request.options, request.folder, node)
     classes = add_described_classes(bound, instance.describe()).description.classes
     problems = [
         OptionProblem(problem.path, scrub(problem.message), problem.hint, problem.severity)

@@ -63,7 +63,8 @@ run 'for node in ash elm oak; do echo $node:; covey --state $node reload; done'
 await covey cluster wait-for ready
 
 say "Every node now has a Spool, and any node can read them all"
-run 'touch ash/a.mail elm/{a,b,c}.mail oak/{a,b}.mail'
+run 'd=plugin-data/spool; mkdir -p {ash,elm,oak}/$d   # self.node.data'
+run 'touch ash/$d/a.mail elm/$d/{a,b,c}.mail oak/$d/{a,b}.mail'
 run 'covey resource ls Spool --fresh'
 
 say "3. Ask ash for an action on elm"

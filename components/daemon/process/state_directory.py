@@ -15,6 +15,7 @@ from covey.components.interfaces.conditions import SENT_ALERTS_DIRECTORY
 from covey.components.interfaces.failover import GUARD_DIRECTORY
 from covey.config.node import NodeConfig
 from covey.config.utilities.file_modes import is_repairable_key
+from covey.config.utilities.plugin_data import PLUGIN_DATA_DIRECTORY
 from covey.errors import AlreadyRunning, CoveyError
 
 log = logging.getLogger(__name__)
@@ -25,6 +26,7 @@ PRIVATE_DIRECTORIES = (
     "quarantine",
     "files",
     "controllers",
+    PLUGIN_DATA_DIRECTORY,
     GUARD_DIRECTORY,
     SENT_ALERTS_DIRECTORY,
     _CLUSTER_ID,

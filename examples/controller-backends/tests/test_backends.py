@@ -75,7 +75,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
         try:
             yield Shop(cluster, tmp_path, listen)
         finally:
-            for path in cluster[1].state.glob("nginx/*.pid"):
+            for path in cluster[1].state.glob("plugin-data/backends/*.pid"):
                 os.kill(int(path.read_text()), signal.SIGTERM)
 
 
@@ -106,7 +106,7 @@ STEPS: dict[str, Callable[[Shop], object]] = {
     "the apply is stored": lambda shop: True,
     "a backend runs": lambda shop: "web" in shop.cluster[2].covey("resource", "ls", "Backend").out,
     "the upstreams are written": Shop.read_config,
-    "nginx runs": lambda shop: list(shop.cluster[1].state.glob("nginx/*.pid")),
+    "nginx runs": lambda shop: list(shop.cluster[1].state.glob("plugin-data/backends/*.pid")),
 }
 
 

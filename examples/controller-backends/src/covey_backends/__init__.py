@@ -49,7 +49,7 @@ class Backends(covey.Controller):
 
     def __init__(self) -> None:
         self._backends: dict[str, Backend] = {}
-        self._directory = Path(self.node.state, "nginx")
+        self._directory = self.node.data
         """Has a pid file for each nginx, named after its configuration."""
 
     @covey.teardown
@@ -72,7 +72,6 @@ class Backends(covey.Controller):
         """Start a server."""
         if resource.class_name == "Backend":
             return self.set(resource, values)
-        self._directory.mkdir(exist_ok=True)
         self._run_nginx(resource)
         return None
 

@@ -1,5 +1,3 @@
-from pathlib import Path
-
 from covey import Controller, Found, action
 
 
@@ -18,4 +16,4 @@ class Spool(Controller):
             message.unlink()
 
     def messages(self):
-        return list(Path(self.node.state).glob("*.mail"))
+        return list(self.node.data.glob("*.mail"))

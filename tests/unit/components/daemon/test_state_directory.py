@@ -19,11 +19,12 @@ from covey.components.dcm.storage.quarantine import quarantine
 from covey.components.dcm.storage.store import Store
 from covey.config.cluster_secret import read_secrets
 from covey.config.node import load_node
+from covey.config.utilities.plugin_data import make_data_directory
 from covey.controllers.builtin.filesystem.listed_names import ListedNames
 from covey.errors import CoveyError, IdentityUnreadable, InvalidFile, KeySymlink, Refused
 
 CLUSTER = "c" * 32
-DIRECTORIES = dict.fromkeys(["dcm", CLUSTER, "controllers", "quarantine"], 0o700) | {"run": 0o755}
+DIRECTORIES = dict.fromkeys(["dcm", CLUSTER, "controllers", "plugin-data", "quarantine"], 0o700) | {"run": 0o755}
 
 
 def apply_fs_group(volume: Path) -> None:
@@ -50,6 +51,7 @@ def test_only_run_is_created_open(tmp_path: Path) -> None:
         Store(layout).make_cluster(SimpleNamespace(id=CLUSTER, name="lab"))
         quarantine(layout, CLUSTER, "d" * 32)
         ListedNames(layout.state_dir / "controllers" / "names.json", Mock()).update({"/"})
+        make_data_directory(str(layout.state_dir), "spool")
     assert list_modes(layout.state_dir) == DIRECTORIES
     assert list_modes(tmp_path) | list_modes(tmp_path / "lib") == {"lib": 0o755, "covey": 0o755}
     assert list_modes(layout.run) == {"lock": 0o644}
