@@ -482,7 +482,7 @@ class Service:
             for method in self.verbs.values():
                 if not (inspect.ismethod(method.function) and hasattr(method.function, "__covey_role__")):
                     _ = method.signature
-        self._description: list[dict[str, Any]] | None = None
+        self._descriptions: dict[str, dict[str, Any]] = {}
         self._verbs_by_topic = {
             f"{name}.{key}{START_SUFFIX if method.is_stream else ''}": method for key, method in self.verbs.items()
         }
@@ -507,11 +507,19 @@ class Service:
         """Check that the service is responsive."""
         return {"service": self.name}
 
-    def describe(self) -> list[dict[str, Any]]:
-        """List the methods with their arguments, results and required roles."""
-        if self._description is None:  # It takes 2 ms for each method, and any user may call it.
-            self._description = [method.describe() for method in self.verbs.values()]
-        return self._description
+    def describe(self, request: Request | None = None) -> list[dict[str, Any]]:
+        """List the methods and their roles, with the summary, arguments and result of those the caller may call."""
+        return [self._describe_method(method, request) for method in self.verbs.values()]
+
+    def _describe_method(self, method: Verb, request: Request | None) -> dict[str, Any]:
+        if request and not self._admits(request.role, method):  # A default value, for example, may be a password.
+            return {"verb": method.name, "summary": "", "role": method.role.name.lower(), "arguments": {}, "result": {}}
+        if method.name not in self._descriptions:  # It takes 2 ms for each method, and any user may call it.
+            self._descriptions[method.name] = method.describe()
+        return self._descriptions[method.name]
+
+    def _admits(self, role: int, method: Verb) -> bool:
+        return role >= method.role or method.name in self.checks_callers_of
 
 
 def find_verb(service: Service, envelope: Envelope, cluster_id: str = "", is_component: bool = False) -> Verb:
@@ -519,7 +527,7 @@ def find_verb(service: Service, envelope: Envelope, cluster_id: str = "", is_com
     method = service._verbs_by_topic.get(envelope.topic)
     if method is None:
         method = _find_verb_by_name(service, envelope.topic)
-    if envelope.role < method.role and method.name not in service.checks_callers_of:
+    if not service._admits(envelope.role, method):
         if service.on_denied:
             service.on_denied(envelope, method.name)
         required, actual = method.role.name.lower(), role_of(envelope).name.lower()

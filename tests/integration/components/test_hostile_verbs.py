@@ -34,7 +34,7 @@ from covey.bus.messages import (
     Subscribe,
     Welcome,
 )
-from covey.bus.rpc.client import Client
+from covey.bus.rpc.client import Client, connect
 from covey.bus.server import broker_service
 from covey.bus.server.broker import Broker
 from covey.components.registry.permissions import APPLICATION_METHODS
@@ -128,10 +128,11 @@ class NodeUnderTest:
         self.raw_clients: list[RawClient] = []
 
     async def discover_methods(self) -> None:
-        """Discover all RPC methods."""
-        for client in (await self.bus.call("bus", "status"))["parties"]:
-            for service in client["services"]:
-                for item in await self.bus.call(service, "describe"):
+        """Discover all RPC methods. Only a component sees the arguments of all."""
+        clients = (await self.bus.call("bus", "status"))["parties"]
+        async with connect(endpoint=self.broker.endpoint, name="surveyor", component=True) as bus:
+            for service in [service for client in clients for service in client["services"]]:
+                for item in await bus.call(service, "describe"):
                     self.verbs[f"{service}.{item['verb']}"] = item
 
     async def connect_raw(self, role: Role, uid: int = NOBODY) -> RawClient:

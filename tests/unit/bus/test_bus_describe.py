@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.bus.rpc.services.service import Service
+from covey.bus.messages import Role
+from covey.bus.rpc.services.service import Request, Service, verb
 from jsonschema import Draft202012Validator
 from pydantic import BaseModel
 
@@ -81,3 +82,23 @@ def test_a_result_without_a_usable_type_may_be_anything(annotation: str) -> None
 
     handler.__annotations__ = {"return": annotation}
     assert describe("run", handler)["result"].keys() <= {"description"}
+
+
+@pytest.mark.parametrize("role", [Role.LOOK, Role.OPERATOR, Role.ADMIN])
+def test_only_who_may_call_a_method_sees_its_details(role: Role) -> None:
+    def method(required: Role) -> Any:
+        def charge(api_key: str = f"key of {required.name}") -> None:
+            """Has a key."""
+
+        return verb(required)(charge)
+
+    roles = (Role.LOOK, Role.OPERATOR, Role.ADMIN)
+    service = Service("shop", {each.name: method(each) for each in roles})
+    service.describe()  # What was described for another caller must not be passed on.
+    describe = service.verbs["describe"]
+    assert describe.signature.takes_request
+    described = {each["verb"]: each for each in describe.run(Request("caller", 1, role), {})}
+    for required in roles:
+        entry = described[required.name]
+        assert entry["role"] == required.name.lower()
+        assert (f"key of {required.name}" in str(entry)) == bool(entry["summary"]) == (role >= required)
