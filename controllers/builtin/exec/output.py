@@ -1,4 +1,4 @@
-"""Map command output to attribute values. Undeclared names pass through, to be reported by later validation."""
+"""Map command output to attribute values. Without `map`, undeclared names pass through, for validation to report."""
 
 import os
 import re
@@ -39,6 +39,8 @@ def parse_attributes(
         values = {}  # The output is an error message, but the exit code is still a result.
     if section.exit:
         values[section.exit] = result.code
+    if section.map:  # The output is another program's, and has more than the class needs.
+        values = {name: value for name, value in values.items() if cls.attribute(name) is not None}
     if result.code:  # A default must not replace a value that a failing command left out.
         values = dict.fromkeys(attribute.name for attribute in dynamic) | values
     return _convert_values(values, cls)
@@ -131,9 +133,9 @@ def _parse_values(
             if status is not None and status.type != "string":
                 status_values["Status"] = result.code == 0 if status.type == "bool" else result.code
             declared_status = {name: value for name, value in status_values.items() if cls.attribute(name) is not None}
-            return _apply_map(data, section, cls, key) | declared_status
+            return _apply_map(data, section, key) | declared_status
         case _:
-            return _apply_map(formats.parse_pairs(result.output), section, cls, key)
+            return _apply_map(formats.parse_pairs(result.output), section, key)
 
 
 def _parse_metrics(section: ExecSection, cls: ClassDescription, key: Mapping[str, Any], output: str) -> dict[str, Any]:
@@ -147,13 +149,10 @@ def _parse_metrics(section: ExecSection, cls: ClassDescription, key: Mapping[str
     }
 
 
-def _apply_map(
-    values: Mapping[str, Any], section: ExecSection, cls: ClassDescription, key: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Apply `map`. Where it selects by key, the other names belong to other resources and are not reported."""
+def _apply_map(values: Mapping[str, Any], section: ExecSection, key: Mapping[str, Any]) -> dict[str, Any]:
+    """Give the values that `map` selects the names of their attributes."""
     sources = {name: substitute(source, key) for name, source in section.map.items()}
-    by_key = sources != section.map
-    unmapped = [name for name in values if name not in sources.values() and not (by_key and not cls.attribute(name))]
+    unmapped = [name for name in values if name not in sources.values()]
     return {name: values[name] for name in unmapped} | {
         name: values[source] for name, source in sources.items() if source in values
     }

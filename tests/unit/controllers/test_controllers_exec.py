@@ -219,6 +219,25 @@ def test_map_takes_the_key_in_every_format(write: Write, output_format: str, sou
     assert read_raid(write(HEAD + f"    exec: {{command: [cat, out], {section}}}\n"), 'a."b') == {"Used": 5, "Code": 5}
 
 
+@pytest.mark.parametrize(
+    ("output_format", "output"),
+    [
+        ("values", "used=5 Code=1 other=2"),
+        ("nagios", "OK | used=5 Code=1 other=2"),
+        ("json", '{"used": 5, "Code": 1, "other": {"a": 2}}'),
+    ],
+)
+def test_only_output_without_a_map_must_have_no_other_names(write: Write, output_format: str, output: str) -> None:
+    section = f"    exec: {{command: [cat, out], resources: [{{Name: a}}], format: {output_format}MAP}}\n"
+    write(output, "out")
+    file = write(HEAD + section.replace("MAP", ", map: {Used: used}"))
+    check_controller(Exec, {"files": [str(file)]})
+    assert read_raid(file, "a") == {"Used": 5, "Code": 1}
+    write(output.replace("used", "Used"), "out")
+    with pytest.raises(AssertionError, match="other"):
+        check_controller(Exec, {"files": [str(write(HEAD + section.replace("MAP", "")))]})
+
+
 def test_a_scaled_value_is_refused_by_an_attribute_without_a_unit(write: Write) -> None:
     section = "    exec: {resources: [{Name: a}], format: nagios, command: [echo, 'OK | Used=1.3MB Code=1.3MB']}\n"
     with pytest.raises(AssertionError, match="declare the `unit`"):
