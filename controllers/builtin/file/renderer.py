@@ -16,9 +16,18 @@ from collections.abc import Callable, Iterable, Iterator, MappingView, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache, wraps
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
-from jinja2 import ChainableUndefined, StrictUndefined, Template, TemplateSyntaxError, Undefined, meta, nodes
+from jinja2 import (
+    ChainableUndefined,
+    FunctionLoader,
+    StrictUndefined,
+    Template,
+    TemplateSyntaxError,
+    Undefined,
+    meta,
+    nodes,
+)
 from jinja2.sandbox import SandboxedEnvironment
 
 ANSIBLE_HINT = "`Syntax: ansible` renders it as Ansible does"
@@ -199,6 +208,13 @@ def _ansible_environment(header: str) -> _Sandbox:
     return environment
 
 
+def _refuse_other_template(name: str) -> NoReturn:
+    raise ValueError(
+        f"a template cannot include, import or extend another, such as {str(name)[:80]!r}, since a node gets only this "
+        "one; copy the text into it, or declare that as a File of its own"
+    )
+
+
 @lru_cache(maxsize=16)
 def _compile(source: str, is_ansible: bool) -> Template:
     if not is_ansible:
@@ -214,6 +230,7 @@ def _compile(source: str, is_ansible: bool) -> Template:
     else:
         environment = _ansible_environment("")
     del environment.filters["random"], environment.globals["lipsum"]  # The same inputs must give the same file.
+    environment.loader = FunctionLoader(_refuse_other_template)
     return environment.from_string(source)
 
 
