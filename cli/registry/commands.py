@@ -313,7 +313,8 @@ def delete(key: str | None, if_revision: int | None, prefix: str | None, yes: bo
     Returns when the deletion is durable. If --if-revision does not match, deletes nothing and exits with code 3.
 
     --prefix counts the keys and asks for confirmation. Keys that are written after the count began are kept. It deletes
-    in small transactions, and works in a full registry. If it is interrupted, run it again.
+    in small transactions, and works in a full registry. If it is interrupted, run it again. A prefix that matches both
+    keys under PREFIX/ and others is refused: /app/cache could mean /app/cache/, or also /app/cache2/.
     """
     if prefix is not None:
         if key is not None or if_revision is not None:

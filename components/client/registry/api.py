@@ -38,7 +38,7 @@ class Registry:
     """The replicated key-value store: `bus.registry`.
 
     `timeout` is as in `call`. After Timeout or a lost connection, a write may or may not have been applied; repeating
-    it with the same `request_id` applies it once.
+    it with the same `request_id` applies it once. An id counts only for the same operations on the same keys.
 
     The key `Registry.HOLD_KEY` exists while the cluster is held after a restore. Read it, watch it, or compare it in a
     transaction. Its value is private.
@@ -84,7 +84,7 @@ class Registry:
         value: object,
         *,
         if_revision: int | None = None,
-        ttl: float | None = None,
+        ttl: DurationLike | None = None,
         lease: str | None = None,
         request_id: str = "",
         timeout: DurationLike = DEFAULT_TIMEOUT_SECONDS,
@@ -92,10 +92,11 @@ class Registry:
         """Write a JSON value under `/app/` and return its `mod_revision`.
 
         With `if_revision`, raises CompareFailed unless that is the key's `mod_revision` (0 for a missing key). The key
-        is deleted after `ttl` seconds, or when the lease with the id `lease` ends.
+        is deleted after the duration `ttl`, or when the lease with the id `lease` ends.
         """
+        seconds = None if ttl is None else to_seconds(ttl)
         registry = call_registry(self._bus, request_id=request_id, timeout=timeout)
-        written = await registry.put(key=key, value=value, if_revision=if_revision, ttl=ttl, lease=lease)
+        written = await registry.put(key=key, value=value, if_revision=if_revision, ttl=seconds, lease=lease)
         return _require_success(written, key, if_revision)
 
     async def delete(
@@ -122,6 +123,7 @@ class Registry:
 
         Keys that were written after `revision` (default: now) are kept. A `dry_run` only counts; pass its `revision`
         to delete no more than it counted. `timeout` applies to each batch. After an error, call it again.
+        Raises Refused if `prefix` matches both keys under `PREFIX/` and others.
         """
         registry = call_registry(self._bus, timeout=timeout, cluster=self._bus.node.cluster_id)
         return await delete_prefix(registry, prefix, revision, dry_run=dry_run)

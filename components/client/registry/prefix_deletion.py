@@ -1,11 +1,12 @@
 """Deletes the keys under a prefix in small transactions, which pass the same checks as any other write."""
 
+import sys
 from collections.abc import Callable
 
 import msgspec
 from covey.components.interfaces.registry import Comparison, Operation, RegistryEntry, RegistryMethods
 from covey.components.interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix
-from covey.errors import BadArguments, CoveyError, ReservedKey
+from covey.errors import BadArguments, CoveyError, Refused, ReservedKey
 
 from .watch import PAGE_KEYS
 
@@ -51,6 +52,7 @@ async def delete_prefix(
     check_deletable_prefix(prefix)
     limit = PAGE_KEYS if dry_run else BATCH_KEYS
     page = await registry.ls(prefix=prefix, limit=limit)
+    await _refuse_ambiguous_prefix(registry, prefix, page.items)
     result = PrefixDeletion(page.revision if revision is None else revision)
     after = ""
     try:
@@ -73,6 +75,25 @@ async def delete_prefix(
             error.may_have_run = True  # Only the last of several calls can have been refused.
         raise
     return result
+
+
+async def _refuse_ambiguous_prefix(registry: RegistryMethods, prefix: str, first_page: list[RegistryEntry]) -> None:
+    """Raise Refused if a prefix matches both the directory of that name and other keys, as `/app/cache` may."""
+    if prefix.endswith("/") or not first_page:
+        return
+    directory = f"{prefix}/"
+    if first_page[0].key.startswith(directory):
+        # No key contains the highest code point, because it is not printable. So this skips just the directory.
+        others = (await registry.ls(prefix=prefix, after=directory + chr(sys.maxunicode), limit=1)).items
+    elif (await registry.ls(prefix=directory, limit=1)).items:
+        others = first_page
+    else:
+        return
+    if others:
+        raise Refused(
+            f"the prefix {prefix!r} matches the keys under {directory!r}, and also others, such as {others[0].key!r}",
+            f"use the prefix {directory!r}, and delete the others separately if they are to go too",
+        )
 
 
 async def _delete_if_unchanged(registry: RegistryMethods, entries: list[RegistryEntry]) -> bool:

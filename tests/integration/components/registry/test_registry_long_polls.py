@@ -139,3 +139,16 @@ async def test_a_deletion_by_prefix_keeps_locks_and_what_was_not_counted(
         for prefix, error in refusals.items():
             with pytest.raises(error):
                 await bus.registry.delete_prefix(prefix)
+
+
+async def test_a_prefix_that_matches_a_directory_and_other_keys_is_refused(nodes: Servers) -> None:
+    async with covey.connect(nodes[2].directory) as bus:
+        await bus.registry.txn(then=[{"op": "put", "key": f"/app/cache/ü{n}", "value": n} for n in range(110)])
+        for other in ("/app/cache", "/app/cache-old", "/app/cache0", "/app/cache2/a"):
+            await bus.registry.put(other, 1, ttl="10m")
+            for dry_run in (True, False):
+                with pytest.raises(covey.Refused, match=f"'/app/cache/'.*'{other}'"):
+                    await bus.registry.delete_prefix("/app/cache", dry_run=dry_run)
+            await bus.registry.delete(other)
+        assert (await bus.registry.delete_prefix("/app/cache/ü1")).deleted == 21, "no directory has that name"
+        assert (await bus.registry.delete_prefix("/app/cache")).deleted == 89, "only the directory matches"
