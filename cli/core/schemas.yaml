@@ -88,8 +88,8 @@ answers:
   registry.online: *listed
   registry.offline: *listed
   registry.export: {file~: text, prefix: text, exported: &exported {cluster: text, id: text, revision: int, at: time},
-    keys: {<key>: any}}
-  registry.export FILE: {file: text, prefix: text, exported: *exported, keys: int}
+    keys: {<key>: any}, omitted: int}
+  registry.export FILE: {file: text, prefix: text, exported: *exported, keys: int, omitted: int}
   registry.import: {file: text, dry_run: bool, created: [text], changed: [text], unchanged: int, transactions: int,
     revision~: int}
   registry.backup: {file: text, bytes: int, cluster: *named, taken_at: time, revision: int, incarnation: [int],

@@ -297,6 +297,7 @@ QUESTIONS = {
             covey registry restore night.backup --node forced.yaml --yes --force
         """,
     ),
+    "registry import": Question("other.yaml", before=echo("keys: {/app/kept/key: other}") + " >other.yaml"),
     "registry restore": Question("night.backup --node empty.yaml --force"),
     "resource define": Question("Lamp --prompt Name --node n1", says=NO_PROMPT),
     "resource run": Question("GpuDevice 0 Echo --prompt Text --node n1", says=NO_PROMPT),

@@ -332,7 +332,7 @@ class Procedures(Area):
         for line in (
             "registry export keys.yaml --prefix /app/data/",
             "registry txn txn.yaml",
-            "registry import keys.yaml",
+            "registry import keys.yaml --yes",
         ):
             await self.world.covey(line)
 

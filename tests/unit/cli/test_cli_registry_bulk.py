@@ -8,7 +8,7 @@ import pytest
 import yaml
 from covey.cli.registry import bulk, recovery
 from covey.cli.registry.file_formats import format_export, read_export
-from covey.components.interfaces.registry import Operation
+from covey.components.interfaces.registry import Comparison, Operation
 from covey.components.interfaces.registry_keys import pack_value
 from covey.components.registry.admin import backup
 from covey.components.registry.raft.replay import encode_snapshot
@@ -165,6 +165,8 @@ class FakeRegistry:
         self.events: list[dict[str, Any]] = []
         self.pending_changes: list[tuple[str, Any]] = []  # One change is applied after each page; None deletes the key.
         self.transactions: list[tuple[Operation, ...]] = []
+        self.revisions = dict.fromkeys(values, 1)
+        self.leases: dict[str, str] = {}
         self.fail_after: int | None = None
         bus.responses["registry", "ls"] = self.ls
         bus.responses["registry", "watch"] = self.watch
@@ -174,15 +176,20 @@ class FakeRegistry:
         self.revision += 1
         self.events.append({"type": "put", "key": key, "value": value, "revision": self.revision})
         self.values[key] = value
+        self.revisions[key] = self.revision
+        self.leases.pop(key, None)
 
     def delete(self, key: str) -> None:
         self.revision += 1
         self.events.append({"type": "delete", "key": key, "value": None, "revision": self.revision})
-        del self.values[key]
+        del self.values[key], self.revisions[key]
 
     def ls(self, prefix: str, after: str, limit: int) -> Any:
         rows = [key for key in sorted(self.values) if key.startswith(prefix) and key > after]
-        items = [{"key": key, "value": self.values[key], "mod_revision": 1} for key in rows[:3]]
+        items = [
+            {"key": key, "value": self.values[key], "mod_revision": self.revisions[key], "lease": self.leases.get(key)}
+            for key in rows[:3]
+        ]
         page = {"items": items, "revision": self.revision, "consistency": "linear", "more": len(rows) > 3}
         if self.pending_changes:
             key, value = self.pending_changes.pop(0)
@@ -195,9 +202,11 @@ class FakeRegistry:
         to = events[-1]["revision"] if len(events) == 2 else self.revision
         return {"from": from_revision, "to": to, "events": events}
 
-    def txn(self, then: tuple[Operation, ...]) -> Any:
+    def txn(self, compare: tuple[Comparison, ...], then: tuple[Operation, ...]) -> Any:
         if self.fail_after is not None and len(self.transactions) >= self.fail_after:
             return NoQuorum("the primary is gone")
+        if any(self.revisions.get(each.key, 0) != each.mod_revision for each in compare):
+            return {"revision": self.revision, "succeeded": False}
         self.transactions.append(then)
         for operation in then:
             self.put(operation.key, operation.value)
@@ -308,13 +317,39 @@ def test_import_writes_changed_keys_in_one_transaction(covey, bus, tmp_path) -> 
     assert (dry["created"], dry["changed"], dry["unchanged"]) == (["/app/d"], ["/app/b", "/app/c"], 1)
     assert registry.transactions == []
     assert "/app/d" in covey("registry", "import", str(file), "--dry-run").stdout
-    result = covey("registry", "import", str(file))
+    result = covey("registry", "import", str(file), "--yes")
     assert result.exit_code == 0, result.stderr
     assert "1 created, 2 changed, 1 unchanged, revision" in result.stdout
     assert [[operation.key for operation in then] for then in registry.transactions] == [["/app/b", "/app/c", "/app/d"]]
     assert registry.values["/app/other"] == "stays"
     repeated = json.loads(covey("registry", "import", str(file), "-o", "json").stdout)["data"]
     assert (repeated["unchanged"], repeated["transactions"], repeated["revision"]) == (4, 0, None)
+
+
+def test_an_export_counts_the_keys_with_a_lease_that_it_leaves_out(covey, bus, tmp_path) -> None:
+    FakeRegistry(bus, {"/app/a": 1, "/app/brief": 2}).leases["/app/brief"] = "1" * 16
+    for file in ("-", str(tmp_path / "x.yaml")):
+        assert "left out 1 key (/app/brief)" in covey("registry", "export", file).stderr
+    data = json.loads(covey("registry", "export", "-o", "json").stdout)["data"]
+    assert (data["keys"], data["omitted"]) == ({"/app/a": 1}, 1)
+
+
+@pytest.mark.parametrize(("value", "leases"), [("newer", {}), ("old", {"/app/a": "1" * 16})])
+def test_an_import_that_would_overwrite_a_key_needs_consent(covey, bus, value: str, leases: dict[str, str]) -> None:
+    registry = FakeRegistry(bus, {"/app/a": value})
+    registry.leases |= leases
+    result = covey("registry", "import", "-", input=format_export("/app/", {}, {"/app/a": "old", "/app/b": 1}))
+    assert (result.exit_code, registry.transactions) == (2, [])
+    assert "Overwrite 1 key (/app/a)?" in result.stderr
+
+
+@pytest.mark.parametrize("key", ["/app/a", "/app/b"])
+def test_an_import_keeps_a_value_that_is_written_during_the_prompt(covey, bus, monkeypatch, key: str) -> None:
+    registry = FakeRegistry(bus, {"/app/a": "newer"})
+    monkeypatch.setattr(bulk, "confirm", lambda *_: registry.put(key, "newest"))
+    result = covey("registry", "import", "-", input=format_export("/app/", {}, {"/app/a": "old", "/app/b": 1}))
+    assert result.exit_code != 0 and "written meanwhile" in result.stderr
+    assert (registry.values[key], registry.transactions) == ("newest", [])
 
 
 def test_large_import_is_batched_and_can_resume(covey, bus, tmp_path, monkeypatch) -> None:
