@@ -301,6 +301,7 @@ class NodeConfig(Settings, ConditionalDefaults):
     )
     _directory: Path = PrivateAttr(default_factory=Path.cwd)
     _file: Path | None = PrivateAttr(default=None)
+    _files_by_setting: dict[str, str] = PrivateAttr(default_factory=dict)
     _is_default_name: bool = PrivateAttr(default=False)
 
     @staticmethod
@@ -320,6 +321,7 @@ class NodeConfig(Settings, ConditionalDefaults):
         """Record the file's location, for resolving relative paths and for reloading."""
         self._directory = (context or {}).get("folder", self._directory)
         self._file = (context or {}).get("file")
+        self._files_by_setting = (context or {}).get("files_by_setting", {})
         if written := (context or {}).get("written"):
             self._is_default_name = "name" not in written.get("node", {})
 
@@ -332,6 +334,11 @@ class NodeConfig(Settings, ConditionalDefaults):
     def file(self) -> Path | None:
         """The configuration file, or None if not loaded from a file."""
         return self._file
+
+    @property
+    def files_by_setting(self) -> dict[str, str]:
+        """The node file or the drop-in that has set each setting, by its dotted name."""
+        return self._files_by_setting
 
     @property
     def generates_key(self) -> bool:

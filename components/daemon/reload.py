@@ -185,6 +185,7 @@ class ReloadHandlers:
             new, warnings = await asyncio.to_thread(
                 config_file.load_node_file, file, PluginManager(), self._local_node.host.sources
             )
+            emptied = config_file.describe_emptied_drop_ins(previous, new)
             names = config_file.changed_settings(self._settings.flat, config_file.flatten_settings(new))
             entries = self._settings.cluster_controllers
             # Controller settings are also compared as they take effect, merged with those of the cluster.
@@ -193,7 +194,7 @@ class ReloadHandlers:
             needs_restart = [name for name in names if not name.startswith(RELOADABLE_PREFIXES)]
             if needs_restart and not plan:
                 raise Refused(
-                    f"{', '.join(needs_restart)}: changed in {file}, but requires a restart",
+                    "; ".join([f"{', '.join(needs_restart)}: changed in {file}, but requires a restart", *emptied]),
                     "restart the node to apply the file; nothing was changed",
                 )
             await self._check_options(new, changes, installed)
@@ -224,7 +225,7 @@ class ReloadHandlers:
             )
         if predict:
             warnings += await self._predict_warnings(changes)
-        warnings += [f"{name}: {INLINE_CODE_WARNING}" for name in sorted(outdated)]
+        warnings += [*emptied, *(f"{name}: {INLINE_CODE_WARNING}" for name in sorted(outdated))]
         notes = await enrolment_only_settings(
             previous.cluster, new.cluster, self._local_node.replica, self._find_listed_nodes
         )

@@ -6,7 +6,7 @@ Mappings are merged, and setting a value twice is an error. Paths are relative t
 import os
 import re
 import stat
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from .findings import Finding, Source
@@ -60,6 +60,21 @@ def parse_with_drop_ins(
         elif tree is not None:
             findings.append(source.finding("wrong_type", tree.position, "a drop-in file must be a mapping"))
     return root, findings
+
+
+def walk_settings(tree: Tree, keys: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Tree]]:
+    """Yield the keys and the value of each setting, which is anything but a section with children."""
+    if isinstance(tree, Section) and tree.items:
+        for key, value in tree.items.items():
+            yield from walk_settings(value, (*keys, key))
+    else:
+        yield keys, tree
+
+
+def map_settings_to_files(root: Tree | None, source: Source) -> dict[str, str]:
+    """Return the file that gives each setting a value, by the setting's dotted name."""
+    settings = () if root is None else walk_settings(root)
+    return {".".join(keys): source.origin(value.position.line)[0] for keys, value in settings if not _is_null(value)}
 
 
 def _is_null(tree: Tree) -> bool:

@@ -20,7 +20,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from .conditional_defaults import ConditionalDefaults
-from .drop_ins import parse_with_drop_ins
+from .drop_ins import map_settings_to_files, parse_with_drop_ins
 from .error_locator import ErrorLocator, Part
 from .error_messages import validation_error
 from .expected_types import Expected, reinterpret
@@ -85,6 +85,7 @@ def read[M: BaseModel](
     if not drop_ins:
         return read_bytes(data, model, file=source.file, env=env, context=full_context, prefix=prefix, check=check)
     root, findings = parse_with_drop_ins(path, data, source, os.environ if env is None else env)
+    full_context["files_by_setting"] = map_settings_to_files(root, source)
     instance, findings = _build_model(root, findings, source, model, full_context, check)
     return instance, source.localize(with_shell_variables(root, source, findings))
 

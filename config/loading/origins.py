@@ -2,12 +2,12 @@
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
-from .drop_ins import parse_with_drop_ins
+from .drop_ins import parse_with_drop_ins, walk_settings
 from .findings import Source
 from .loader import read_contents
-from .yaml_tree import Section, Tree
+from .yaml_tree import Tree
 
 _VARIABLE = re.compile(r"\$\{env:([A-Za-z_][A-Za-z0-9_]*)")
 
@@ -18,7 +18,9 @@ def origins(path: str | os.PathLike[str], env: Mapping[str, str] | None = None) 
     """Map each key path to `FILE:LINE` and the variables used there. Empty if the file does not parse."""
     source = Source(os.fspath(path))
     root, _ = parse_with_drop_ins(path, read_contents(path), source, os.environ if env is None else env)
-    return dict(_walk_settings(root, source, ())) if root is not None else {}
+    if root is None:
+        return {}
+    return {keys: _describe_origin(value, source) for keys, value in walk_settings(root)}
 
 
 def origin_of(keys: Keys, origins_by_keys: Mapping[Keys, str]) -> str:
@@ -28,12 +30,8 @@ def origin_of(keys: Keys, origins_by_keys: Mapping[Keys, str]) -> str:
     )
 
 
-def _walk_settings(tree: Tree, source: Source, keys: Keys) -> Iterator[tuple[Keys, str]]:
-    if isinstance(tree, Section) and tree.items:
-        for key, value in tree.items.items():
-            yield from _walk_settings(value, source, (*keys, key))
-        return
+def _describe_origin(tree: Tree, source: Source) -> str:
     written = source.text[slice(*tree.position.span)] if tree.position.span else ""
     variables = "".join(f", ${name}" for name in _VARIABLE.findall(written))
     file, line = source.origin(tree.position.line)
-    yield keys, f"{file}:{line}{variables}"
+    return f"{file}:{line}{variables}"

@@ -135,6 +135,20 @@ def changed_settings(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str
     return sorted(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
 
 
+def describe_emptied_drop_ins(old: Any, new: Any) -> list[str]:
+    """Name each drop-in that no longer sets anything, and the settings that go with it."""
+    used = {Path(file).absolute() for file in new.files_by_setting.values()}
+    lost: dict[Path, list[str]] = {}
+    for setting, file in old.files_by_setting.items():
+        path = Path(file).absolute()
+        if path not in used and setting not in new.files_by_setting:
+            lost.setdefault(path, []).append(setting)
+    return [
+        f"{path} {'is empty' if path.exists() else 'was removed'}, so these settings go: {', '.join(settings)}"
+        for path, settings in lost.items()
+    ]
+
+
 def _strings_in(value: Any) -> Iterator[str]:
     """Yield every string in a value, since any of them may name a file."""
     if isinstance(value, str):
