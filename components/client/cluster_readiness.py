@@ -7,27 +7,17 @@ probed the failover services. It is ready once all of that is done.
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from itertools import batched
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.timing.retry_delay import RetryDelay
 from covey.components.interfaces.dcm import DcmMethods, call_dcm
-from covey.components.interfaces.failover import (
-    MEMBERS,
-    SERVICES,
-    STATES,
-    Definition,
-    MemberSummary,
-    ServiceRecords,
-    State,
-)
 from covey.components.interfaces.health import ClusterStatus, NodeStatus
-from covey.components.interfaces.label_states import LABEL_PREFIXES, read_label_states
 from covey.components.interfaces.resources import ClassListing, ResourcesMethods, call_resources
-from covey.errors import CoveyError, Timeout
+from covey.errors import CoveyError, NoVerb, Timeout
 
-from .registry.listing import read_prefix
+from .failover_readiness import read_failover_obstacles
 
 CALL_TIMEOUT_SECONDS = 5.0
 """How long a node may take to respond."""
@@ -120,8 +110,8 @@ class _Survey:
         self._names = {node.number: node.name for node in nodes}
         self._timeout = timeout
         self._classes: dict[int, set[str]] = {}  # By node number: the classes that the node itself reports.
-        self._services: list[ServiceRecords] | None = None
-        self._services_lock = asyncio.Lock()
+        self._failover_obstacles: dict[str, str] | None = None
+        self._failover_lock = asyncio.Lock()
 
     async def check_view(self, node: NodeStatus) -> list[Obstacle]:
         """The node must see the others online, and be able to use the registry."""
@@ -167,16 +157,23 @@ class _Survey:
 
     async def check_failover(self, node: NodeStatus) -> list[Obstacle]:
         """It must have probed every service and caught up for those that select it, if it takes part in failover."""
-        async with self._services_lock:
-            if self._services is None:
-                self._services = await _read_services(self._bus)
-        reason = next(_failover_problems(self._services, node.name), None)
+        async with self._failover_lock:
+            if self._failover_obstacles is None:
+                self._failover_obstacles = await self._fetch_failover_obstacles()
+        reason = self._failover_obstacles.get(node.name)
         if reason is None:
             return []
         plugins = await self._dcm(node).plugins()
         if not any(plugin.name == "failover" and plugin.state in ("found", "running") for plugin in plugins):
             return []
         return [Obstacle(node.name, reason)]
+
+    async def _fetch_failover_obstacles(self) -> dict[str, str]:
+        """Ask the local node, which may read more than this client, so that the result does not depend on the role."""
+        try:
+            return await call_dcm(self._bus, timeout=self._timeout).failover_readiness()
+        except NoVerb:  # The node runs 0.10.0.
+            return await read_failover_obstacles(self._bus, self._names.values())
 
     def _dcm(self, node: NodeStatus) -> DcmMethods:
         return call_dcm(self._bus, node=node.number, timeout=self._timeout)
@@ -193,31 +190,3 @@ def _classes_by_node(listing: ClassListing) -> dict[int, set[str]]:
             for number in item.nodes:
                 classes.setdefault(number, set()).add(item.cls)
     return classes
-
-
-def _failover_problems(services: Sequence[ServiceRecords], node: str) -> Iterator[str]:
-    for service in services:
-        if not service.has_probed(node):
-            yield f"it has not probed the failover service {service.name}"
-        elif service.is_catching_up(node):
-            yield f"it has not caught up with the labels that the failover service {service.name} selects"
-
-
-async def _read_services(bus: Client) -> list[ServiceRecords]:
-    """Read the failover services from the registry, which works whether or not their component runs."""
-
-    async def read(prefix: str) -> dict[str, Any]:
-        return {entry.key.removeprefix(prefix): entry.value for entry in await read_prefix(bus, prefix)}
-
-    definitions = msgspec.convert(await read(SERVICES), dict[str, Definition])
-    if not definitions:
-        return []
-    states = msgspec.convert(await read(STATES), dict[str, State])
-    members = msgspec.convert(await read(MEMBERS), dict[str, MemberSummary])
-    labels = {}
-    if any(each.selector for each in definitions.values()):
-        labels = read_label_states({entry.key: entry.value for entry in await read_prefix(bus, LABEL_PREFIXES)})
-    return [
-        ServiceRecords(name, each, states.get(name, State()), members, labels=labels)
-        for name, each in definitions.items()
-    ]

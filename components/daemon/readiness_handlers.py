@@ -1,9 +1,10 @@
-"""Reports which of this node's controllers and plugin components are not ready, for `covey cluster wait-for ready`."""
+"""Reports what is not ready, for `covey cluster wait-for ready`: this node's plugins, and nodes in failover."""
 
 from collections.abc import Awaitable, Callable, Iterator
 
 from covey.bus.messages import Role
 from covey.bus.rpc.services.service import Request, verb
+from covey.components.client.failover_readiness import read_failover_obstacles
 from covey.components.dcm.lifecycle.rpc_context import RpcContext
 from covey.components.dcm.plugins.status import COMPONENTS, CONTROLLERS, PluginList
 from covey.components.interfaces.plugins import PluginObstacle, PluginRow
@@ -45,6 +46,14 @@ class ReadinessHandlers:
         if not may_see_data(request):
             rows = [row.without_reason() for row in rows]
         return [*_controller_obstacles(rows, outcomes), *self._component_obstacles(rows)]
+
+    @verb(Role.LOOK)
+    async def failover_readiness(self) -> dict[str, str]:
+        """Return the nodes that are not ready for a failover service, with a reason that names only the service."""
+        self._rpc.require_online("check the readiness for failover")
+        local_node = self._rpc.local_node
+        nodes = local_node.require_replica().nodes.nodes.values()
+        return await read_failover_obstacles(local_node.bus, [node.name for node in nodes])
 
     def _component_obstacles(self, rows: list[PluginRow]) -> Iterator[PluginObstacle]:
         for row in rows:

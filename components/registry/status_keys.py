@@ -40,7 +40,7 @@ _REDUCERS: dict[object, Callable[[Any], msgspec.Struct]] = {
     failover.STATES: _reduce_state,
     failover.MEMBERS: _reduce_member,
 }
-"""By prefix, what `covey cluster wait-for ready` needs of a value."""
+"""By prefix, the status in a value. A client of 0.10.0 finds out from it whether the nodes are ready."""
 
 
 def is_status_listing(request: messages.List) -> bool:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from covey.bus.rpc import client
-from covey.errors import NoDaemon, Timeout
+from covey.errors import NoDaemon, NoVerb, Timeout
 from support.status import cluster_status, node_status, server_status
 
 SERVERS = [server_status(1, "primary")]
@@ -19,7 +19,7 @@ READY = {
     ("dcm", "cluster_status"): STATUS,
     ("dcm", "readiness"): [],
     ("resources", "classes"): CLASSES,
-    ("registry", "ls"): {"items": [], "revision": 1, "consistency": "linear", "more": False},
+    ("dcm", "failover_readiness"): {},
 }
 
 
@@ -35,6 +35,12 @@ def test_a_ready_cluster_prints_its_status(covey, bus) -> None:
     bus.responses.update(READY)
     result = covey("cluster", "wait-for", "ready", "-o", "json")
     assert (result.exit_code, json.loads(result.stdout)["data"]) == (0, STATUS)
+
+
+def test_a_node_of_the_previous_release_leaves_the_failover_check_to_the_client(covey, bus) -> None:
+    bus.responses.update(READY | {("dcm", "failover_readiness"): NoVerb("it has no such method")})
+    bus.responses["registry", "ls"] = {"items": [], "revision": 1, "consistency": "linear", "more": False}
+    assert covey("cluster", "wait-for", "ready").exit_code == 0
 
 
 def test_a_node_that_is_defined_during_a_pass_is_checked_too(covey, bus) -> None:

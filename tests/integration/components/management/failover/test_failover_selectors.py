@@ -12,6 +12,7 @@ from covey.components.interfaces.hold import HOLD_KEY
 from covey.components.management.declared.rollouts.stored import CHANGES_KEY, PROGRESS_KEY
 from covey.errors import Failed, InvalidFile, Refused, Timeout
 from covey.testing import clock, cluster
+from support.bus.other_users import AS_USER, other_users
 from support.failover.devices import Devices
 from support.failover.pumps import pumps, wait_for_state
 from support.nodes.hosted_commands import CommandNode
@@ -39,6 +40,11 @@ def wait_for_sentence(node, text):
             return
         node.clock.advance("1s")
     raise AssertionError(explanation)
+
+
+async def wait_without_a_role(node):
+    async with connect(node.state, name=AS_USER) as user:
+        await wait_until_ready(user, 0)
 
 
 def test_a_selector_is_checked_planned_dumped_and_rolled_back_without_a_restart(pumps, cluster, tmp_path):
@@ -89,6 +95,8 @@ def test_a_node_that_begins_to_match_takes_over_only_after_its_declarations(pump
     wait_for_sentence(first, "yet to apply resources/page")
     with pytest.raises(Timeout, match="n2: it has not caught up"):
         first.run(wait_until_ready(first.bus, 10))
+    with other_users(), pytest.raises(Timeout, match="n2: it has not caught up"):
+        first.run(wait_without_a_role(first))
     assert pumps.journal == ["Start n1", "Stop n1"]
 
     obstacle.unlink()
