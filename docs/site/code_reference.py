@@ -5,6 +5,7 @@ import enum
 import inspect
 import pkgutil
 import re
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from importlib import import_module
 from importlib.util import find_spec
@@ -140,11 +141,10 @@ def format_signature(name: str, function: Any) -> str:
     if inspect.isclass(function) and (issubclass(function, Exception) or Protocol in function.__bases__):
         return name
     if is_typeddict(function):
-        fields = (
-            f"    {key}: {_format_annotation(annotation)},\n" for key, annotation in function.__annotations__.items()
-        )
+        annotations = get_annotations(function, format=Format.STRING)
+        fields = (f"    {key}: {_format_annotation(annotation)},\n" for key, annotation in annotations.items())
         return f"{name}(\n{''.join(fields)})"
-    signature = inspect.signature(function)
+    signature = inspect.signature(function, annotation_format=Format.STRING)
     parts: list[str] = []
     previous_kind = None
     for parameter in signature.parameters.values():
