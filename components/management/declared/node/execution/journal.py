@@ -27,6 +27,7 @@ from covey.components.management.declared.node.state.states import (
     Restore,
     Reverting,
 )
+from covey.components.management.declared.node.state.stored_record import StoredRecord
 from covey.components.resources.messages import Term
 from covey.components.sections.service import read_stored, revision_of
 from covey.config.utilities.atomic_files import write_atomic
@@ -47,6 +48,8 @@ MAX_STORED_BYTES = 960 * 1024
 RETRY_SECONDS = (0.1, 1.0)
 """The first and the longest delay between attempts while the registry is unavailable."""
 
+_StoredRecords = dict[str, dict[str, StoredRecord]]
+
 
 class _Header(msgspec.Struct):
     """The part of a journal that all formats have."""
@@ -58,25 +61,35 @@ class _File(msgspec.Struct):
     """A journal from format 3 on. 0.6.0 has written that, 0.7.0 format 4, and 0.8.0 format 5."""
 
     format: Literal[3, 4, 5, 6]
-    records: Records
+    records: _StoredRecords
 
 
 def encode_records(records: Records) -> bytes:
     """Return the content of a journal."""
-    non_empty = {cls: by_id for cls, by_id in records.items() if by_id}
-    return msgspec.msgpack.encode(_File(format=FORMAT, records=non_empty))
+    stored = {
+        cls: {record_id: StoredRecord.from_record(record) for record_id, record in by_id.items()}
+        for cls, by_id in records.items()
+        if by_id
+    }
+    return msgspec.msgpack.encode(_File(format=FORMAT, records=stored))
 
 
 def decode_records(data: bytes) -> Records:
     """Read a journal in any format. Raises msgspec.MsgspecError."""
     if msgspec.msgpack.decode(data, type=_Header).format < 3:  # Formats 1 and 2 are those of 0.4.0 and 0.5.0.
-        return msgspec.convert(upgrade_journal(msgspec.msgpack.decode(data, type=ReleasedJournal)), Records)
+        upgraded = upgrade_journal(msgspec.msgpack.decode(data, type=ReleasedJournal))
+        return _to_records(msgspec.convert(upgraded, _StoredRecords))
     file = msgspec.msgpack.decode(data, type=_File)
+    records = _to_records(file.records)
     if file.format == 4:
-        _infer_unused_copies(file.records)
+        _infer_unused_copies(records)
     if file.format < 6:
-        _infer_data_steps(file.records)
-    return file.records
+        _infer_data_steps(records)
+    return records
+
+
+def _to_records(stored: _StoredRecords) -> Records:
+    return {cls: {record_id: each.to_record() for record_id, each in by_id.items()} for cls, by_id in stored.items()}
 
 
 def _infer_unused_copies(records: Records) -> None:

@@ -7,7 +7,7 @@ declaration. The *original* is what the controller has saved before covey's firs
 from collections.abc import Collection
 from typing import ClassVar
 
-from msgspec import Struct, field
+from msgspec import Struct
 from msgspec.structs import replace
 
 from .states import SetBack
@@ -88,18 +88,14 @@ RemovalState = NotRemoved | Removed | Stayed
 
 
 class Lifecycle(Struct, omit_defaults=True, kw_only=True, dict=True):
-    """The three unions, in the flat form in which all journals have them, and what is forgotten with the origin."""
+    """The three unions, and what is forgotten with the origin. `stored_record.py` has their form in the journal."""
 
-    _is_foreign: bool = field(default=False, name="is_foreign")
-    _is_created: bool = field(default=False, name="is_created")
-    _is_original_saved: bool = field(default=False, name="is_original_saved")
-    _adopted_digest: str = field(default="", name="adopted_digest")
-    _removed_digest: str = field(default="", name="removed_digest")
-    _copy_digests: tuple[str, ...] = field(default=(), name="copy_digests")
-    _has_unused_copy: bool = field(default=False, name="has_unused_copy")
-    _removed: str = field(default="", name="removed")
-    _note: str = field(default="", name="note")
-    _has_removal_error: bool = field(default=False, name="has_removal_error")
+    origin: Provenance = Unclaimed()
+    """Where the resource came from."""
+    copy: Copy = NoCopy()
+    """What the controller has saved before the last removal."""
+    removal: RemovalState = NotRemoved()
+    """What the last tombstone has done."""
     managed_since: int | None = None
     """The version of the settings at which this node has defined or adopted the resource."""
     options_digest: str = ""
@@ -122,60 +118,25 @@ class Lifecycle(Struct, omit_defaults=True, kw_only=True, dict=True):
     given_back: str = ""
     """The version of the declaration for which that has been done."""
     known_values: dict[str, str] = {}
-    """By attribute, digests that `known_values.py` explains. An actor of 0.9.0 ignores and drops them."""
-
-    @property
-    def origin(self) -> Provenance:
-        """Where the resource came from."""
-        if self._is_foreign:
-            return Foreign()
-        if self._is_created:
-            return Created(self._is_original_saved)
-        if self._adopted_digest:
-            return Adopted(self._is_original_saved, self._adopted_digest)
-        return Deleted(self._removed_digest) if self._removed_digest else Unclaimed(self._is_original_saved)
-
-    @property
-    def copy(self) -> Copy:
-        """What the controller has saved before the last removal."""
-        if self._has_unused_copy:
-            return OnlyCopy(self._copy_digests)
-        return SpareCopy(self._copy_digests) if self._copy_digests else NoCopy()
-
-    @property
-    def removal(self) -> RemovalState:
-        """What the last tombstone has done."""
-        if not self._removed:
-            return NotRemoved(self._has_removal_error)
-        return Stayed(self._removed, self._note) if self._note else Removed(self._removed)
+    """By attribute, digests that `known_values.py` explains."""
 
     @property
     def removed(self) -> str:
         """The version of the tombstone that has been carried out, or ""."""
-        return self._removed
+        return "" if isinstance(self.removal, NotRemoved) else self.removal.version
 
     def _set_origin(self, origin: Unclaimed | Created | Adopted | Deleted) -> None:
-        if self._is_foreign:
-            return  # Only `note_declared` ends that.
-        self._is_created = isinstance(origin, Created)
-        self._is_original_saved = origin.has_original
-        self._adopted_digest = origin.digest if isinstance(origin, Adopted) else ""
-        self._removed_digest = origin.digest if isinstance(origin, Deleted) else ""
+        if not isinstance(self.origin, Foreign):  # Only `note_declared` ends that.
+            self.origin = origin
 
-    def _set_copy(self, copy: Copy) -> None:
-        self._copy_digests = copy.digests
-        self._has_unused_copy = isinstance(copy, OnlyCopy)
-
-    def _set_removal(self, removal: RemovalState) -> None:
-        self._removed = "" if isinstance(removal, NotRemoved) else removal.version
-        self._note = removal.note if isinstance(removal, Stayed) else ""
-        self._has_removal_error = removal == NotRemoved(was_rejected=True)
+    def _keep_spare_copy(self, digests: tuple[str, ...]) -> None:
+        """Keep the copy as a spare, unless no declaration could restore it."""
+        self.copy = SpareCopy(digests) if digests else NoCopy()
 
     def note_declared(self) -> None:
         """The node has a declaration of the resource."""
-        if self._is_foreign:
-            self._is_foreign = False
-            self._set_origin(Unclaimed())
+        if isinstance(self.origin, Foreign):
+            self.origin = Unclaimed()
 
     def note_created(self) -> None:
         """A `define` has created the resource, which the host is not known to have had."""
@@ -218,40 +179,43 @@ class Lifecycle(Struct, omit_defaults=True, kw_only=True, dict=True):
 
     def note_copy_saved(self, digests: tuple[str, ...], is_needed: bool) -> None:
         """The controller has saved the resource for a removal. If it `is_needed`, that is about to delete data."""
-        self._set_copy(OnlyCopy(digests) if is_needed else SpareCopy(digests))
+        if is_needed:
+            self.copy = OnlyCopy(digests)
+        else:
+            self._keep_spare_copy(digests)
 
     def note_copy_needed(self) -> None:
         """The resource may have lost data that its copy has."""
         if isinstance(self.copy, SpareCopy):
-            self._set_copy(OnlyCopy(self.copy.digests))
+            self.copy = OnlyCopy(self.copy.digests)
 
     def note_copy_restored(self, *declared: str) -> None:
         """The resource is back from its copy, for the values with these `declared` digests."""
         # After a failed restoration, a user may have permitted it for other values.
         others = [each for each in declared if each not in self.copy.digests]
-        self._set_copy(SpareCopy((*others, *self.copy.digests)))
+        self._keep_spare_copy((*others, *self.copy.digests))
 
     def note_copy_retired(self) -> None:
         """No declaration must restore the copy any more."""
-        self._set_copy(OnlyCopy(()) if isinstance(self.copy, OnlyCopy) else NoCopy())
+        self.copy = OnlyCopy(()) if isinstance(self.copy, OnlyCopy) else NoCopy()
 
     def note_removal_ended(self, version: str, stays: str = "", is_given_back: bool = False) -> None:
         """A tombstone has been carried out. `stays` says why it has left the resource, if it has.
 
         `is_given_back` means that the host has its own resource again, so that there is no removal to take back.
         """
-        self._set_removal(Stayed(version, stays) if stays else Removed(version))
+        self.removal = Stayed(version, stays) if stays else Removed(version)
         if is_given_back and isinstance(self.origin, Adopted):
             self._set_origin(Unclaimed(self.origin.has_original))
 
     def note_removal_rejected(self, version: str) -> None:
         """The controller has reported an error for the tombstone with this `version`."""
         if self.removal != Removed(version):  # Otherwise it was removed by hand during the call.
-            self._set_removal(NotRemoved(was_rejected=True))
+            self.removal = NotRemoved(was_rejected=True)
 
     def note_removal_reset(self) -> None:
         """What is known about the last removal no longer holds."""
-        self._set_removal(NotRemoved())
+        self.removal = NotRemoved()
 
     def forget_attributes_except(self, declared: Collection[str]) -> None:
         """Forget the attributes that are no longer declared. If one is declared again, it has a new earlier value."""

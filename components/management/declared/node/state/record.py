@@ -36,7 +36,7 @@ class Record(Progress, kw_only=True):
     @classmethod
     def foreign(cls, name: str) -> Record:
         """Return the record of a resource that this node does not manage."""
-        return cls(name=name, _is_foreign=True)
+        return cls(name=name, origin=Foreign())
 
     def note_removed(self, version: str, stays: str = "", is_given_back: bool = False) -> None:
         """Note that a tombstone has been carried out. `note_removal_ended` explains the arguments."""
@@ -187,7 +187,6 @@ class Record(Progress, kw_only=True):
             name=self.name,
             selector=self.selector,
             normal_at=self.normal_at,
-            _note=self._note,
             known_values=self.known_values,
             managed_since=self.managed_since,
             options_digest=self.options_digest,
