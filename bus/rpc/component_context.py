@@ -85,7 +85,7 @@ class ComponentContext:
     When the node moves to another cluster, `main` is cancelled and called again. `kept` survives that.
     """
 
-    def __init__(self, name: str, bus: Client, local: Local, kept: dict[str, Any] | None = None) -> None:
+    def __init__(self, name: str, bus: "Client", local: Local, kept: dict[str, Any] | None = None) -> None:  # noqa: UP037
         self.name = name
         self.bus = bus
         self.local = local

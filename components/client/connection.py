@@ -66,14 +66,14 @@ class Connection(Client):
         self._providers = Providers()
 
     @property
-    def cluster(self) -> Cluster:
+    def cluster(self) -> "Cluster":  # noqa: UP037
         """The cluster's status and settings."""
         from .operations.cluster import Cluster  # This would slow down the start of every program.
 
         return Cluster(self._never_waiting)
 
     @property
-    def nodes(self) -> Nodes:
+    def nodes(self) -> "Nodes":  # noqa: UP037
         """The maintenance of the cluster's nodes."""
         from .operations.nodes import Nodes  # This would slow down the start of every program.
 
@@ -114,7 +114,7 @@ class Connection(Client):
         self,
         service: str,
         verb: str,
-        arguments: Mapping[str, Any] | BaseModel | None = None,
+        arguments: "Mapping[str, Any] | BaseModel | None" = None,  # noqa: UP037
         /,
         *,
         nodes: Mapping[str, str] | None = None,
@@ -139,7 +139,7 @@ class Connection(Client):
             error.may_have_run = False
             raise
 
-    def queue(self, name: str) -> Queue:
+    def queue(self, name: str) -> "Queue":  # noqa: UP037
         """Return a durable queue of jobs, which needs no definition."""
         from .queues.api import Queue  # Imported late, so that commands start faster.
 

@@ -117,7 +117,7 @@ class Resources:
         )
         return ActionResult(outcome.id, outcome.node, outcome.result or {}, tuple(outcome.warnings or ()))
 
-    def watch(self, cls: str, *, select: str = "", node: int | str | None = None) -> ResourceWatch:
+    def watch(self, cls: str, *, select: str = "", node: int | str | None = None) -> "ResourceWatch":  # noqa: UP037
         """Return an async iterator that yields each resource of a class as `appeared`, and then every change.
 
         With `select`, a resource appears when it starts to match and is `gone` when it stops. While a node does not

@@ -139,7 +139,7 @@ class SectionDraft:
         entries = await self._read_declarations() if changed else {}
         return {name: entry.model_dump(by_alias=True) for name, entry in entries.items() if name in changed}
 
-    async def _read_declarations(self) -> dict[str, DeclarationEntry]:
+    async def _read_declarations(self) -> dict[str, "DeclarationEntry"]:  # noqa: UP037
         from covey.config.cluster_file import Sections
 
         from .declaration_entry import DeclarationEntry
@@ -183,7 +183,7 @@ class Section:
     """
 
     name: ClassVar[str]
-    entry: ClassVar[type[BaseModel]]
+    entry: ClassVar[type["BaseModel"]]  # noqa: UP037
     prefix: ClassVar[str]
     role: ClassVar[Role] = Role.ADMIN
     omit_if_empty: ClassVar[bool] = False

@@ -299,14 +299,14 @@ class SyncConnection(SyncForm, BlockingCaller):
         return self._current()[1]
 
     @property
-    def cluster(self) -> SyncCluster:
+    def cluster(self) -> "SyncCluster":  # noqa: UP037
         """The cluster's status and settings."""
         from .operations import SyncCluster  # This would slow down the start of every program.
 
         return SyncCluster(self._current, lambda bus: bus.cluster)
 
     @property
-    def nodes(self) -> SyncNodes:
+    def nodes(self) -> "SyncNodes":  # noqa: UP037
         """The maintenance of the cluster's nodes."""
         from .operations import SyncNodes  # This would slow down the start of every program.
 

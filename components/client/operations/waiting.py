@@ -32,7 +32,7 @@ _poll_numbers = count(1)
 
 
 @contextmanager
-def polling(bus: Client) -> Iterator[None]:
+def polling(bus: "Client") -> Iterator[None]:  # noqa: UP037
     """Mark the calls and events in a `with` block, and all that they cause, as routine traffic.
 
     Unless they fail, they are hidden in `covey tap`, `covey top` and the console. Jobs are never routine.

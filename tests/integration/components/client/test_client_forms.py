@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from typing import Any
 
@@ -69,10 +70,16 @@ def public_functions() -> Iterator[Any]:
                 yield inspect.unwrap(function)
 
 
+def test_each_public_signature_can_be_inspected() -> None:
+    """Mocks and frameworks call `inspect.signature`, so a name that only a type checker imports must be quoted."""
+    signatures = [inspect.signature(function) for function in public_functions()]
+    assert len(signatures) > 100
+
+
 def test_each_class_in_a_public_signature_is_exported() -> None:
     hidden = set()
     for function in public_functions():
-        for word in re.findall(r"\w+", str(function.__annotations__.values())):
+        for word in re.findall(r"\w+", str(get_annotations(function, format=Format.STRING).values())):
             named = function.__globals__.get(word)
             if inspect.isclass(named) and named.__module__.startswith("covey.") and word not in covey.__all__:
                 hidden.add(f"{word} in {function.__qualname__}")
