@@ -493,13 +493,6 @@ class LeaseNotFound(NotFound):
     code = "registry.lease_not_found"
 
 
-class LeasesUnavailable(Refused):
-    """A primary of 0.9.0 grants the first lease only once it has heard from every registry server. Start or remove the
-    server that is down, or finish the upgrade."""
-
-    code = "registry.leases_unavailable"
-
-
 class LeaseLost(RegistryError):
     """The lease was revoked, or could not be renewed in time. Its keys are deleted when it expires."""
 

@@ -317,7 +317,7 @@ class Subscribe(msgspec.Struct, frozen=True):
 
 
 class PeerSubscribe(Subscribe, frozen=True, kw_only=True):
-    """A broker's subscription. `clock` replaces `sent_at`, which a node of 0.9.0 trusts even if the clocks differ."""
+    """A broker's subscription. `clock` replaces `sent_at`, because the two nodes' clocks may differ."""
 
     clock: float
 
@@ -402,7 +402,7 @@ above what was sent are ignored.
 """
 
 FEATURES = ("cancel", "workers", "uncompressed", "cluster", "streams", "first_cluster", "call_sockets")
-"""What this broker announces in a `Welcome`. Clients of 0.9.0, and those that follow its manual, look for these."""
+"""What this broker announces in a `Welcome`. Clients of 0.10.0, and those that follow its manual, look for these."""
 
 # The topics of the events that every broker publishes about itself.
 CLIENT_TOPIC = "bus.party"

@@ -1,8 +1,8 @@
 """Measures how deeply MessagePack values are nested, alike on every version of Python. Pure: no I/O.
 
-msgspec recurses until the interpreter stops it: after 10,000 levels or more, but after about 1,000 on the Python of a
-node of 0.9.0. One node can therefore send a value that another cannot even skip. The scan here does not recurse. It is
-much slower than msgspec, so it is not applied to every message, but only where such a value would harm others.
+msgspec recurses until the interpreter stops it, at a depth that depends on the version and on the thread's stack. One
+node can therefore send a value that another cannot even skip. The scan here does not recurse. It is much slower than
+msgspec, so it is not applied to every message, but only where such a value would harm others.
 """
 
 from typing import NamedTuple

@@ -6,28 +6,16 @@ a feature, as a constant here, and `require_feature` refuses it until every node
 
 import re
 
-OLDEST_PEER_RELEASE = "0.9.0"
+OLDEST_PEER_RELEASE = "0.10.0"
 """The previous release. A node does not run beside an older one."""
 
 UPGRADE_HINT = "stop covey on all nodes, upgrade all of them, and then start them again"
 
-FEATURES_OF_0_9 = (
-    "actors", "applications", "backups", "controllers", "covey-queue", "covey-queue.2", "covey-queue.offers",
-    "descriptions.5", "descriptions.6", "failover.2", "failover.3", "failover.4", "failover.5", "failover.6",
-    "failover.7", "failover.8", "failover.shutdown", "groups.forgetting", "labels", "owners", "protect", "quota",
-    "resources", "responses.2", "rollouts", "rollouts.2", "rollouts.3", "rollouts.4", "rollouts.5", "rollouts.6",
-    "silences", "webhooks",
-)  # fmt: skip
-"""A node of 0.9.0 refuses most settings unless every other node announces these names."""
-
-PRIVATE_KEY_FILES = "files.private-keys"
-"""The node gives a new file with a private key the mode 0600, where 0.9.0 gives it 0644."""
-
-REFERENCES = "resources.references"
-"""The node resolves `{resource: NAME, attribute: A}` in a declaration, which 0.9.0 takes for an ordinary mapping."""
-
-NEWEST_FEATURE_OF_0_9 = "covey-queue.offers"
+NEWEST_PEER_FEATURE = "resources.references"
 """A name that no outdated node announces."""
+
+PEER_FEATURES = ("covey-queue.offers", "files.private-keys", NEWEST_PEER_FEATURE)
+"""What a node of 0.10.0 expects its peers to announce. The queue announces its format by itself."""
 
 
 def is_outdated(version: str) -> bool:

@@ -13,7 +13,7 @@ from .utilities.suggestions import closest_match, format_some
 NO_NODE = "(selector)"
 """Is stored in `nodes` beside a selector.
 
-No node has this name, so the list selects none, whereas an empty one would select all. Nodes of 0.9.0 rely on that.
+No node has this name, so the list selects none, whereas an empty one would select all.
 """
 
 MAX_LABELS = 32

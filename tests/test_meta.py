@@ -40,8 +40,6 @@ COMPONENT_PACKAGES = (
     "management/backups", "management/failover",
 )  # fmt: skip
 """The packages in `components/`. Each may import only those before it."""
-FORMER_NAMES = Path("components/failover")
-"""Where a guard that has outlived upgrades looks for its keeper."""
 MANAGEMENT = Path("components/management")
 BUILTIN_PLUGINS = Path("plugins/builtin")
 """The plugins that a third party could have written. They are outside the layers."""
@@ -233,7 +231,8 @@ def test_the_core_names_no_module_of_the_management_features() -> None:
     core = [path for path in SOURCES if top_level(path) != "cli" and not path.is_relative_to(MANAGEMENT)]
     naming = {path for path in core if "components.management" in (ROOT / path).read_text()}
     node_log = Path("components/dcm/storage/node_log.py")  # It only compares the names of loggers.
-    assert naming == {Path("plugins/management.py"), node_log, FORMER_NAMES / "keeper.py"}
+    process = Path("controllers/builtin/process/__init__.py")  # It only compares command lines.
+    assert naming == {Path("plugins/management.py"), node_log, process}
 
 
 @pytest.mark.parametrize("name", ["backups", "failover"])
@@ -287,7 +286,7 @@ def test_every_module_has_a_docstring() -> None:
 
 def test_every_package_of_components_is_ordered_and_described() -> None:
     others = {path.parent for path in SOURCES if path.parts[0] == "components" and not component_package(path)}
-    assert others == {Path("components"), Path("components/management"), FORMER_NAMES}
+    assert others == {Path("components"), Path("components/management")}
     for name in (*COMPONENT_PACKAGES, "management"):
         directory = ROOT / "components" / name
         assert (directory / "README.md").is_file(), f"components/{name} lacks a README.md"

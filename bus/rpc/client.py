@@ -181,7 +181,6 @@ class Client:
         self._is_registered = False
         self._is_reregistering = False  # The broker has forgotten this client, and its welcome is outstanding.
         self._proof = b""
-        self._features: tuple[str, ...] = ()
         self._hello_retry: asyncio.TimerHandle | None = None
         self._last_message_at = 0.0  # The time of the last message from a broker that knew this client.
         self._closed = self._is_inherited = False
@@ -303,7 +302,7 @@ class Client:
         self,
         service: str,
         verb: str,
-        arguments: Mapping[str, Any] | BaseModel | None = None,
+        arguments: "Mapping[str, Any] | BaseModel | None" = None,  # noqa: UP037
         /,
         *,
         node: int | str | None = None,
@@ -389,7 +388,7 @@ class Client:
         annotation: type[T],
         service: str,
         verb: str,
-        arguments: Mapping[str, Any] | BaseModel | None = None,
+        arguments: "Mapping[str, Any] | BaseModel | None" = None,  # noqa: UP037
         /,
         **keywords: Any,
     ) -> T:
@@ -404,7 +403,7 @@ class Client:
         self,
         service: str,
         verb: str,
-        arguments: Mapping[str, Any] | BaseModel | None = None,
+        arguments: "Mapping[str, Any] | BaseModel | None" = None,  # noqa: UP037
         /,
         *,
         node: int | str | None = None,
@@ -437,7 +436,7 @@ class Client:
         self,
         service: str,
         verb: str,
-        arguments: Mapping[str, Any] | BaseModel | None = None,
+        arguments: "Mapping[str, Any] | BaseModel | None" = None,  # noqa: UP037
         /,
         *,
         node: int | str | None = None,
@@ -880,7 +879,6 @@ class Client:
             welcome = _welcome_decoder.decode(body)
             self.name, self.node, self._proof = welcome.name, welcome.node, welcome.proof
             self.read_only = bool(welcome.read_only)
-            self._features = welcome.features or ()
             self._registrar.awaited = welcome.awaited or ()
             if isinstance(self._outbox.connection, IpcConnection):
                 self._outbox.connection.channel = welcome.channel or b""
@@ -923,11 +921,8 @@ class Client:
 
     def _follow_cluster(self, welcome: Welcome) -> None:
         """End a bound client's subscriptions when the node leaves its cluster, and register again when it returns."""
-        was_bound = bool(self.binding.cluster_id)
         was_suspended = self.binding.is_suspended
         self.binding.follow(welcome.node, has_changed=bool(welcome.unsolicited))
-        if self.binding.cluster_id and not was_bound and "first_cluster" not in self._features:
-            self._send_hello()  # A broker of 0.9.0 binds a client only to the cluster that its hello names.
         if self.binding.has_left:
             self._subscriptions.reject_all(self.binding.error())
         elif was_suspended and welcome.unsolicited and not self.binding.is_suspended:

@@ -9,7 +9,7 @@ from covey.cli.core.session import Session, run_query
 from covey.components.client.operations.hazards import UNSAFE_HINT, IfSafe, guarding
 from covey.components.client.operations.node_numbers import number_by_name
 from covey.components.client.operations.waiting import poll_until
-from covey.errors import BadArguments, CoveyError, InvalidFile, MoveFailed, Refused
+from covey.errors import CoveyError, InvalidFile, MoveFailed, Refused
 
 if TYPE_CHECKING:
     from covey.components.dcm.move.balance_file import BalanceFile
@@ -79,7 +79,9 @@ async def _run_moves(session: Session, moves: list[MoveOutcome], if_safe: IfSafe
         start = now()
         print_note(f"{move.name}: {move.source} to {move.to}: {move.reason}")
         try:
-            await _start_move(session, move, checks_services=if_safe is not False and move.source != here)
+            # The services of another cluster cannot be seen here, so the node checks them.
+            checks_services = if_safe is not False and move.source != here
+            await session.dcm().node_send(number=move.number, to=move.to, if_safe=checks_services)
             async with session.extending_timeout_for_stops(move.number):
                 await _wait_for_move(session, move)
         except CoveyError as error:
@@ -89,19 +91,6 @@ async def _run_moves(session: Session, moves: list[MoveOutcome], if_safe: IfSafe
             break
         outcomes[index] = replace(move, state="done", ms=round((now() - start) * 1000, 1))
     return outcomes
-
-
-async def _start_move(session: Session, move: MoveOutcome, *, checks_services: bool) -> None:
-    """Start a move. With `checks_services`, the node first checks those of its cluster, which cannot be seen here."""
-    options = {"if_safe": True} if checks_services else {}
-    try:
-        await session.dcm().node_send(number=move.number, to=move.to, **options)
-    except BadArguments:
-        if not checks_services:
-            raise
-        # A node of 0.9.0 does not know `if_safe`.
-        message = f"this is not safe: until {move.name} is upgraded, its services in {move.source} are unknown here"
-        raise Refused(message, is_hazard=True) from None
 
 
 async def _wait_for_move(session: Session, move: MoveOutcome) -> None:

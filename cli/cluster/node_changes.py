@@ -49,8 +49,7 @@ def _note(row: NodeChange) -> str:
         mark = "irreversible" if row.removal_note else "irreversible: its data is lost"
         notes = [mark] if row.is_irreversible else []
         return "; ".join(note for note in (*notes, row.removal_note, row.note) if note)
-    lacks_mark = row.action == "unknown" or (row.action == "define" and not row.note)  # Only 0.9.0 has the latter.
-    if row.is_irreversible and lacks_mark:
+    if row.is_irreversible and row.action == "unknown":
         return "; ".join(filter(None, ("irreversible: it may be created anew beside a saved copy", row.note)))
     if row.removal == "leave":
         return f"it stays as it is: {row.removal_note}"

@@ -74,8 +74,7 @@ def command(plan: bool, force: bool, if_safe: IfSafe) -> int:
         guard = nullcontext() if labels is None else relabelling(session, if_safe, labels)
         async with guard, session.extending_timeout_for_stops(None):
             result = await session.dcm().reload(plan=plan, force=force)
-        # A daemon of 0.9.0 sends no `at_once`, and cannot predict.
-        if plan and any(each.at_once is not msgspec.UNSET for each in result.plugins or ()):
+        if plan and result.plugins:
             result = await session.dcm().reload(plan=True, predict=True)
         session.warnings += result.warnings or ()
         if plan and result.labels is not msgspec.UNSET:

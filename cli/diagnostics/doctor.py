@@ -44,12 +44,7 @@ def command() -> int:
 
 async def _fetch_findings(session: Session) -> list[Finding]:
     session.timeout_hint = "a node may be overloaded; use --timeout to wait longer"
-    findings = await session.dcm().doctor()
-    if await session.dcm().version() == "0.9.0":
-        from .upgrade_steps import find_upgrade_steps
-
-        findings += await find_upgrade_steps(session)
-    return findings
+    return await session.dcm().doctor()
 
 
 def _exit_code(data: list[Finding]) -> int:

@@ -1,6 +1,6 @@
 """The Distributed Configuration Manager (DCM): cluster membership of a node and supervision of its components."""
 
-from covey.config.capabilities import FEATURES_OF_0_9, PRIVATE_KEY_FILES, REFERENCES
+from covey.config.capabilities import PEER_FEATURES
 from covey.plugins.hookspecs import Component, hookimpl
 
 
@@ -13,5 +13,5 @@ def covey_component() -> Component:
         main="covey.components.daemon.dcm_service:main",
         offers={"dcm.local": (), "dcm.join": ("registry.reads",)},
         data=("registry",),
-        features=(*FEATURES_OF_0_9, PRIVATE_KEY_FILES, REFERENCES),
+        features=PEER_FEATURES,
     )

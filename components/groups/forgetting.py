@@ -143,7 +143,7 @@ class Forgetter:
         # The new floor exceeds the groups' counters. It also exceeds the old floor, so that it identifies this batch.
         self._batch = Forgotten(max(highest, self._replica.floor) + 1, tuple(names))
         self._phase = Phase.COMMITTING
-        # A coordinator of 0.9.0 cannot decode an entry without a group, so this one has a dummy.
+        # The stored form of an entry needs a group, so this one has a dummy.
         entry = Entry(self._term, GroupState(FORGOTTEN_SLOT), Decision(FORGOTTEN_SLOT, 0, 0), self._batch)
         entry_id = f"groups/{self._epoch}/{self._term}/floor={self._batch.floor}"
         self._append(entry_id, FORGOTTEN_SLOT, msgspec.msgpack.encode(entry), RETAINED_BATCHES)

@@ -294,13 +294,11 @@ class Announce(Message, frozen=True):
 class Heartbeat(Message, frozen=True, tag="Beat"):
     """The coordinator's heartbeat, with its latest announcement `number`. Nodes treat it as contact with the quorum.
 
-    It is also the response to proposals that are already settled. Without `forgets`, a node of 0.9.0 would refuse a new
-    group at the limit although an empty one could make room.
+    It is also the response to proposals that are already settled.
     """
 
     term: int
     number: int
-    forgets: bool = True
 
 
 class Fetch(Message, frozen=True):

@@ -7,7 +7,7 @@ import msgspec
 from covey.bus.rpc.typed.results import Maybe, Result, Time, one_of
 from msgspec import UNSET
 
-from .fates import TEXTS, Cause, Fate
+from .fates import Cause, Fate
 from .rollouts import ROLLOUT_STATES, RolloutStatus
 
 
@@ -70,7 +70,7 @@ class NodeChange(Result, frozen=True):
     next_action: Maybe[Annotated[str, one_of("define", "undefine")]] = UNSET
     """Present if the apply may permit another attempt. It is the row's `action` if `attempts` has `halted_step`."""
     fate: Maybe[Fate] = UNSET
-    """What the nodes do. `removal`, `removal_note` and `is_irreversible` follow from it. 0.9.0 sends only those."""
+    """What the nodes do. `removal`, `removal_note` and `is_irreversible` follow from it."""
 
     @property
     def outcome(self) -> str:
@@ -78,8 +78,8 @@ class NodeChange(Result, frozen=True):
         return self.fate.outcome if self.fate else "unknown"
 
     def has_cause(self, cause: Cause) -> bool:
-        """Return whether the fate has a cause. In a row of 0.9.0, that can be told only from the notes."""
-        return cause in self.fate.causes if self.fate else TEXTS[cause] in (self.note, self.removal_note)
+        """Return whether the fate has a cause."""
+        return self.fate is not UNSET and cause in self.fate.causes
 
     @property
     def is_another_attempt(self) -> bool:

@@ -26,7 +26,7 @@ from .shutdown import Remainder
 
 # Versions
 
-VERSION = 8
+VERSION = 9
 """The version of the registry values and of the guard's protocol. Each only adds fields.
 
 A node drops the fields that it does not know. It replaces a guard of a lower version, which has outlived an upgrade.
@@ -119,7 +119,7 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     failback: bool = False
     """Whether the service moves back when a preferred node returns."""
     fence: tuple[str, ...] | None = None
-    """A command that fences a node. It is empty for `fence: none`, since a node of 0.9.0 can read and dump that."""
+    """A command that fences a node. It is empty for `fence: none`."""
     fence_timeout: float = 60.0
     """The time after which that command is killed."""
     checks: tuple[ResourceRef, ...] = ()
@@ -428,7 +428,7 @@ class MemberSummary(msgspec.Struct, frozen=True, omit_defaults=True):
     services: Mapping[str, StatusSummary] = {}
     leaving: bool = False
     version: int = 1
-    """The node's `VERSION`. A node of 0.9.0 turns features off unless all nodes report it."""
+    """The node's `VERSION`."""
 
 
 @dataclass(frozen=True)

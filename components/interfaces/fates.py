@@ -79,7 +79,6 @@ TEXTS: dict[str, str] = {
     Cause.OFFLINE: "the node is not online, and applies the declarations when it joins",
     Cause.AWAITS_VALUE: "it depends on a value that is not known yet",
 }
-"""Clients of 0.9.0 compare the texts of `UNLISTED`, `NOT_REMOVABLE`, `KEY_DOES_NOT_FIT` and `OFFLINE`."""
 
 OUTCOMES = (
     "create",

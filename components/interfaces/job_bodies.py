@@ -7,7 +7,7 @@ import lz4.block
 import msgspec
 from covey.errors import BadArguments, TooLarge
 
-from .queue import MAX_VALUE_BYTES, Attempts, NewJob, Priority, Seconds, TimeoutSeconds
+from .queue import Attempts, Priority, Seconds, TimeoutSeconds
 
 MAX_BODY_BYTES = 8 * 2**20
 MAX_MARKED_BYTES = 7 * 2**20
@@ -74,11 +74,3 @@ def check_value(encoded: bytes | msgspec.Raw) -> None:
             return
         level = [*chain(*containers), *chain(*(each.values() for each in containers if type(each) is dict))]
     raise TooLarge(too_deep)
-
-
-def name_new_ability(job: NewJob) -> str:
-    """Return what a job has that needs the newest format, or ""."""
-    if job.priority:
-        return "a job's priority"
-    size = len(job.body) + len(msgspec.msgpack.encode(job.job_headers)) + len(b"..body.headers")
-    return "a job of over 256 KiB" if job.compressed_body or size > MAX_VALUE_BYTES else ""

@@ -21,7 +21,7 @@ from .health import Finding
 SERVICE = "covey-queue"
 PREFIX = "/queues/"
 FORMAT_FEATURE = "covey-queue.3"
-"""The node can read and dispatch jobs of format 3."""
+"""A node of 0.10.0 uses format 3 only if every node announces this."""
 
 LEASE_SECONDS = 15.0
 """A worker that makes no `exchange` for this long loses its jobs."""
@@ -87,8 +87,7 @@ class NewJob(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class JobDefaults(msgspec.Struct, frozen=True):
     """A worker's options for the jobs whose producer has omitted them. None leaves a job's option as it is.
 
-    `owner` names the worker's program, and `wait_ready` explains `starts_early`. They travel here because a node of
-    0.9.0 ignores them, unlike new arguments.
+    `owner` names the worker's program, and `wait_ready` explains `starts_early`.
     """
 
     attempts: Attempts | None = None
@@ -122,7 +121,7 @@ NewEvents = Annotated[list[NewEvent], Meta(max_length=MAX_JOBS_PER_CALL)]
 class Published(Added, frozen=True):
     """The event is the job `id` in each of the `queues`. `created` is false if none of them lacked it.
 
-    `no_subscriber` is set if no queue has ever subscribed to the topic. A publisher of 0.9.0 would not expect an error.
+    `no_subscriber` is set if no queue has ever subscribed to the topic.
     """
 
     queues: list[str]
@@ -181,7 +180,7 @@ class Outcome(Claim, frozen=True, omit_defaults=True):
 
     After an error, `retry_after` replaces the growing delay, and `final` fails the job even if it has attempts left.
     With `expires`, a job that fails is kept only as long as a done one, and raises no alert.
-    Without `uses_attempt`, the job is only postponed. `headers` are stored with the result, except by 0.9.0.
+    Without `uses_attempt`, the job is only postponed. `headers` are stored with the result.
     """
 
     result: Any = None

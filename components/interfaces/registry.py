@@ -186,8 +186,6 @@ class ServerStatus(Result, frozen=True):
     voter: bool
     incarnation: list[int] | None
     lag: int | None
-    # Before the first lease, a node of 0.9.0 configures failover only if this is False for each offline server.
-    outdated: Maybe[bool] = UNSET
     disk_full: Maybe[str] = UNSET
     name: Maybe[str] = UNSET
     write_seconds: Maybe[Number] = UNSET
@@ -433,7 +431,6 @@ class RegistryMethods(Protocol):
     async def accept_rollback(self, *, hold: Maybe[Hold | None] = ...) -> RollbackResult: ...
 
     # Between the registries of nodes
-    async def newest_format(self) -> int: ...
     async def avoids_leadership(self) -> bool: ...
     async def engines(self) -> list[str]: ...
     async def message(self, *, body: bytes) -> bytes | None: ...

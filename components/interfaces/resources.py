@@ -225,7 +225,7 @@ class DeclaredChange(DeclaredResource, frozen=True, omit_defaults=True):
     awaits_value: bool = False
     """Whether the action is `unknown` only because the value of a reference is."""
     restores_copy: Maybe[bool] = UNSET
-    """Whether a `define` brings a deleted resource back from its copy. Only 0.9.0 omits it."""
+    """Whether a `define` brings a deleted resource back from its copy."""
     has_copy: Maybe[bool] = UNSET
     """Whether there is a copy from an earlier deletion, which this change passes over or replaces, if that is known."""
 
@@ -248,8 +248,6 @@ class DeclaredChange(DeclaredResource, frozen=True, omit_defaults=True):
     """Whether the controller's options have changed since then."""
     has_other_options: bool = False
     """Whether the node has yet to adopt it under those options."""
-    is_adopted: bool = False
-    """Only 0.9.0 reads this."""
 
 
 class RunError(Result, frozen=True):

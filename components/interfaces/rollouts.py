@@ -15,7 +15,7 @@ class RolloutNode(Result, frozen=True):
     """A node's part in a rollout.
 
     A node that is `failing` retries. One that has `failed`, or was `lost` during its turn, has halted the rollout.
-    `declaration` names the one at fault. Only a node of 0.9.0 reports another as `unsupported`.
+    `declaration` names the one at fault.
     A `late` node was offline when the others took their turns. The `message` of one that is `done` is a warning.
     `other_cluster` is present for a node that is `offline` because it is in that cluster.
     """

@@ -34,7 +34,7 @@ def read_result(written: object) -> bool | CoveyError:
 
 
 async def has_newest_format(engine: RequestRouter, request: Request) -> bool:
-    """Return whether the cluster uses queues, and every node's dispatcher would follow such keys."""
+    """Return whether the cluster uses queues, and stores them in the newest format."""
     try:
         fence = await engine.fetch(messages.Get(FENCE_KEY, "linear"), request, GetResult)
     except KeyNotFound:

@@ -55,7 +55,6 @@ from .runtime.engine_choice import usable_engines
 from .runtime.forwarding import RequestRouter
 from .runtime.lifecycle import GROUP, ReplicaLifecycle
 from .runtime.remote_call import TIMEOUT_MARGIN_SECONDS
-from .settings import NEWEST_FORMAT
 
 MAX_RUNNING_REQUESTS = 2400
 """Even the read-only role's half exceeds the reads and writes that a node forwards, which leaves room for locks."""
@@ -462,11 +461,6 @@ class RegistryService:
         return self._engine.execute(messages.ChangeServers(request.request_id, change, server, forced), request)
 
     # --- between the registries of nodes ---
-
-    @verb(Role.COMPONENT)
-    def newest_format(self) -> int:
-        """Return the newest log and snapshot format that this node reads. Nodes of 0.9.0 call this as a probe."""
-        return NEWEST_FORMAT
 
     @verb(Role.COMPONENT)
     def avoids_leadership(self) -> bool:

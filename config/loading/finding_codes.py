@@ -213,7 +213,6 @@ FINDINGS: dict[str, str] = {
     "handler blocks its event loop. Until it answers, it gets only the requests that no other provider can take.",
     "doctor.protocol": "Two nodes use incompatible protocol versions. Install the same covey version on both.",
     "doctor.version": "Two nodes run different covey versions. This is intended only during a rolling upgrade.",
-    "doctor.upgrade": "The node runs the previous release, and its upgrade may need a step that the changelog names.",
     "doctor.drift": "A node differs from the others, from its own file or from the cluster's settings, or that could "
     "not be checked. See `covey cluster drift`.",
     "doctor.held": "The registry was restored or recovered, so declared resources, failover services, jobs and new "

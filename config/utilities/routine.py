@@ -60,7 +60,7 @@ _READ_METHODS = {
 
 # These methods add or change jobs, which is routine in no trace.
 _JOB_METHODS = {
-    "covey-queue": ("pause", "publish", "publish_all", "put", "put_all", "remove", "retry", "submit", "submit_events"),
+    "covey-queue": ("pause", "publish", "publish_all", "put", "put_all", "remove", "retry", "submit_events"),
     "registry": ("add_job",),
 }
 

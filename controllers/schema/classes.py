@@ -251,7 +251,7 @@ def from_wire(data: Mapping[str, Any]) -> ClassDescription:
 def restore_types(data: Any) -> Any:
     """Return a description, or a part of one, with the real type of each field.
 
-    Up to 0.9.0, a node sends maps, records and the types of format 4 labelled as strings, and recordings keep that.
+    Recordings of 0.9.0 and earlier have maps, records and the types of format 4 labelled as strings.
     """
     if isinstance(data, (list, tuple)):
         return type(data)(map(restore_types, data))

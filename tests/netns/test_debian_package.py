@@ -110,7 +110,7 @@ def hosts(tmp_path_factory: pytest.TempPathFactory, wheels: Path) -> Iterator[Ho
     package = built_package()
     directory = tmp_path_factory.mktemp("files")
     repack(package, directory / "next", NEXT_VERSION)
-    repack(package, directory / "outdated", "0.8.0")
+    repack(package, directory / "outdated", "0.9.0")
     (directory / "receiver.py").write_text(RECEIVER)
     shutil.copytree(ROOT / "examples/controller-loadavg", directory / "covey-loadavg")
     files = [package, wheels, *(directory / name for name in ("next", "outdated", "receiver.py", "covey-loadavg"))]
@@ -320,7 +320,7 @@ def test_an_upgrade_is_refused_while_an_outdated_node_runs(hosts: Hosts) -> None
     code, output = host.attempt(f"{UPGRADE} 2>&1")
     assert code and "'systemctl stop covey' on all nodes" in output
     assert host.run("dpkg-query --show --showformat='${db:Status-Status} ${Version}' covey").startswith(
-        "installed 0.8.0"
+        "installed 0.9.0"
     )
     assert main_pid(host, "covey") == daemon
 

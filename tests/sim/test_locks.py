@@ -5,7 +5,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from covey.bus.machine import Send
 from covey.bus.sim.simulation import Link, SimulationFailure
 from covey.components.client.locks import lease_machine
 from covey.components.registry import messages
@@ -94,17 +93,6 @@ def test_the_first_lease_does_not_need_the_failed_primary() -> None:
     cluster.wait_writable()
     holder = cluster.contend(CLIENT_NODES[0], TTL, 1.0)
     cluster.world.eventually(lambda: holder.valid, 5.0)
-
-
-def test_servers_send_what_the_previous_release_needs_for_a_first_lease() -> None:
-    cluster = LockCluster(1, [1.0] * 3, max_hold=1e6)
-    cluster.wait_writable()
-    effects: list[Any] = []
-    cluster.world.on_step.append(lambda _node, _service, _event, new: effects.extend(new))
-    cluster.world.run(1.0)
-    sent = [msgspec.to_builtins(effect.message) for effect in effects if isinstance(effect, Send)]
-    assert {message["upgraded"] for message in sent if message["type"] == "Append"} == {(1, 2, 3)}
-    assert {message["format"] for message in sent if message["type"] == "Appended"} == {2}
 
 
 def test_a_release_wakes_only_the_next_waiter() -> None:

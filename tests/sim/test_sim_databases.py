@@ -207,8 +207,8 @@ def permit_without_mark(*arguments, permit=halted_plan.HaltedSteps._permit):
     return replace(row, fate=replace(row.fate, is_irreversible=False))
 
 
-def overlook_copies(rows):
-    return [replace(row, restores_copy=False) for row in rows]
+def overlook_copies(self, node, rows, existing, decide=node_preview.NodePreview._decide_fates):
+    return decide(self, node, [replace(row, restores_copy=False) for row in rows], existing)
 
 
 REFUSED = [BOTH, REFUSED_DELETION, step("drop")]
@@ -252,7 +252,7 @@ def test_a_planted_fault_breaks_its_promise(name, world, monkeypatch):
     [
         ((PlannedChange, "copy_request", returning(None)), [*DELETED, step("declare")]),
         ((PlannedChange, "_removal_request", returning(None)), DELETED),
-        ((node_preview, "read_released_fields", overlook_copies), [*DELETED, step("declare")]),
+        ((node_preview.NodePreview, "_decide_fates", overlook_copies), [*DELETED, step("declare")]),
     ],
     ids=["a node creates what is to return", "a node omits a deletion", "a plan overlooks a copy"],
 )

@@ -5,6 +5,7 @@ Every step goes through the stored form. A declaration whose value is negative f
 
 import random
 from collections.abc import Iterator
+from functools import partial
 
 import msgspec
 import pytest
@@ -404,15 +405,19 @@ def test_the_node_with_the_service_goes_first_if_no_other_can_prove_the_change()
     assert world.active() == ["n1"]
 
 
-@pytest.mark.parametrize(("policy", "first"), [(GUARDED, "n2"), (None, "n1")])
+@pytest.mark.parametrize(
+    ("declare", "first"),
+    [(site, "n2"), (partial(site, rollout=None), "n2"), (partial(note, rollout=None), "n1")],
+    ids=["rollout", "on_change", "no policy"],
+)
 def test_a_correction_begins_on_the_failed_node_with_the_service_only_if_that_has_not_gone_back(
-    policy: RolloutPolicy | None, first: str
+    declare, first: str
 ) -> None:
-    world = World(a=site(1, policy))
-    world.apply(a=site(2, policy))
-    world.report("n1", failed="a", is_final=policy is not None)
+    world = World(a=declare(1))
+    world.apply(a=declare(2))
+    world.report("n1", failed="a", is_final=declare(2).policy is not None)
     world.services = running_on("n1")
-    world.apply(a=site(3, policy))
+    world.apply(a=declare(3))
     assert world.active() == [first]
 
 

@@ -57,8 +57,7 @@ class NodeLosses:
         if is_first:
             latest_start = lookback.at if lookback else tally.at
             self.began_at = max(min(self.began_at, latest_start), earliest_start)
-            # A node of 0.9.0 sends no lookback.
-            self._restart(tally, has_gap=age > 0 and tally.has_gap and lookback is None)
+            self._restart(tally, has_gap=False)
         elif tally.epoch != self.epoch:
             self._restart(tally, has_gap=True)
             self._early = None

@@ -389,7 +389,7 @@ class Pools:
                 outputs += self._dispatch(pool, now)
             return outputs
         pool.declined.setdefault(job.origin, next(self._turns))
-        error = NoService(f"all workers of '{service}' are busy", busy=True, invites=True)  # 0.9.0 reads `invites`.
+        error = NoService(f"all workers of '{service}' are busy", busy=True)
         if not pool.offer_takers:
             error.details["unresponsive"] = True
         return self._failures.reject_job(job, error)

@@ -211,7 +211,7 @@ class DirectCalls:
         except IndexError:
             if len(self._callers) >= call_socket.MAX_SOCKETS:
                 self._crowded_until = monotonic() + CROWDED_SECONDS
-            elif "call_sockets" in self._bus._features:
+            else:
                 self._loop.call_soon(self._open)
             return None
         if caller.socket.is_attached():

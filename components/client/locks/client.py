@@ -19,7 +19,7 @@ from covey.bus.rpc.timing.retry_delay import RetryDelay
 from covey.bus.rpc.timing.wakeups import Timer
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.registry import RegistryMethods, call_registry
-from covey.errors import BadArguments, CoveyError, LeaseLost, LockLost, NoVerb, UsageError
+from covey.errors import BadArguments, CoveyError, LeaseLost, LockLost, UsageError
 
 from .lease_machine import (
     FIRST_RETRY_SECONDS,
@@ -241,9 +241,7 @@ async def _send(registry: RegistryMethods, call: Call) -> Outcome:
         case Renew():
             return await registry.lease_renew(lease=call.lease)
         case Enqueue():
-            with contextlib.suppress(NoVerb):  # A node of 0.9.0 needs a separate call for the listing.
-                return await registry.enqueue(key=call.key, value=call.value, lease=call.lease)
-            return await registry.put(key=call.key, value=call.value, lease=call.lease, if_revision=0)
+            return await registry.enqueue(key=call.key, value=call.value, lease=call.lease)
         case ListQueue():
             return await registry.ls(prefix=call.prefix)
         case WatchKeys():

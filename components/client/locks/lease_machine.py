@@ -9,9 +9,9 @@ from typing import Any, ClassVar, Literal
 
 import msgspec
 from covey import errors
-from covey.components.interfaces.registry import LeaseResult, ListResult, WatchResult, WriteResult
+from covey.components.interfaces.registry import LeaseResult, ListResult, WatchResult
 from covey.components.interfaces.registry_keys import check_lease_id, check_ttl
-from covey.errors import BadArguments, CoveyError, LeaseNotFound, LeasesUnavailable
+from covey.errors import BadArguments, CoveyError, LeaseNotFound
 
 MAX_CLOCK_DRIFT = 0.01
 """The difference between the clock rates of two hosts that the default margin allows for."""
@@ -33,9 +33,6 @@ WATCH_SECONDS = 10.0
 
 TRANSIENT_RETRY_SECONDS = 10.0
 """Seconds for which transient errors are retried when the caller does not want to wait."""
-
-MAX_UNKNOWN_RELEASE_RETRIES = 10
-"""Retries of a first lease that a primary of 0.9.0 refuses because it has not yet heard from every server."""
 
 TRANSIENT_ERRORS = (
     errors.ConnectionLost,
@@ -90,7 +87,7 @@ class WatchKeys(_Call, frozen=True):
 
 
 Call = Grant | Renew | Enqueue | ListQueue | WatchKeys
-Outcome = LeaseResult | WriteResult | ListResult | WatchResult | CoveyError
+Outcome = LeaseResult | ListResult | WatchResult | CoveyError
 
 
 class CallResult(msgspec.Struct, frozen=True):
@@ -132,7 +129,6 @@ class LeaseMachine:
         self.retry_delay = FIRST_RETRY_SECONDS
         self.adopted = lease is not None
         self._renew_at = 0.0
-        self._unknown_release_retries = MAX_UNKNOWN_RELEASE_RETRIES
         self._calls: list[Call] = []
 
     @property
@@ -222,8 +218,6 @@ class LeaseMachine:
     def _handle_error(self, now: float, error: CoveyError) -> None:
         if isinstance(error, LeaseNotFound) and self.state == "waiting" and not self.adopted:
             self._restart(now)
-        elif isinstance(error, LeasesUnavailable) and "unknown" in error.details and self._unknown_release_retries:
-            self._unknown_release_retries -= 1
         elif is_transient(error):
             self.error = error
         else:

@@ -111,8 +111,6 @@ class LockMachine(LeaseMachine):
             self._handle_listing(now, result)
         elif isinstance(result, WatchResult):
             self._handle_changes(now, result)
-        else:
-            self._written = True
 
     def _handle_changes(self, now: float, result: WatchResult) -> None:
         if any(event.key == self.key for event in result.events):

@@ -145,13 +145,6 @@ def _may_concern(row: NodeChange, node: str) -> bool:
 
 
 def _state_of(item: DeclaredDifference) -> _State:
-    if item.is_in_progress or _has_hint_of_progress(item):
+    if item.is_in_progress:
         return _State.RUNNING
     return _State.FAILING if item.state in ("failed", "invalid") else _State.BLOCKED
-
-
-def _has_hint_of_progress(item: DeclaredDifference) -> bool:
-    """Return whether a node of 0.9.0, which lacks `is_in_progress`, is working on a difference."""
-    if item.state == "failed":
-        return item.hint.endswith("attempt 1 will follow")
-    return item.hint == "covey is correcting it"

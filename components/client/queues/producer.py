@@ -20,7 +20,7 @@ from covey.bus.rpc.services.execution import executions
 from covey.bus.rpc.services.service import current_cause
 from covey.bus.rpc.timing.retry_delay import OUTAGES
 from covey.bus.secret_values import secret_headers
-from covey.components.interfaces.job_bodies import MAX_BODY_BYTES, check_size, check_value, compress, name_new_ability
+from covey.components.interfaces.job_bodies import MAX_BODY_BYTES, check_size, check_value, compress
 from covey.components.interfaces.queue import (
     MAX_SECONDS,
     MAX_VALUE_BYTES,
@@ -32,7 +32,7 @@ from covey.components.interfaces.queue import (
 )
 from covey.components.interfaces.registry import call_registry
 from covey.config.fields.quantity_text import DurationLike, to_seconds
-from covey.errors import CoveyError, NoVerb, Refused, UsageError, not_run
+from covey.errors import CoveyError, UsageError, not_run
 
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
 
@@ -159,13 +159,8 @@ class Producer:
     async def _add(self, job: Any, /, timeout: float) -> bool:
         """Make one try, and return whether it has added the job."""
         arguments = job.to_arguments()
-        try:
-            is_new = await call_registry(self._bus, timeout=timeout).add_job(**arguments)
-        except NoVerb:
-            if ability := name_new_ability(job):
-                raise not_run(Refused(f"{ability} needs a newer covey on this node", "upgrade it")) from None
-            is_new = None
-        if is_new is None:
+        is_new = await call_registry(self._bus, timeout=timeout).add_job(**arguments)
+        if is_new is None:  # The queues have never been used, or are still stored in an older format.
             return (await call_queue(self._bus, timeout=timeout).put(**arguments)).created
         return is_new
 

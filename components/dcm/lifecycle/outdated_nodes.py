@@ -20,7 +20,7 @@ from covey.components.dcm.node.cluster_queries import online_members
 from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.settings import PEER_TIMEOUT_SECONDS
 from covey.components.interfaces.dcm import call_dcm
-from covey.config.capabilities import NEWEST_FEATURE_OF_0_9, OLDEST_PEER_RELEASE, UPGRADE_HINT, is_outdated
+from covey.config.capabilities import NEWEST_PEER_FEATURE, OLDEST_PEER_RELEASE, UPGRADE_HINT, is_outdated
 from covey.config.utilities.polling import Poll
 from covey.errors import CoveyError, NoService, NoVerb
 
@@ -58,7 +58,7 @@ class OutdatedNodes:
         unproven = {
             number
             for number, node in local_node.nodes.items()
-            if number in members and NEWEST_FEATURE_OF_0_9 not in advertised.get(node.definition_id, ())
+            if number in members and NEWEST_PEER_FEATURE not in advertised.get(node.definition_id, ())
         }
         await call_each(unproven | self._suspects, self._check)
 

@@ -111,7 +111,6 @@ class BalanceHandlers:
                 if if_safe:
                     await self._require_no_hazard()
                 return await self._mover.move_to(self._rpc.find_cluster(to)[0], force=False, wait=False)
-            options = {"if_safe": True} if if_safe else {}  # A node of 0.9.0 does not know it.
             return await self._rpc.call_join_port(
-                node, lambda dcm: dcm.called(cluster_id=replica.cluster.id, to=to, **options)
+                node, lambda dcm: dcm.called(cluster_id=replica.cluster.id, to=to, if_safe=if_safe)
             )

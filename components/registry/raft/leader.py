@@ -140,11 +140,10 @@ class Leadership:
     def on_configuration_changed(self, now: float) -> None:
         """Track the followers of the current membership."""
         log = self._raft.log
-        self._servers = tuple(sorted(membership.all_servers(log.configuration)))
         last_index = log.last_index
         self.followers = {
             server: self.followers.get(server) or Progress(next_index=last_index + 1, tracked_since=now)
-            for server in self._servers
+            for server in sorted(membership.all_servers(log.configuration))
             if server != self._raft.node
         }
         voters = log.configuration.voters
@@ -382,7 +381,6 @@ class Leadership:
                 phase=raft.leader_status.phase,
                 writable=raft.leader_status.writable,
                 acknowledged_index=acknowledged_index,
-                servers=self._servers,
                 is_heartbeat=is_heartbeat,
             ),
         )

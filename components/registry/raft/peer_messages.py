@@ -2,9 +2,8 @@
 
 Any message may be lost or duplicated. `generation` increases with each restore or forced recovery, and a message from
 an older one is rejected. `run_id` is a random number drawn at each server start, which distinguishes responses sent
-before and after a crash. `round` is the leader's heartbeat round, which a response echoes. `format` is the newest log
-format that the sender reads, without which a leader of 0.9.0 would send it no entries. `tag` and `field(name=...)` give
-the names on the wire, which must not change.
+before and after a crash. `round` is the leader's heartbeat round, which a response echoes.
+`tag` and `field(name=...)` give the names on the wire, which must not change.
 """
 
 from functools import cache
@@ -12,7 +11,6 @@ from functools import cache
 from covey.bus.machine import Address, Message
 from covey.components.interfaces.registry import Phase
 from covey.components.registry.messages import SERVICE
-from covey.components.registry.settings import NEWEST_FORMAT
 from msgspec import field
 
 
@@ -68,8 +66,7 @@ class AppendEntries(Message, frozen=True, tag="Append"):
 
     `prev_log_digest` takes the place of the paper's prevLogTerm. The response echoes the heartbeat `round`, which
     confirms leadership for reads. `phase` and `writable` describe the leader. `acknowledged_index` is the highest
-    committed index that the recipient acknowledged; a replica that lacks it is damaged. A follower of 0.9.0 that
-    becomes the leader grants the first lease only if each server has responded to it, or was listed in `servers`.
+    committed index that the recipient acknowledged; a replica that lacks it is damaged.
     """
 
     generation: int = field(name="gen")
@@ -82,7 +79,6 @@ class AppendEntries(Message, frozen=True, tag="Append"):
     phase: Phase = "stale"
     writable: bool = False
     acknowledged_index: int = field(name="held", default=0)
-    servers: tuple[int, ...] = field(name="upgraded", default=())
     is_heartbeat: bool = field(name="beat", default=False)
 
     @property
@@ -108,7 +104,6 @@ class AppendEntriesResponse(Message, frozen=True, tag="Appended"):
     match_digest: bytes = field(name="chain")
     commit_index: int = field(name="committed")
     disk_full_reason: str = field(name="no_room", default="")
-    format: int = NEWEST_FORMAT
     write_seconds: float | None = None
     is_reluctant: bool = field(name="reluctant", default=False)
 
@@ -120,7 +115,6 @@ class RebuildRequest(Message, frozen=True, tag="Refill"):
     term: int = field(name="epoch")
     run_id: int = field(name="life")
     round: int
-    format: int = NEWEST_FORMAT
 
 
 class InstallSnapshot(Message, frozen=True, tag="Part"):

@@ -25,7 +25,7 @@ def _is_programs_contender(key: str, lease: str | None) -> bool:
 
 
 def check_lock_request(request: LeasedTransact, store: Store) -> None:
-    """Raise ReadOnly if a program queues for a lock during the hold. Clients of 0.9.0 retry after that error too."""
+    """Raise ReadOnly if a program queues for a lock during the hold. Clients retry after that error."""
     if store.get(HOLD_KEY) is None:
         return
     for operation in (*request.then, *request.otherwise):

@@ -167,7 +167,6 @@ def _describe_server(now: float, raft: Raft, number: int) -> ServerStatus:
         voter=number not in servers.learners,
         incarnation=None if match_index is None else _log_position(raft, match_index),
         lag=None if match_index is None or state == "offline" else log.last_index - match_index,
-        outdated=False if leadership and state == "offline" else UNSET,
         disk_full=disk_full_reason or UNSET,
         write_seconds=UNSET if write_seconds is None else round(write_seconds, 6),
         far_behind=far_behind,

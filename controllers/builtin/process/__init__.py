@@ -31,12 +31,8 @@ CACHE_SECONDS = 0.5
 DAEMON_NAME_PREFIX = "covey:"
 """Starts the name of each process that a node's supervisor creates."""
 
-FAILOVER_MODULES = frozenset(
-    f"covey.components.{package}.{program}"
-    for package in ("management.failover", "failover")
-    for program in ("guard", "keeper")
-)
-"""The programs that keep running without the daemon, to stop services in time. Old guards have the shorter names."""
+FAILOVER_MODULES = frozenset(f"covey.components.management.failover.{program}" for program in ("guard", "keeper"))
+"""The programs that keep running without the daemon, to stop services in time."""
 
 _ESCAPED_BYTE = re.compile(r"\\x[89a-f][0-9a-f]")
 

@@ -20,17 +20,16 @@ from .bodies import Bodies
 from .done_jobs import DoneJobs
 from .follower import Follower
 from .loading import Loader, load_table
-from .machine import Admission, Delivery, QueueMachine
+from .machine import Delivery, QueueMachine
 from .offers import Offers
 from .polls import Polls, Subject, wait_up_to
-from .records import NO_DATA, Publication, Record, Submission, add_body
+from .records import NO_DATA, Publication, Record, add_body
 from .storage import Entry, Storage
 
 TICK_SECONDS = 0.25
 MAX_TICK_SECONDS = 1.0
 """A longer gap means that the dispatcher has stalled, which must not count against the workers' leases."""
 UPKEEP_SECONDS = 1.0
-UPGRADE_SECONDS = 10.0
 
 RESUBSCRIBE_SECONDS = 10.0
 """How long events wait after a restore, while running workers repeat the subscriptions that the backup may lack."""
@@ -84,19 +83,31 @@ class Dispatcher:
 
     # --- requests; each raises NoQuorum ---
 
-    async def put(self, jobs: list[Submission]) -> list[Admission]:
-        """Add jobs in their order, as in the old format, over several commits if they are large."""
-        return await self._add_each(QueueMachine.put, jobs, ("put", jobs[0].key[0]), lambda job: [job.key])
-
     async def publish(self, events: list[Publication]) -> list[Delivery]:
         """Add events in their order, over several commits if they are large."""
         if self._machine.is_held and self._table.uptime < RESUBSCRIBE_SECONDS:
             raise covey.NoQuorum("after a restore, durable events wait for workers to subscribe again", "repeat it")
+        deliveries: list[Delivery] = []
 
-        def list_keys(event: Publication) -> list[JobKey]:
-            return [(queue, event.job_id) for queue in self._table.subscriptions.find_queues(event.topic)]
+        async def prepare() -> None:
+            await self._prepare_to_publish(events[len(deliveries) :])
 
-        return await self._add_each(QueueMachine.publish, events, ("publish", events[0].topic), list_keys)
+        while len(deliveries) < len(events):
+            fill = partial(_fill_lane, events[len(deliveries) :])
+            deliveries += await self.execute(fill, ("publish", events[0].topic), prepare)
+        return deliveries
+
+    async def _prepare_to_publish(self, events: Sequence[Publication]) -> None:
+        """Wait until the table has all that decides whether the events become jobs."""
+        find_queues = self._table.subscriptions.find_queues
+        keys = [(queue, event.job_id) for event in events for queue in find_queues(event.topic)]
+        for queue in {queue for queue, _ in keys}:
+            await self._loader.wait_for(queue)
+        if self._table.usage.jobs.total >= self._table.usage.jobs.limit:  # Workers may have made room since.
+            await self._refresh_usage()
+        if self._follower.is_pausing:  # The jobs of earlier puts come first.
+            await self._follower.catch_up()
+        await self.done_jobs.recall_keys(keys)
 
     async def exchange(self, report: dict[str, Any]) -> Exchanged:
         """Apply `QueueMachine.exchange` with these arguments, and add the jobs' bodies. Raises its errors."""
@@ -116,8 +127,7 @@ class Dispatcher:
             response = machine.exchange(**report)
             confirmed = [job_id for job_id in listed if all(job_id != claim.id for claim in response.lost)]
             response.jobs.extend(self._table.jobs[name, job_id].assign(job_id) for job_id in confirmed)
-            if self._storage.has_newest_format:
-                self._offers.update(name, worker, has_new_claims=bool(response.jobs or awaited))
+            self._offers.update(name, worker, has_new_claims=bool(response.jobs or awaited))
             return response, [self._table.jobs[name, job.id] for job in response.jobs], machine.can_hand_out(name)
 
         def only_confirms(result: tuple[Exchanged, list[Record], bool]) -> bool:
@@ -179,30 +189,6 @@ class Dispatcher:
         key = self._offers.find_job(name, worker) if is_ready and self._can_use_offer(name) else None
         data = key and self._bodies.peek(key, self._table.jobs[key])
         return add_body(self._offers.use(key, worker), data) if key and data else is_ready
-
-    async def _add_each[Item, T](
-        self,
-        operation: Callable[[QueueMachine, Item], T],
-        items: Sequence[Item],
-        lane: Lane,
-        list_keys: Callable[[Item], list[JobKey]],
-    ) -> list[T]:
-        """Apply an operation to each item, with about `LANE_BYTES` of changes in a commit, and return the results."""
-        results: list[T] = []
-
-        async def prepare() -> None:
-            keys = [key for item in items[len(results) :] for key in list_keys(item)]
-            for queue in {queue for queue, _ in keys}:
-                await self._loader.wait_for(queue)
-            if self._table.usage.jobs.total >= self._table.usage.jobs.limit:  # Workers may have made room since.
-                await self._refresh_usage()
-            if self._follower.is_pausing:  # The jobs of earlier puts come first.
-                await self._follower.catch_up()
-            await self.done_jobs.recall_keys(keys)
-
-        while len(results) < len(items):
-            results += await self.execute(partial(_fill_lane, operation, items[len(results) :]), lane, prepare)
-        return results
 
     async def _prepare(self, lane: Lane, prepare: Prepare | None) -> None:
         """Wait until the lane has space, and the table what an operation needs."""
@@ -319,17 +305,14 @@ class Dispatcher:
         self._committing_queues = ()
 
     async def _keep_up(self) -> None:
-        """List the queues. Then follow the registry's count of bytes, delete expired jobs, and raise the format."""
+        """List the queues. Then follow the registry's count of bytes, and delete expired jobs."""
         await self._loader.run()
         counted_bytes = 0
         while True:
-            await asyncio.sleep(UPKEEP_SECONDS if self._storage.has_newest_format else UPGRADE_SECONDS)
+            await asyncio.sleep(UPKEEP_SECONDS)
             if counted_bytes != self._table.changed_bytes:
                 counted_bytes = self._table.changed_bytes
                 await self._refresh_usage()
-            if not self._storage.has_newest_format:
-                await self._storage.upgrade()
-                continue
             for name in self._machine.list_queues_to_sweep():
                 await self._sweep(name)
 
@@ -361,17 +344,15 @@ class Dispatcher:
         self._polls.end_all()
 
 
-def _fill_lane[Item, T](
-    operation: Callable[[QueueMachine, Item], T], items: Sequence[Item], machine: QueueMachine
-) -> list[T]:
-    """Apply an operation to the first items, up to the one whose changes reach `LANE_BYTES`. Return the results."""
+def _fill_lane(events: Sequence[Publication], machine: QueueMachine) -> list[Delivery]:
+    """Publish the first events, up to the one whose changes reach `LANE_BYTES`."""
     limit = machine.table.changed_bytes + LANE_BYTES
-    results = []
-    for item in items:
-        results.append(operation(machine, item))
+    deliveries = []
+    for event in events:
+        deliveries.append(machine.publish(event))
         if machine.table.changed_bytes >= limit:
             break
-    return results
+    return deliveries
 
 
 async def _reading[T](read: Awaitable[T]) -> T:

@@ -31,8 +31,7 @@ class DoneJobs:
     def end_commit(self) -> None:
         """Drop the done jobs that are stored from the table."""
         self._committing = {}
-        if self._storage.has_newest_format:
-            self._table.forget_done()
+        self._table.forget_done()
 
     async def recall(self, read: Awaitable[dict[JobKey, Record]]) -> bool:
         """Recall the jobs that `read` returns, and return whether there were any."""
@@ -49,7 +48,7 @@ class DoneJobs:
     async def recall_keys(self, keys: Iterable[JobKey]) -> None:
         """Recall those of these jobs that are done."""
         keys = list(keys)
-        if self._storage.has_newest_format and not all(key in self._table.jobs for key in keys):
+        if not all(key in self._table.jobs for key in keys):
             await self.recall(self._storage.read_done(keys))
 
     async def recall_listed(self, queue: str, state: State | None, limit: int, newest_first: bool) -> None:

@@ -29,7 +29,6 @@ WAIT_SECONDS = 3.0
 async def load_table(storage: Storage) -> JobTable:
     """Return a table that has all that is stored except the jobs."""
     table = JobTable(last_number=storage.takeover_revision * NUMBERS_PER_REVISION)
-    table.shares_bodies = storage.has_newest_format
     table.load_usage(await storage.read_usage())
     for notes in table.notes:
         notes.texts = await storage.read_notes(notes.kind)
@@ -127,11 +126,11 @@ class Loader:
         if record.is_undecodable and record.error:
             log.warning("the job %s of '%s' has failed: %s", key[1], key[0], record.error.message)
         self._table.load_stored(key, self._without_body(key, record))
-        if record.state == "done" and self._storage.has_newest_format:  # It moves to the key of a done job.
+        if record.state == "done":  # The formats 1 and 2 keep it here. It moves to the key of a done job.
             self._table.mark_changed(key)
 
     def _without_body(self, key: JobKey, record: Record) -> Record:
-        if record.state == "done" or record.is_undecodable or not (record.data and self._storage.has_newest_format):
+        if record.state == "done" or record.is_undecodable or not record.data:
             return record
         self._bodies.keep(key, record, len(self._table.queues[key[0]].by_state["ready"]))
         return replace(record, data=b"", size=len(record.data))

@@ -20,7 +20,6 @@ import heapq
 from collections.abc import Sequence
 from hashlib import blake2b
 from random import Random
-from typing import Literal
 
 import covey
 from covey.components.interfaces.job_keys import FOLLOW_UP_ALLOWANCE, MAX_QUEUES, PLAIN_EVENT_SUFFIX
@@ -58,7 +57,6 @@ from .records import (
     LostClaim,
     Publication,
     Record,
-    Submission,
     matches,
 )
 from .table import JobTable, Queue, Worker
@@ -84,8 +82,6 @@ CROWDED_FRACTION = 0.7
 SWEEP_PAUSE_SECONDS = 0.0005
 """The least time between two readings of a queue's done jobs, for each of them. It limits the cost of their expiry."""
 
-Admission = Literal["created", "exists", "too_many_bytes", "too_many_queues"]
-
 
 class Delivery(Struct, frozen=True):
     """What has become of an event. If there are `full_queues`, no queue has admitted it."""
@@ -102,21 +98,7 @@ class QueueMachine:
         self.is_held = is_held
         self._random = Random(self.table.last_number)
 
-    # --- producers ---
-
-    def put(self, job: Submission) -> Admission:
-        """Add a job in the old format, unless it exists or exceeds a limit."""
-        if job.key in self.table.jobs:
-            return "exists"
-        if not self._admits_queue(job.key[0]):
-            return "too_many_queues"
-        number = self.table.last_number + 1
-        now = self.table.now
-        record = Record("ready", number, job.data, job.attempts, now, now, job.timeout, omitted=job.omitted)
-        if not self._take_room(job.key, record.count_bytes(job.key)):
-            return "too_many_bytes"
-        self.table.schedule(job.key, record, job.delay)
-        return "created"
+    # --- limits ---
 
     def _admits_queue(self, queue: str) -> bool:
         """Return whether the queue exists, or can be created within the limit on queues."""
@@ -180,7 +162,7 @@ class QueueMachine:
         ]
         if full_queues:
             return Delivery(Published(event.job_id, created=False, queues=[]), full_queues)
-        if self.table.shares_bodies and len(event.data) >= MIN_SHARED_BYTES and lacking:
+        if len(event.data) >= MIN_SHARED_BYTES and lacking:
             share.add("", size)
             record = replace(record, shared=blake2b(event.data, digest_size=16).hexdigest(), size=len(event.data))
             size = OVERHEAD_BYTES

@@ -1,7 +1,4 @@
-"""What the queues store besides their jobs and subscriptions. Pure: no I/O.
-
-A dispatcher of 0.9.0 ignores these keys.
-"""
+"""What the queues store besides their jobs and subscriptions. Pure: no I/O."""
 
 import covey
 from covey.components.interfaces.queue import LEASE_SECONDS

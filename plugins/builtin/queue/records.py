@@ -19,7 +19,6 @@ from covey.components.interfaces.queue import (
     JobKey,
     JobSummary,
     NewEvent,
-    NewJob,
     State,
 )
 from msgspec import UNSET
@@ -81,28 +80,10 @@ def encode_shared(packed: bytes) -> StoredJob:
     return StoredJob(compress(body), unpack_data(packed).headers)
 
 
-def _list_omitted(job: NewJob | StoredJob) -> tuple[Option, ...]:
+def _list_omitted(job: StoredJob) -> tuple[Option, ...]:
     if job.attempts is UNSET and job.timeout is UNSET:
         return OPTIONS  # A million jobs can share this object.
     return tuple(option for option in OPTIONS if getattr(job, option) is UNSET)
-
-
-class Submission(msgspec.Struct, frozen=True):
-    """A new job for the old format, which has passed the checks of its caller's node."""
-
-    key: JobKey
-    data: bytes
-    delay: float
-    attempts: int
-    timeout: float | None
-    omitted: tuple[Option, ...] = ()
-
-    @classmethod
-    def pack(cls, job: NewJob) -> Submission:
-        """Pack a job's body and headers; raises TooLarge."""
-        data = Data(job.body, job.job_headers).pack()
-        omitted = _list_omitted(job)
-        return cls((job.queue, job.id), data, job.delay, job.attempts or DEFAULT_ATTEMPTS, job.timeout or None, omitted)
 
 
 class Publication(msgspec.Struct, frozen=True):

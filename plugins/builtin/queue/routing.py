@@ -53,16 +53,15 @@ class Router:
             self._in_use.set()
         return self._in_use.is_set()
 
-    async def enable(self, subject: str = "") -> None:
+    async def enable(self) -> None:
         """Turn queues on for the whole cluster, unless they are in use already.
 
-        This cannot be undone, so check the client's permissions first. A `subject` needs the newest format, and this
-        raises Refused if a node cannot read that.
+        This cannot be undone, so check the client's permissions first.
         """
-        if await self.is_in_use() and not subject:
+        if await self.is_in_use():
             return
         async with self._enabling:
-            await enable_queues(self._bus, subject)
+            await enable_queues(self._bus)
         self._in_use.set()
 
     def set_primary(self, primary: int | None) -> None:

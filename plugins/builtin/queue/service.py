@@ -9,8 +9,7 @@ from functools import partial
 from typing import Any
 
 import covey
-from covey.components.interfaces.job_bodies import check_value, name_new_ability
-from covey.components.interfaces.job_keys import MAX_QUEUES
+from covey.components.interfaces.job_bodies import check_value
 from covey.components.interfaces.queue import (
     MAX_WAIT_SECONDS,
     SERVICE,
@@ -43,10 +42,11 @@ from .dispatcher import Dispatcher
 from .done_jobs import DoneJobs
 from .findings import check_queues, report_plain_events
 from .local_workers import LocalWorkers
-from .machine import Admission, Delivery, QueueMachine
+from .machine import Delivery, QueueMachine
 from .plain_events import PlainEvents
-from .records import Publication, Submission
+from .records import Publication
 from .routing import Router
+from .storage import enable_queues
 from .topics import ReservedNames, check_pattern, check_topic
 from .transactions import format_subscription_key
 
@@ -84,39 +84,28 @@ class QueueService:
     async def _add_jobs(self, request: covey.Request, jobs: list[NewJob]) -> list[Added | covey.CoveyError]:
         """Write the jobs that are valid and permitted, and return a result or an error for every job, in order."""
         grant = await self._fetch_grant(request)
-        responses: dict[int, Added | covey.CoveyError | None] = {}
+        responses: dict[int, Added | covey.CoveyError] = {}
         valid: dict[int, NewJob] = {}
         for position, job in enumerate(jobs):
             try:
                 if grant is not None:  # None means that the caller's role allows every queue.
                     grant.require("queues", job.queue)
                 check_value(job.body)
-                await self._router.enable(name_new_ability(job))
+                await self._router.enable()
                 valid[position] = job
             except covey.CoveyError as error:
                 responses[position] = error
         responses |= zip(valid, await asyncio.gather(*map(self._write_job, valid.values())), strict=True)
-        if old := [position for position in valid if responses[position] is None]:
-            admissions = await self.submit(request, jobs=[Submission.pack(jobs[position]) for position in old])
-            for position, admission in zip(old, admissions, strict=True):
-                responses[position] = _build_put_response(jobs[position], admission)
-        return [response for _, response in sorted(responses.items()) if response is not None]
+        return [response for _, response in sorted(responses.items())]
 
-    async def _write_job(self, job: NewJob) -> Added | covey.CoveyError | None:
-        """Make the write that a client can make itself. Return None if the cluster still has the old format."""
+    async def _write_job(self, job: NewJob) -> Added | covey.CoveyError:
+        """Make the write that a client can make itself."""
         try:
-            is_new = await self._bus.call("registry", "add_job", job.to_arguments())
+            while (is_new := await self._bus.call("registry", "add_job", job.to_arguments())) is None:
+                await enable_queues(self._bus)  # An upgrade or a restore has brought an older format.
         except covey.CoveyError as error:
             return error
-        return None if is_new is None else Added(job.id, created=is_new)
-
-    @covey.verb(covey.Role.COMPONENT)
-    async def submit(self, request: covey.Request, *, jobs: list[Submission]) -> list[Admission]:
-        """Add jobs that `put` has checked, while the cluster has the old format."""
-        await self._router.enable()
-        return await self._router.route(
-            request, "submit", {"jobs": jobs}, list[Admission], lambda dispatcher: dispatcher.put(jobs)
-        )
+        return Added(job.id, created=is_new)
 
     @covey.verb(covey.Role.LOOK)
     async def subscribe(self, request: covey.Request, *, queue: QueueName, topic: Topic) -> bool:
@@ -149,7 +138,7 @@ class QueueService:
     async def pause(self, request: covey.Request, *, queue: QueueName, paused: bool = True) -> bool:
         """Hand out no more jobs of the queue, or without `paused` do so again. Return whether that is a change."""
         await self._require_grant(request, queue)
-        await self._router.enable("pausing a queue")
+        await self._router.enable()
         return await self._router.route(
             request,
             "pause",
@@ -407,15 +396,6 @@ class QueueService:
         """Like `_require_grant`, for a request that changes nothing. It also admits a read-only connection."""
         if request.role < covey.Role.OPERATOR:
             (await self._fetch_read_grant(request)).require("queues", queue)
-
-
-def _build_put_response(job: NewJob, admission: Admission) -> Added | covey.QueueFull:
-    hint = "see `covey queue ls`, then start workers or remove jobs"
-    if admission == "too_many_bytes":
-        return covey.QueueFull(f"the queues are full, and '{job.queue}' has used its part of the reserve", hint)
-    if admission == "too_many_queues":
-        return covey.QueueFull(f"the cluster has its limit of {MAX_QUEUES} queues", hint)
-    return Added(job.id, created=admission == "created")
 
 
 def _build_publish_response(event: NewEvent, delivery: Delivery) -> Published | covey.QueueFull:

@@ -4,8 +4,8 @@ Each transaction rewrites the fence, and commits only if the fence is unchanged 
 A new dispatcher writes the fence before it reads the jobs. From then on, no transaction of an earlier dispatcher can
 commit, not even one that is still in flight. So the new dispatcher reads the final state of the jobs.
 
-The fence's value has the format of everything under the prefix. It is raised to 3 once every node is upgraded.
-Until then, a job's key has its whole record, also when it is done, and only the dispatcher writes it.
+The fence's value has the format of everything under the prefix. An upgrade or a restore can bring format 1 or 2, in
+which a job's key has its whole record, also when it is done. The format is raised before anything is written.
 
 The *hold* is the time after a restore in which no job is handed out. `HOLD_KEY` exists while the hold lasts.
 """
@@ -29,11 +29,10 @@ from covey.components.interfaces.job_keys import (
     NEWEST_FORMAT,
     UPGRADE_KEY,
     JobUsage,
-    Share,
     format_key,
     parse_key,
 )
-from covey.components.interfaces.queue import FORMAT_FEATURE, PREFIX, SERVICE, JobKey
+from covey.components.interfaces.queue import PREFIX, JobKey
 
 from .records import NUMBERS_PER_REVISION, Record, Subscription, decode_done, decode_job
 from .transactions import SUBSCRIPTIONS_PREFIX, Changes, Operation, put, split_transactions
@@ -44,10 +43,6 @@ HOLD_KEY = covey.Registry.HOLD_KEY
 TAKEOVER_KEY = PREFIX + "takeover"
 """A change of this key tells a dispatcher at once that it is replaced."""
 FENCE_VALUES = {number: {"format": number} for number in range(1, NEWEST_FORMAT + 1)}
-OLD_FORMAT = 2
-OLD_LIMIT_BYTES = 192 * 2**20
-"""In the old format, all jobs share this. It is about what a dispatcher of 0.9.0 counts as its 128 MiB."""
-OLD_RESULT_ALLOWANCE = 1.25
 
 MAX_ETCD_OPERATIONS = 110
 """This keeps a transaction within etcd's default limit."""
@@ -75,11 +70,10 @@ class _Changes(msgspec.Struct):
     events: list[_Change]
 
 
-async def enable_queues(bus: covey.Connection, subject: str = "") -> covey.RegistryEntry:
-    """Create the fence key if it is missing, raise its format if every node is upgraded, and return its entry.
+async def enable_queues(bus: covey.Connection) -> covey.RegistryEntry:
+    """Create the fence key if it is missing, raise its format, and return its entry.
 
-    Once the key exists, every node starts the queue component. Raises Refused if the stored format is unknown, or if
-    there is a `subject`, which needs the newest format, and a node cannot read that.
+    Once the key exists, every node starts the queue component. Raises Refused if the stored format is unknown.
     """
     while True:
         fence = None
@@ -90,14 +84,6 @@ async def enable_queues(bus: covey.Connection, subject: str = "") -> covey.Regis
         if fence and fence.value == FENCE_VALUES[NEWEST_FORMAT]:
             return fence
         writes = [put(FENCE_KEY, FENCE_VALUES[NEWEST_FORMAT])]
-        try:
-            await covey.require_feature(bus, FORMAT_FEATURE, subject, component=SERVICE)
-        except covey.Refused:
-            if subject:
-                raise
-            if fence:
-                return fence
-            writes = [put(FENCE_KEY, FENCE_VALUES[OLD_FORMAT])]
         if fence:  # This compares nothing, because a busy dispatcher keeps changing the fence.
             await bus.registry.txn(then=[*writes, put(UPGRADE_KEY, {}), put(TAKEOVER_KEY, {})])
         else:
@@ -108,7 +94,6 @@ class Storage:
     """One dispatcher's access to the keys. After an error of a write, it must not be used again."""
 
     def __init__(self, bus: covey.Connection, max_operations: int) -> None:
-        self.has_newest_format = True
         self.takeover_revision = 0
         self.confirmed_at = -math.inf
         """The time of the event loop until which this is known to have been the only writer."""
@@ -130,25 +115,15 @@ class Storage:
     async def take_over(self) -> None:
         """Become the only writer."""
         fence = await enable_queues(self._bus)
-        self.has_newest_format = fence.value == FENCE_VALUES[NEWEST_FORMAT]
         self._revisions = await self._read_revisions() | {FENCE_KEY: fence.mod_revision}
         await self._transact([put(TAKEOVER_KEY, {})])
         self.takeover_revision = self._revisions[FENCE_KEY]
-
-    async def upgrade(self) -> None:
-        """Raise the format if every node is upgraded. That ends this dispatcher."""
-        with covey.polling(self._bus), suppress(covey.CoveyError):
-            await enable_queues(self._bus)
 
     # --- reading ---
 
     async def read_usage(self) -> JobUsage:
         """Return what the jobs take of the registry, and may take."""
-        usage = await self._bus.call_as(JobUsage, "registry", "job_usage", timeout=TIMEOUT_SECONDS)
-        if not self.has_newest_format:
-            usage.jobs.limit = OLD_LIMIT_BYTES
-            usage.results = Share(int(OLD_LIMIT_BYTES * OLD_RESULT_ALLOWANCE), usage.jobs.total)
-        return usage
+        return await self._bus.call_as(JobUsage, "registry", "job_usage", timeout=TIMEOUT_SECONDS)
 
     async def read_revision(self) -> int:
         """Return the registry's revision."""
@@ -234,7 +209,7 @@ class Storage:
         started_at = asyncio.get_running_loop().time()
         if changes.is_empty and await self._read_revisions() != self._revisions:
             raise _superseded()
-        for operations in split_transactions(changes, self._max_operations, is_old_format=not self.has_newest_format):
+        for operations in split_transactions(changes, self._max_operations):
             await self._transact(operations)
         self.confirmed_at = started_at
 
@@ -248,7 +223,7 @@ class Storage:
     async def _transact(self, operations: list[Operation]) -> None:
         written = await self._bus.registry.txn(
             compare=[{"key": key, "mod_revision": revision} for key, revision in self._revisions.items()],
-            then=[put(FENCE_KEY, FENCE_VALUES[NEWEST_FORMAT if self.has_newest_format else OLD_FORMAT]), *operations],
+            then=[put(FENCE_KEY, FENCE_VALUES[NEWEST_FORMAT]), *operations],
             timeout=TIMEOUT_SECONDS,
         )
         if not written.succeeded:

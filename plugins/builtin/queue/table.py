@@ -99,7 +99,6 @@ class JobTable:
         self.now = 0.0
         self.uptime = 0.0
         self.last_number = last_number
-        self.shares_bodies = True  # The old format cannot.
         self.jobs: dict[JobKey, Record] = {}
         self.queues: defaultdict[str, Queue] = defaultdict(Queue)
         self.subscriptions = Subscriptions()
@@ -157,9 +156,9 @@ class JobTable:
         self._load(key, record)
         self.queues[key[0]].done_count += record.state == "done"
         self.changed_bytes += OVERHEAD_BYTES
-        if record.topic:  # A dispatcher of 0.9.0 leaves no other trace of a subscription that has ended.
+        if record.topic:  # The formats 1 and 2 store no other trace of a subscription that has ended.
             self.known_patterns.add(record.topic)
-        if record.state == "running" and record.since == record.created:  # So has 0.9.0 stored its offers.
+        if record.state == "running" and record.since == record.created:  # Format 2 stores an offer so.
             self.queues[key[0]].workers[record.worker].is_shared = True
 
     def finish_listing(self, name: str) -> None:
@@ -247,7 +246,7 @@ class JobTable:
         """Add a subscription, and its queue, without counting it as a change."""
         self.add_queue(queue)
         self.subscriptions.load(queue, pattern)
-        self.known_patterns.add(pattern)  # A dispatcher of 0.9.0 has not noted it.
+        self.known_patterns.add(pattern)  # The formats 1 and 2 do not store it.
 
     def schedule(self, key: JobKey, record: Record, delay: float) -> None:
         """Make a job ready, now or after `delay` seconds."""

@@ -60,7 +60,7 @@ def format_subscription_key(queue: str, pattern: str) -> str:
     return key
 
 
-def split_transactions(changes: Changes, max_operations: int, *, is_old_format: bool) -> Iterator[list[Operation]]:
+def split_transactions(changes: Changes, max_operations: int) -> Iterator[list[Operation]]:
     """Split the changes into transactions of limited size, and yield the operations of each.
 
     The jobs of an event share a transaction unless they exceed one. Then a dispatcher that dies may leave only some of
@@ -69,7 +69,7 @@ def split_transactions(changes: Changes, max_operations: int, *, is_old_format: 
     """
     operations: list[Operation] = []
     size = 0
-    for group in _group_steps(changes, is_old_format):
+    for group in _group_steps(changes):
         ahead = _Step([each for step in group for each in step.operations], sum(step.size for step in group))
         for position, step in enumerate(group):
             needed = step if position else ahead
@@ -84,7 +84,7 @@ def split_transactions(changes: Changes, max_operations: int, *, is_old_format: 
         yield operations
 
 
-def _group_steps(changes: Changes, is_old_format: bool) -> Iterator[list[_Step]]:
+def _group_steps(changes: Changes) -> Iterator[list[_Step]]:
     """Yield the steps that should share a transaction, in an order in which a commit may end after any.
 
     A shared body is there for as long as its jobs, and an offer until the claim that it has covered.
@@ -94,10 +94,9 @@ def _group_steps(changes: Changes, is_old_format: bool) -> Iterator[list[_Step]]
     }
     for name, data in bodies.items():
         yield [_Step([put(BODIES_PREFIX + name, encode_shared(data))], len(data) * 4 // 3)]
-    for _, keys in groupby(
-        changes.jobs, key=lambda key: key[1]
-    ):  # The jobs of an event are adjacent, and share its id.
-        yield [_store_job(key, changes.jobs[key], is_old_format) for key in keys]
+    # The jobs of an event are adjacent, and share its id.
+    for _, keys in groupby(changes.jobs, key=lambda key: key[1]):
+        yield [_store_job(key, changes.jobs[key]) for key in keys]
     for (kind, name), text in changes.notes.items():
         key = f"{PREFIX}{kind}/{blake2b(name.encode(), digest_size=16).hexdigest()}"  # A name may not fit into a key.
         yield [_Step([put(key, None if text is None else [name, text])])]
@@ -107,10 +106,8 @@ def _group_steps(changes: Changes, is_old_format: bool) -> Iterator[list[_Step]]
         yield [_Step([put(BODIES_PREFIX + name, None)])]
 
 
-def _store_job(key: JobKey, record: Record | None, is_old_format: bool) -> _Step:
+def _store_job(key: JobKey, record: Record | None) -> _Step:
     """Return the writes for a job. Its record has data only when it is done, or when the dispatcher has added it."""
-    if is_old_format:
-        return _Step([put(format_key(key), record)], record.count_bytes(key) if record else 0)
     if record and not record.data:
         return _Step([put(format_key(key, STATES_PREFIX), record)], record.count_bytes(key))
     if record and record.shared:

@@ -135,7 +135,7 @@ class Contender:
             result = msgspec.convert(result, ListResult if "items" in result else RESULT_TYPES[type(call)])
         if isinstance(result, LeaseResult):
             self.locks.record_promise(result.lease, sent + result.ttl / FASTEST_RATE)
-        if isinstance(result, WriteResult) and self.node % 2:  # The other nodes are of 0.9.0, and lack `enqueue`.
+        if isinstance(result, WriteResult):  # `enqueue` lists the keys after its write.
             done = partial(self._on_call_done, machine, call, sent)
             self.locks.clients.call(self.node, messages.List(machine.prefix), done, remember=False)
             return

@@ -156,8 +156,8 @@ def slot_message(topic: str) -> Envelope:
 
 
 def test_a_declined_request_waits_for_the_first_node_that_invites_it(balancing: Router) -> None:
-    decline(balancing, 2, 1, busy=True, invites=True)
-    assert decline(balancing, 3, 1, busy=True, invites=True) == []
+    decline(balancing, 2, 1, busy=True)
+    assert decline(balancing, 3, 1, busy=True) == []
     assert routes(balancing.sweep(3.0)) == []
     assert routes(balancing.from_link(3, slot_message(INVITE), b"", 3.0)) == [(3, "jobs@any", 1)]
     assert control_messages(balancing.from_link(2, slot_message(INVITE), b"", 3.0)) == [(2, PASS)]
@@ -165,7 +165,7 @@ def test_a_declined_request_waits_for_the_first_node_that_invites_it(balancing: 
 
 def test_a_declined_request_goes_to_a_local_worker_that_is_free_first(balancing: Router) -> None:
     for node in (2, 3):
-        decline(balancing, node, 1, busy=True, invites=True)
+        decline(balancing, node, 1, busy=True)
     balancing.sweep(3.0)
     hello = Hello(services=("jobs",), shared=("jobs",), workers={"jobs": WorkerOptions(1, balanced=True)})
     assert routes(balancing.connections.hello("w", hello, Role.ADMIN, 0, 200)) == [("w", "jobs@any", 1)]
@@ -182,7 +182,7 @@ def decline_peer(router: Router) -> list[Output]:
     router.connections.add_inbound_peer("p", NodeInfo(2), (INVITE,))
     for number in (1, 2, 3):
         call(router, number, destination="jobs")
-    assert errors_in(offer(router, 1)[0])[0].details == {"busy": True, "invites": True}
+    assert errors_in(offer(router, 1)[0])[0].details == {"busy": True}
     assert routes(router.from_client("w", reply(CALLER, 1), b"\xc0", 0.0)) == [("w", "jobs", 2)]
     return router.from_client("w", reply(CALLER, 2), b"\xc0", 0.0)
 

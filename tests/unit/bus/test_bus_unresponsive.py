@@ -65,7 +65,7 @@ class Node:
         return receivers(outputs)
 
     def decline(self, peer: int, number: int, **details: bool) -> list[Output]:
-        error = codec.encode_error(errors.NoService("no", busy=True, invites=True, **details))
+        error = codec.encode_error(errors.NoService("no", busy=True, **details))
         return self.router.from_link(peer, Envelope(Kind.ERROR, (number,), f"bus@{peer}", CALLER), error, self.now)
 
     def _answer(self, outputs: list[Output]) -> list[Output]:
@@ -171,7 +171,7 @@ def test_a_node_declines_offers_while_its_workers_hang_and_then_invites(node: No
     node.hang("w")
     offer = Envelope(Kind.REQUEST, (1,), "far@2", "jobs@any", "jobs.run", budget=5.0)
     (error,) = errors_in(*node.router.from_inbound_peer("p", offer, b"\x80", node.now))
-    assert error.details == {"busy": True, "invites": True, "unresponsive": True}
+    assert error.details == {"busy": True, "unresponsive": True}
     assert not error.may_have_run
     assert control_messages(node.resume("w")) == [("p", INVITE)]
 

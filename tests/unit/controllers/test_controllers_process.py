@@ -109,12 +109,11 @@ def test_signal_reaches_all_matches_but_never_the_daemon(start: Start) -> None:
 
 def test_the_guard_and_the_parts_of_a_daemon_are_not_signalled(start: Start) -> None:
     controller, resource = create_controller(Process, {"watch": WATCH}), Resource("Process", {"Name": "marked"}, "x")
-    for name in ("covey.components.management.failover.guard", "covey.components.failover.guard"):
-        guard = start(name)
-        with pytest.raises(Failed, match=f"process {guard.pid} belongs"):
-            controller.signal(resource, Signal="KILL")
-        guard.kill()
-        guard.wait()
+    guard = start("covey.components.management.failover.guard")
+    with pytest.raises(Failed, match=f"process {guard.pid} belongs"):
+        controller.signal(resource, Signal="KILL")
+    guard.kill()
+    guard.wait()
     rename = "import sys; open('/proc/self/comm', 'w').write('covey:broker'); print(flush=True); sys.stdin.read()"
     command = [sys.executable, "-S", "-c", rename, "sleeper", MARKER]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0) as broker:

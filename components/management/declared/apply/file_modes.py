@@ -7,7 +7,7 @@ Without a `Mode`, the `File` controller makes a new file private only if it sees
 from collections.abc import Iterator, Mapping
 
 from covey.components.interfaces.cluster_file import ContentSource
-from covey.components.interfaces.declarations import PRIVATE_KEY_PATTERN, Place, list_places
+from covey.components.interfaces.declarations import Place, list_places
 from covey.components.management.declared.model.declaration import has_secret_file
 from covey.config.loading.findings import Problem
 
@@ -22,15 +22,6 @@ def find_private_sources(entries: Entries, sources: Mapping[str, ContentSource])
             message = f"{place.name} needs a Mode, because other users cannot read its source {place.source!r}"
             hint = "add Mode: '0600' to keep the file private, or '0644' to let all read it"
             yield place.problem(message, hint)
-
-
-def find_private_keys(entries: Entries, sources: Mapping[str, ContentSource]) -> Iterator[Place]:
-    """Yield the contents with a private key that a node of 0.9.0 would write for all users."""
-    for place in _list_contents_without_mode(entries):
-        source = sources.get(place.source or "", ContentSource())
-        # `repr` lets one search cover the text and the variables, at any depth.
-        if source.has_private_key or PRIVATE_KEY_PATTERN.search(repr(entries[place.name]).encode()):
-            yield place
 
 
 def _list_contents_without_mode(entries: Entries) -> Iterator[Place]:

@@ -21,7 +21,6 @@ from covey.components.interfaces.fates import Fate
 from covey.components.interfaces.resources import DeclaredChange, Origin
 from covey.components.management.declared.model.declaration import SECTION, Classes, Declaration, is_built_in_file
 from covey.components.management.declared.model.references import Reading, Reference
-from covey.components.management.declared.model.released_rows import read_released_fields
 from covey.components.management.declared.store.content_store import ContentStore
 from covey.components.resources.actors.directory import ActorDirectory
 from covey.components.resources.change_roles import requires_admin
@@ -159,7 +158,7 @@ class NodePreview:
             return self._with_changed_controllers(new, [])  # The controller may not have an actor yet.
         try:
             peer = await self._connect(node)
-            rows = read_released_fields(await peer.declared_preview(before=old, after=new, actor=controller))
+            rows = await peer.declared_preview(before=old, after=new, actor=controller)
             if self._file.role >= Role.ADMIN:  # Only an admin may see what is on a host.
                 rows = await self._with_diffs(node, peer, new, rows)
         except CoveyError as error:
@@ -322,7 +321,7 @@ class NodePreview:
 
 def _as_node_change(row: DeclaredChange, fate: Fate) -> NodeChange:
     """Convert a row of a node's response to a row of the plan. The caller fills in the list of nodes."""
-    # The `note` of a creation or a release is only for a planning node of 0.9.0. Nor is that about an awaited value
+    # A node of 0.10.0 repeats the facts of a creation or a release in the `note`. Nor is that about an awaited value
     # shown, since a node gets a declaration's values only together, and cannot tell which of them is unknown.
     note = row.failure or ("" if row.action in ("define", "release") or row.awaits_value else row.note)
     is_adopted = row.action == "release" and row.origin is not Origin.CREATED

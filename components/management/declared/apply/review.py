@@ -117,7 +117,7 @@ class Review:
         """
         revised: dict[str, Any] = {}
         unapproved = []
-        # A whole version has all its sources, so a mapping that names anything else was an ordinary one in 0.9.0.
+        # A whole version has all its sources, so a mapping that names anything else was stored by 0.9.0 as a value.
         among = wanted.keys() if self._file.is_rollback and not self._file.owner else None
         for name, entry in wanted.items():
             explicit = self.spell_out_units(entry)

@@ -25,7 +25,6 @@ import msgspec
 from covey.bus.messages import Role
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.typed.interface import OneWay
-from covey.components.client.features import require_feature
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.cluster_file import Change, NodeChange
 from covey.components.interfaces.hold import REMOVALS_KEY
@@ -49,9 +48,8 @@ from covey.components.resources.rpc.class_variants import ClassVariants
 from covey.components.sections.plan import ClusterFile, Plan
 from covey.components.sections.section import Section, SectionPlanner
 from covey.components.sections.service import read_stored
-from covey.config.capabilities import PRIVATE_KEY_FILES, REFERENCES
 from covey.config.loading.findings import Problem
-from covey.errors import CoveyError, Refused
+from covey.errors import CoveyError
 from msgspec.structs import replace
 
 from .cluster_check import check_against_cluster
@@ -59,7 +57,7 @@ from .context import Apply
 from .dependants import Dependants
 from .effects import declared_effects
 from .fates import Fates, explain_row, find_failed_additions
-from .file_modes import find_private_keys, find_private_sources
+from .file_modes import find_private_sources
 from .halted_plan import Halt, HaltedSteps, read_halts
 from .leftover_plan import plan_leftovers, resume_rollback
 from .node_preview import NodePreview, call_peer
@@ -120,10 +118,9 @@ class DeclarationSection(SectionPlanner):
         problems = self._find_disputes(plan.changes, file.classes)
         problems += await check_against_cluster(apply, changed)
         problems += warn_of_unmatched(apply.after, revised, apply.labels)
-        problems += await self._require_references(changed)
         problems = with_near_misses(problems, changed, after, {**self._contents.staged, **resolved.texts})
         written = {name: entry for name, entry in entries.items() if name in changed}
-        needs_mode = await self._find_missing_modes(written, file)
+        needs_mode = find_private_sources(written, file.sources)
         problems = [*needs_mode, *resolved.problems, *review.problems, *problems]  # The first at each place counts.
         plan.findings = await asyncio.to_thread(parsed.findings, problems)
         if any(finding.severity == "error" for finding in plan.findings):
@@ -175,25 +172,6 @@ class DeclarationSection(SectionPlanner):
         dependants = Dependants(apply, removals.before.items, repeated.union(apply.file.undefine))
         await asyncio.to_thread(refuse_protected_dependants, dependants)
         plan.node_changes = list(map(explain_row, await asyncio.to_thread(dependants.mark_rows)))
-
-    async def _find_missing_modes(self, written: dict[str, Any], file: ClusterFile) -> list[Problem]:
-        """Return an error for each file whose secret some node would write for all users."""
-        problems = list(find_private_sources(written, file.sources))
-        if keys := list(find_private_keys(written, file.sources)):
-            try:  # A node of 0.9.0 does not look for keys.
-                await require_feature(self._bus, PRIVATE_KEY_FILES, "a private key without a Mode")
-            except Refused as error:
-                problems += [place.problem(error.message, "add Mode: '0600'") for place in keys]
-        return problems
-
-    async def _require_references(self, changed: dict[str, Any]) -> list[Problem]:
-        """Return an error if an entry has a reference, and some node would take that for an ordinary value."""
-        if names := [name for name, entry in changed.items() if "sources" in entry]:
-            try:
-                await require_feature(self._bus, REFERENCES, "a reference to another resource")
-            except Refused as error:
-                return [problem_at((names[0], "values"), error.message, error.hint)]
-        return []
 
     def _find_disputes(self, changes: Sequence[Change], planned: Collection[str]) -> list[Problem]:
         """Return an error for each changed class whose scope or controller differs between the nodes.

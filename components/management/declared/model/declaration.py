@@ -104,7 +104,7 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     """The declarations that go first: those that are written, and then the `sources`."""
     sources: tuple[str, ...] = ()
     """The declarations that its unresolved references name. An apply sets this, and no cluster file has it. Without it,
-    a mapping of the same form is an ordinary value, as in the declarations of 0.9.0."""
+    a mapping of the same form is an ordinary value, as in the declarations that 0.9.0 has stored."""
     on_change: tuple[Trigger, ...] = ()
     rollout: RolloutPolicy | None = None
     approval: str = ""

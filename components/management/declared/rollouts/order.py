@@ -78,9 +78,8 @@ class TurnOrder:
     def _can_leave_trial_to_others(self, node: Node, untried: Collection[str]) -> bool:
         """Return whether another node may be the first to try the untried changes at which this node has failed.
 
-        It may if all have `rollout:`, since this node has then undone them, as the other would after a failure.
-        Otherwise this node may still be broken, and a second one must not break too. `on_change` alone does not count,
-        because a node of 0.9.0 undoes nothing for it.
+        It may if all have a policy, since this node has then undone them, as the other would after a failure.
+        Otherwise this node may still be broken, and a second one must not break too.
         """
         names = self._rollout.pending(node).intersection(untried)
-        return bool(names) and all(self._rollout.wanted[name].rollout for name in names)
+        return bool(names) and all(self._rollout.wanted[name].policy for name in names)

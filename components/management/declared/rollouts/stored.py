@@ -39,7 +39,7 @@ class Applied(msgspec.Struct, frozen=True):
     digests: dict[str, str] = {}
     """The digests of the declarations with `drift: report` that it has applied."""
     normal_forms: dict[str, dict[str, str]] = {}
-    """For those, by attribute, the digest of the declared value with its normal form. 0.9.0 ignores and drops them."""
+    """For those, by attribute, the digest of the declared value with its normal form."""
     given_up: dict[str, str] = {}
     """Why it no longer tries some declarations."""
     given_up_digests: dict[str, str] = {}

@@ -11,7 +11,6 @@ from covey.bus.messages import NodeInfo
 from covey.bus.rpc.binding import ClusterBinding
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
-from covey.bus.server.routing import connections
 from covey.testing import HostedCluster, clock, cluster
 from support.nodes.hosted_commands import CommandNode, with_commands
 from support.nodes.two_clusters import define_to, found_cluster
@@ -132,15 +131,3 @@ async def test_an_early_connection_is_bound_to_the_first_cluster_before_it_has_h
             bus.welcomed.clear()
             await bus.welcomed.wait()
         await bus.call("bus", "ping")
-
-
-async def test_a_broker_of_0_9_0_is_told_the_first_cluster(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "FEATURES", ("cluster",))
-    monkeypatch.setattr(connections.LocalClient, "bind_if_waiting", lambda *_: None)
-    async with run_broker(BrokerSettings(f"{folder}/run")) as (broker, _):
-        broker.configure(DAY, {})
-        async with covey.connect(folder) as bus:
-            await bus.call("bus", "ping")
-            broker.configure(NIGHT, {})
-            with pytest.raises(covey.WrongCluster):
-                await bus.call("bus", "ping", cluster=NIGHT.cluster_id)

@@ -32,11 +32,11 @@ def test_a_joining_node_waits_until_an_outdated_member_is_upgraded(cluster, monk
     first, second = cluster(2)
     second.call("dcm", "node_offline", wait=True)
 
-    versions[1] = "0.8.0"
+    versions[1] = "0.9.0"
     second.call("dcm", "node_online")
-    assert wait_for_state(second, "failed")["reason"].startswith("n1 runs a release older than 0.9.0")
+    assert wait_for_state(second, "failed")["reason"].startswith("n1 runs a release older than 0.10.0")
     second.clock.advance(5)
     assert [node.call("dcm", "cluster_status")["node_state"] for node in (first, second)] == ["online", "failed"]
 
-    versions[1] = "0.9.0"
+    versions[1] = "0.10.0"
     wait_for_state(second, "online")

@@ -53,7 +53,7 @@ async def test_a_topic_that_never_had_a_queue_is_an_error_after_the_plain_event(
         stored, error = await asyncio.gather(*publishes, return_exceptions=True)
         assert {(await anext(events)).topic for _ in range(2)} == {"order.placed", "order.plaecd"}
     assert (stored, type(error), error.may_have_run) == (None, covey.NoSubscriber, False)
-    assert (await call_queue(bus).publish(topic="order.plaecd", id="as in 0.9.0")).queues == []
+    assert (await call_queue(bus).publish(topic="order.plaecd", id="raw")).queues == []
 
 
 @on_node

@@ -298,7 +298,7 @@ async def test_a_program_gets_no_new_lock_during_a_hold(registry: Registry) -> N
                 with pytest.raises(errors.LockBusy, match="held after a restore"):
                     await bus.lock("new", wait=wait).acquire()
             lease = (await registry.lease_grant(ttl=600))["lease"]
-            with pytest.raises(errors.ReadOnly, match="held after a restore"):  # A client of 0.9.0 retries this.
+            with pytest.raises(errors.ReadOnly, match="held after a restore"):  # A client retries this.
                 await registry.txn(then=[put(f"/app/locks/new/{lease}", {}, lease=lease)])
         await registry.put(key="/app/leased", value=1, lease=lease)
         for name in ("covey.restart", "failover.web", f"{ACTOR_LOCKS}dns"):

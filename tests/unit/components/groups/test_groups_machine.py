@@ -168,7 +168,7 @@ def test_a_takeover_appends_an_entry_reads_the_log_and_sends_a_heartbeat() -> No
     node.receive(SystemAppended(takeover.id, 20, 3), "registry", 1)
     (read,) = node.sent(ReadSystem)
     node.receive(SystemRead(read.id, (("/coordinator", 20, 3, takeover.body),)), "registry", 1)
-    assert node.sent(Heartbeat) == [Heartbeat(20, 0, forgets=True)]
+    assert node.sent(Heartbeat) == [Heartbeat(20, 0)]
     assert [e.what for e in node.effects if isinstance(e, Notify)] == ["synced"]
 
 

@@ -5,13 +5,14 @@ import pytest
 from covey.bus import messages
 from covey.components.interfaces import registry_keys
 from covey.components.interfaces.job_keys import PLAIN_EVENT_SUFFIX
-from covey.components.interfaces.queue import NewEvent, NewJob
+from covey.components.interfaces.queue import NewEvent
 from covey.plugins.builtin.queue import machine as rules
 from covey.plugins.builtin.queue import notes, transactions
 from covey.plugins.builtin.queue.findings import check_queues
 from covey.plugins.builtin.queue.machine import QueueMachine
-from covey.plugins.builtin.queue.records import Publication, Submission
+from covey.plugins.builtin.queue.records import Publication
 from covey.plugins.builtin.queue.subscriptions import matching_patterns
+from support.queues.table_jobs import fill
 
 
 def publish(machine, event_id, size=0):
@@ -33,8 +34,7 @@ def test_patterns_match_as_on_the_bus(topic):
 
 def test_one_full_queue_keeps_an_event_from_all_until_it_is_unsubscribed():
     machine = subscribed("full", "mail", limit_bytes=100_000)
-    for number in range(1000):
-        machine.put(Submission.pack(NewJob("full", str(number))))
+    fill(machine, "full")
     machine.table.take_changes()
     assert publish(machine, 1).full_queues == ["full"]
     assert machine.table.take_changes().is_empty
@@ -42,7 +42,7 @@ def test_one_full_queue_keeps_an_event_from_all_until_it_is_unsubscribed():
     assert publish(machine, 1).published.queues == ["mail"]
 
 
-def test_what_0_9_has_stored_makes_its_topics_known():
+def test_what_format_2_has_stored_makes_its_topics_known():
     """It keeps no record of an ended subscription, except in the jobs that remain."""
     old = subscribed("q")
     publish(old, 1)
@@ -94,14 +94,13 @@ def test_the_limits_refuse_a_subscription_but_no_event(monkeypatch):
     assert publish(machine, 1).published.queues == ["a", "b"]
 
 
-@pytest.mark.parametrize(("size", "expected"), [(0, [3, 3, 3]), (100_000, [3, 3, 3]), (180_000, [2, 1] * 3)])
-def test_the_jobs_of_an_event_share_a_transaction_if_they_fit(size, expected):
+@pytest.mark.parametrize(("max_operations", "expected"), [(18, [18, 9]), (17, [9, 9, 9]), (6, [6, 3] * 3)])
+def test_the_jobs_of_an_event_share_a_transaction_if_they_fit(max_operations, expected):
     machine = subscribed("a", "b", "c")
-    machine.table.shares_bodies = False
     machine.table.take_changes()
     for number in range(3):
-        publish(machine, number, size)
-    split = transactions.split_transactions(machine.table.take_changes(), 5, is_old_format=True)
+        publish(machine, number)
+    split = transactions.split_transactions(machine.table.take_changes(), max_operations)
     assert list(map(len, split)) == expected
 
 

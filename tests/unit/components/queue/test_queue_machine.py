@@ -13,20 +13,16 @@ from covey.components.interfaces.queue import (
     HeldClaim,
     JobDefaults,
     JobError,
-    NewJob,
     Outcome,
 )
 from covey.plugins.builtin.queue import machine as rules
 from covey.plugins.builtin.queue.machine import QueueMachine
-from covey.plugins.builtin.queue.records import Data, Submission, decode_record
+from covey.plugins.builtin.queue.records import Data, decode_record
 from covey.plugins.builtin.queue.storage import MAX_ETCD_OPERATIONS
 from covey.plugins.builtin.queue.transactions import split_transactions
+from support.queues.table_jobs import fill, put
 
 ERROR = JobError("test", "it failed")
-
-
-def put(machine, job_id="a", queue="q", **options):
-    return machine.put(Submission.pack(NewJob(queue, job_id, **options)))
 
 
 def take(machine, worker="w", sequence=1, count=100):
@@ -274,9 +270,8 @@ def test_jobs_that_fail_together_return_at_different_times():
 def test_full_queues_leave_space_for_another_and_its_result():
     machine = with_limits(100_000)
     for queue in ("large", "second", "third"):
-        admissions = [put(machine, str(number), queue) for number in range(500)]
-        assert admissions[-1] == "too_many_bytes"
-    assert put(machine) == "created"
+        fill(machine, queue)
+    put(machine)
     take(machine)
     machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1, "x" * 1000)])
     assert machine.find("q", "a").error is None
@@ -341,7 +336,6 @@ def test_a_repeated_outcome_or_put_changes_nothing(error):
     machine.exchange("q", "w", 2, outcomes=outcomes)
     machine = restart(machine)
     assert not machine.exchange("q", "w", 3, outcomes=outcomes).lost
-    assert put(machine) == "exists"
     assert machine.table.take_changes().is_empty
 
 
@@ -372,9 +366,10 @@ def test_a_held_cluster_hands_out_nothing_and_uses_no_attempt():
     assert (job.attempt, job.has_lost_worker) == (1, True)
 
 
-def test_full_queues_refuse_jobs_but_let_workers_finish():
+def test_full_queues_let_workers_finish():
     machine = with_limits(1000)
-    assert [put(machine, name) for name in "abcda"] == ["created"] * 3 + ["too_many_bytes", "exists"]
+    for name in "abc":
+        put(machine, name)
     take(machine)
     failure = Outcome("c", 1, error=JobError("test", "x" * 5000), final=True)
     machine.exchange("q", "w", 2, outcomes=[Outcome("b", 1, "x" * 500), Outcome("a", 1, "x" * 5000), failure])
@@ -388,13 +383,14 @@ def test_full_queues_refuse_jobs_but_let_workers_finish():
 def test_an_emptied_queue_leaves_nothing_and_frees_its_place(monkeypatch):
     monkeypatch.setattr(rules, "MAX_QUEUES", 1)
     machine = with_running_job()
-    assert put(machine, queue="other") == "too_many_queues"
+    with pytest.raises(covey.QueueFull):
+        machine.subscribe("other", "t")
     machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1)])
     machine.table.now = rules.KEEP_SECONDS
     machine.tick(LEASE_SECONDS)
     assert machine.table.take_changes().jobs == {("q", "a"): None}
     assert not machine.stats().queues
-    assert put(machine, queue="other") == "created"
+    assert machine.subscribe("other", "t")
 
 
 def test_only_finished_queues_expire_sooner_when_names_run_out(monkeypatch):
@@ -436,15 +432,12 @@ def test_a_deeply_nested_body_is_refused():
         Data(json.loads("[" * 65 + "]" * 65)).pack()
 
 
-@pytest.mark.parametrize(("is_old_format", "operations_per_job"), [(True, 1), (False, 3)])
-def test_transactions_fit_etcd(is_old_format, operations_per_job):
+def test_transactions_fit_etcd():
     machine = QueueMachine()
     for number in range(300):
         put(machine, str(number), body=bytes(260_000 if number < 8 else 1))
-    transactions = list(
-        split_transactions(machine.table.take_changes(), MAX_ETCD_OPERATIONS, is_old_format=is_old_format)
-    )
-    assert sum(map(len, transactions)) == 300 * operations_per_job
+    transactions = list(split_transactions(machine.table.take_changes(), MAX_ETCD_OPERATIONS))
+    assert sum(map(len, transactions)) == 300 * 3
     assert all(len(each) < 120 and len(msgspec.json.encode(each)) < 2**20 for each in transactions)
 
 

@@ -16,7 +16,6 @@ from covey.components.interfaces.resources import DeclaredChange, Origin
 from covey.components.management.declared.model.assignment import Assignment
 from covey.components.management.declared.model.declaration import Declaration, interpret
 from covey.components.management.declared.model.fate import ability_of
-from covey.components.management.declared.model.released_rows import COPY_UNKNOWN, add_released_fields
 from covey.components.management.declared.node.class_decisions import reports
 from covey.components.management.declared.node.class_decisions.known_values import note_known_values
 from covey.components.management.declared.node.execution.surroundings import Surroundings, now
@@ -46,6 +45,9 @@ DISCOVERY_POLL_SECONDS = 0.02
 """The node is told of the discoveries of declared classes only, and a plan may bring a new class."""
 
 DIFF_TIMEOUT_SECONDS = 10.0
+
+COPY_UNKNOWN = "its controller cannot tell whether creations of this class pass over copies of deleted data"
+"""A warning, which only the first such row of a class has."""
 
 UNCHECKED = ReportedPreview(warnings=["it could not be checked, because its controller did not respond in time"])
 """Stands in for a missing response. Its `attributes` are empty and not None, so the resource does not seem missing."""
@@ -79,7 +81,7 @@ class NodePreview:
                 rows = [_with_target_warning(row, after.get(row.name), cls) for row in rows]
             # These rows belong to no single declaration, so their name is empty.
             rows += [DeclaredChange("", cls, text, action="missing", note="") for text in missing]
-        return list(map(add_released_fields, rows))
+        return rows
 
     def _running(self, cls: str) -> DeclaredClass:
         """Return what the node enforces for a class, which may be nothing."""

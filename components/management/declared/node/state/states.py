@@ -93,7 +93,7 @@ class Failure(_Stored, frozen=True):
     message: str
     turn: str = ""
     is_collateral: bool = False
-    """Whether another change of the turn is at fault. An actor of 0.9.0 ignores and drops this."""
+    """Whether another change of the turn is at fault."""
 
 
 UNKNOWN_OUTCOME = "the outcome of its attempt is unknown"
@@ -116,7 +116,7 @@ class DataStep(_Stored, frozen=True):
 
     @property
     def has_unknown_outcome(self) -> bool:
-        """Whether the controller has not responded. The format of 0.9.0 stores that as a text."""
+        """Whether the controller has not responded. The format that 0.9.0 has introduced stores that as a text."""
         return self.problem == UNKNOWN_OUTCOME
 
 

@@ -39,8 +39,6 @@ class ProtectionCheck:
         self._hosts = [node for node, each in inspections.items() if each is None or each.takes_part]
         self._silent = {node for node, each in inspections.items() if each is None}
         self._watched = {node for node, each in inspections.items() if each and each.has_watchdog}
-        # A node of 0.9.0 mentions its watchdog only in its report.
-        self._watched |= {node for node, member in mirror.members.items() if member.has_watchdog}
 
     async def check(self, path: Sequence[str], name: str, definition: Definition) -> None:
         """Refuse the file if it exposes a service on another node. Only warn of what was accepted before."""

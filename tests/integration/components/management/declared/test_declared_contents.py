@@ -106,22 +106,6 @@ def test_a_content_that_looks_secret_is_warned_about(node: HostedNode) -> None:
     assert "can read" not in warnings(page("a", Mode="0600", Password={"file": "/missing"}))
 
 
-def test_a_private_key_needs_a_mode_until_all_nodes_are_upgraded(cluster: Start, tmp_path, monkeypatch) -> None:
-    def plan(**values: Any) -> dict[str, Any]:
-        return apply(node, {"key": {"class": "File", "values": {"Path": str(tmp_path / "key"), **values}}}, plan=True)
-
-    node = cluster(controllers={"file": {}})[1]
-    node.clock.advance("1s")
-    key = "-----BEGIN EC PRIVATE KEY-----"
-    assert plan(Content=key)["changed"]
-    monkeypatch.setattr("covey.components.management.declared.apply.section.PRIVATE_KEY_FILES", "unannounced")
-    for values in ({"Content": key}, {"Template": "{{ key }}", "Variables": {"key": key}}):
-        with pytest.raises(InvalidFile, match="without a Mode needs all nodes upgraded"):
-            plan(**values)
-    assert plan(Content=key, Mode="0600")["changed"]
-    assert plan(Content="public")["changed"]
-
-
 def test_a_full_quota_changes_no_settings(node: HostedNode) -> None:
     node.call("dcm", "registry_quota", quota_bytes=2**20)
     with pytest.raises(QuotaExceeded, match="no room for the new contents"):

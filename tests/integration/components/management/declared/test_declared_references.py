@@ -12,7 +12,7 @@ from covey.components.client.operations.logged import LoggedOperation
 from covey.components.client.operations.removals import require_known_resources, resources_to_undefine
 from covey.components.client.operations.rollouts import wait_after_retry
 from covey.components.interfaces.cluster_file import Applied
-from covey.components.management.declared.apply import review, section
+from covey.components.management.declared.apply import review
 from covey.errors import Denied, Failed, InvalidFile
 from covey.testing import clock, cluster
 from support.bus.other_users import AS_OPERATOR, other_users
@@ -397,7 +397,7 @@ def test_a_reference_lets_an_operator_neither_read_nor_set_more_than_its_role_pe
     assert (ports_of(world, "Probe"), (tmp_path / "conf").read_text()) == ({"n1": 7001}, "for admins 7001")
 
 
-def test_a_plan_refuses_invalid_references_and_warns_of_interpolation(world, start, monkeypatch):
+def test_a_plan_refuses_invalid_references_and_warns_of_interpolation(world, start):
     node, _ = start(2)
     cycle = {"web": {"class": "Server", "values": {"Name": "web", "Extra": PORT | {"resource": "probe"}}}}
     secret = {"other": {"class": "Server", "values": {"Name": "other", "Password": PORT | {"attribute": "Text"}}}}
@@ -428,9 +428,6 @@ def test_a_plan_refuses_invalid_references_and_warns_of_interpolation(world, sta
         apply(node, probe(Port=PORT), prune=True)
     with pytest.raises(InvalidFile, match="web is not declared for n2"):
         apply(node, web(nodes=["n1"]))
-    monkeypatch.setattr(section, "REFERENCES", "unannounced")
-    with pytest.raises(InvalidFile, match="needs all nodes upgraded"):
-        apply(node, probe(Ports=PORTS))
 
 
 @pytest.mark.parametrize("source", ["web", "renamed"])

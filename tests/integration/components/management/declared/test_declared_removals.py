@@ -10,10 +10,10 @@ from covey.components.interfaces.cluster_file import RolledBack
 from covey.components.interfaces.fates import TEXTS, Cause
 from covey.components.management.declared.apply import removal_plan
 from covey.components.management.declared.apply.fates import Fates
-from covey.components.management.declared.model.released_rows import COPY_UNKNOWN
 from covey.components.management.declared.model.removals import Removal
 from covey.components.management.declared.node.class_decisions import undo
 from covey.components.management.declared.node.execution import journal
+from covey.components.management.declared.node.reporting.previews import COPY_UNKNOWN
 from covey.controllers.api.abilities import Restorable
 from covey.controllers.builtin.file import File
 from covey.errors import Failed, Refused

@@ -78,7 +78,7 @@ def test_no_apply_leaves_a_node_of_a_service_unprotected(pumps, cluster, tmp_pat
     check_refusal("n1", failover=water(nodes=["n1"]))
     assert node.call("dcm", "cluster_dump")["failover"] == water(nodes=["n1"], fence="none")
     stored = node.call("registry", "get", key=SERVICES + "water")["value"]
-    assert stored == water(nodes=["n1"], fence=[])["water"], "a node of 0.9.0 must be able to read and dump it"
+    assert stored == water(nodes=["n1"], fence=[])["water"]
 
 
 @pytest.mark.slow

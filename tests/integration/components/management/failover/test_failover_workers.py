@@ -10,7 +10,6 @@ from pathlib import Path
 import psutil
 import pytest
 from covey.components.interfaces.failover import Definition, ResourceRef
-from covey.components.management.failover.guard import launcher
 from covey.components.management.failover.guard.launcher import Launcher
 from covey.components.management.failover.guard.service_workers import ServiceWorkers
 from covey.components.management.failover.guard.worker_link import WorkerLink
@@ -72,12 +71,6 @@ async def test_a_start_loads_the_controller_again_and_a_broken_one_does_not_fail
     assert await services.perform("web", "start", "starting") in ("failed", "missing")
     assert await services.perform("web", "stop", "stopping") == "stopped"
     assert await services.perform("web", "verify", "stopping") == "stopped"
-
-
-async def test_the_former_name_of_the_keeper_starts_a_worker(services: Services, monkeypatch) -> None:
-    monkeypatch.setattr(launcher, "KEEPER_MODULE", "covey.components.failover.keeper")
-    assert await services.perform("web", "start", "starting") == "running"
-    assert services.flags.active == ["n1.a"]
 
 
 async def test_a_fork_server_is_killed_when_it_hangs_but_not_while_it_is_busy(services: Services, monkeypatch) -> None:

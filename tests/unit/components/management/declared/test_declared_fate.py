@@ -8,7 +8,6 @@ from covey.components.interfaces.fates import TEXTS, Cause
 from covey.components.interfaces.resources import Ability, DeclaredChange, Origin
 from covey.components.management.declared.apply.fates import Fates, explain_row
 from covey.components.management.declared.model.fate import Circumstances, decide_fate
-from covey.components.management.declared.model.released_rows import add_released_fields, read_released_fields
 from covey.components.management.declared.model.removals import Removals
 from covey.components.sections.plan import ClusterFile
 from covey.errors import ChangedMeanwhile
@@ -45,51 +44,6 @@ def test_each_cause_has_a_text():
     assert list(TEXTS) == list(Cause)
 
 
-def receive(*rows):
-    """Decode the fields of some rows as a planning node does. They are creations unless they have an action."""
-    common = {"name": "a", "class": "Page", "key": "a", "action": "define", "note": ""}
-    return read_released_fields(msgspec.convert([common | row for row in rows], list[DeclaredChange]))
-
-
-RETURNS_IN_0_9 = "it returns with the data that it had when covey deleted it"
-UNKNOWN_IN_0_9 = "its controller cannot tell whether creations of this class pass over copies of deleted data"
-
-
-@pytest.mark.parametrize(
-    ("rows", "expected"),
-    [
-        ([{}], [("create", False)]),
-        ([{"note": RETURNS_IN_0_9}], [("restore", False)]),
-        ([{"note": "will fail: no such file", "has_copy": True}], [("create_over_copy", True)]),
-        ([{"warnings": [UNKNOWN_IN_0_9]}, {}, {"class": "Bucket"}], [("create", True)] * 2 + [("create", False)]),
-    ],
-)
-def test_the_creations_of_a_node_of_0_9_0_keep_their_marks(rows, expected):
-    fates = [decide_fate(row, Circumstances()) for row in receive(*rows)]
-    assert [(fate.outcome, fate.is_irreversible) for fate in fates] == expected
-
-
-@pytest.mark.parametrize(
-    ("facts", "expected"),
-    [
-        ({"restores_copy": True, "failure": "will fail"}, {"note": RETURNS_IN_0_9}),
-        ({"restores_copy": False, "has_copy": True, "failure": "will fail"}, {"note": "will fail", "has_copy": True}),
-        ({"action": "release", "origin": "adopted"}, {"note": "", "is_adopted": True, "origin": "adopted"}),
-        ({"action": "release", "key": ""}, {"note": "its key does not fit this version of its class"}),
-        ({"action": "release", "ability": "none"}, {"note": "its controller cannot remove resources of this class"}),
-    ],
-)
-def test_a_row_has_what_a_planning_node_of_0_9_0_reads(facts, expected):
-    (row,) = receive(facts)
-    assert expected.items() <= msgspec.to_builtins(add_released_fields(row)).items()
-
-
-def test_a_row_from_a_planning_node_of_0_9_0_has_the_cause_that_its_note_names():
-    note = "the node is not online, and applies the declarations when it joins"
-    row = NodeChange("resources", "a", ["n1"], "Page", "", "unknown", note)
-    assert [cause for cause in Cause if row.has_cause(cause)] == [Cause.OFFLINE]
-
-
 def rollback():
     file = ClusterFile("", "", True, is_rollback=True)
     classes = {name: [CLASSES[name]] for name in ("File", "Page")}
@@ -108,7 +62,8 @@ def rollback():
     ],
 )
 def test_a_rollback_plans_a_deletion_only_for_what_covey_has_created(fields, expected):
-    rows = receive(*({"class": cls, "action": "release", **fields} for cls in ("File", "Page", "Bucket")))
+    common = {"name": "a", "key": "a", "action": "release", "note": ""} | fields
+    rows = msgspec.convert([common | {"class": cls} for cls in ("File", "Page", "Bucket")], list[DeclaredChange])
     assert [cell(rollback().decide(row, "n1")) for row in rows] == expected.split()
 
 
