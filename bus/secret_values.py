@@ -1,12 +1,13 @@
-"""How a message marks pydantic's `SecretStr` and `SecretBytes`, so that taps can hide them. Pure: no I/O.
+"""How a message marks pydantic's `SecretStr` and `SecretBytes`, so that they are not shown. Pure: no I/O.
 
 A secret is sent as a MessagePack string or binary value with a 32-bit length, although a shorter form would do. Every
-decoder reads that as the plain value, and no encoder writes it by itself. Decoding loses the mark, so a job, which its
-queue decodes, has the header `SECRET_HEADER` instead.
+decoder reads that as the plain value, and no encoder writes it by itself. Decoding loses the mark, and a queue sends a
+job on in decoded form too, so that job also has the header `SECRET_HEADER`.
 """
 
 import base64
 import re
+from typing import Any
 
 import msgspec
 from covey.config.utilities.known_secrets import REDACTED
@@ -51,6 +52,11 @@ def secret_headers(item: msgspec.Raw | None) -> dict[str, str]:
 def has_secret_header(data: str | bytes) -> bool:
     """Whether `SECRET_HEADER` occurs in data, also in base64."""
     return _HEADER_PATTERN.search(data.encode() if isinstance(data, str) else data) is not None
+
+
+def decode_redacted(item: bytes | msgspec.Raw) -> Any:
+    """Return the value of an item, with a placeholder for each secret."""
+    return msgspec.msgpack.decode(hide_marked(bytes(item)))
 
 
 def hide_marked(item: bytes) -> bytes:

@@ -210,6 +210,7 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
     PATTERN is a topic, `name.*` for all topics below `name`, or `*`. Retained events come first. The command runs until
     Ctrl-C, --count events, or an explicit --timeout (exit code 7). It requires the operator role, or an application
     whose `topics` cover PATTERN. Lost events, as with a slow reader, are counted in a warning on standard error.
+    Values that were sent as secrets are redacted.
     """
     stream = Stream(settings())
 
@@ -227,6 +228,7 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
         printed, timeout = 0, settings().timeout
         try:
             async with asyncio.timeout(timeout), session.bus.subscribe(pattern, node=node) as events:
+                events.keeps_encoding = True
                 stream.print_status(f"subscribed to {pattern}; press Ctrl-C to stop")
                 with closing(_LossWarnings(events)) as losses:
                     async for event in events:
@@ -243,12 +245,14 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
 
 
 def _print_event(stream: Stream, event: Event, node_names: NodeFormatter) -> None:
+    from covey.bus.secret_values import decode_redacted
     from covey.cli.tap.views.view import format_headers
     from msgspec.structs import asdict
 
+    body = decode_redacted(event.encoded_body)
     remark = f"  ({event.missed} missed)" if event.missed else "  (retained)" if event.welcome else ""
-    text = f"{event.topic}  {node_names.address(event.source)}  {to_json(to_plain(event.body))}{remark}"
-    line = asdict(event) | binary_field("body", event.body)
+    text = f"{event.topic}  {node_names.address(event.source)}  {to_json(to_plain(body))}{remark}"
+    line = asdict(event) | {"body": body} | binary_field("body", body)
     del line["at"], line["encoded_body"]
     line["published_at"] = format_time(event.published_at)
     if headers := dict(line.pop("headers")):

@@ -22,10 +22,12 @@ from covey.components.client.queues.events import EventProducer
 from covey.components.client.queues.producer import with_body
 from covey.components.interfaces.queue import (
     MAX_JOBS_PER_CALL,
+    SECRET_HEADER,
     SERVICE,
     Added,
     Changed,
     Cutoff,
+    JobDetails,
     JobList,
     NewJob,
     QueueStats,
@@ -34,6 +36,7 @@ from covey.components.interfaces.queue import (
     job_trace_id,
 )
 from covey.config.utilities.display_units import format_quantity
+from covey.config.utilities.known_secrets import REDACTED
 from covey.config.utilities.trace_ids import short_trace_id
 from covey.errors import (
     ChangedMeanwhile,
@@ -163,7 +166,19 @@ async def _complete_id(session: Session, queue: str, part: str) -> str | None:
 async def fetch_job(session: Session, queue: str, job_id: str) -> TracedJob:
     job = await _call_for_job(session, call_queue(session).job, queue, job_id)
     cause = job_trace_id(job.queue, job.id)
-    return TracedJob(**asdict(job), cause=cause, trace=short_trace_id(cause))
+    return TracedJob(**asdict(_redact(job)), cause=cause, trace=short_trace_id(cause))
+
+
+def _redact(job: JobDetails) -> JobDetails:
+    """Return a job without the values that were sent as secrets."""
+    if job.redacted is not msgspec.UNSET:
+        shown = job.redacted
+    elif SECRET_HEADER in job.headers:  # 0.10.0 does not say, or has not stored, which values those are.
+        shown = REDACTED
+    else:
+        return job
+    data = {"result" if job.state == "done" else "body": shown}
+    return msgspec.structs.replace(job, redacted=msgspec.UNSET, **data)
 
 
 async def list_completions(settings: Settings, queue: str | None, for_retry: bool) -> list[str]:

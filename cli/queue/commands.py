@@ -109,7 +109,7 @@ def show(queue: str, job_id: str) -> int:
     """Show a job with its body and last error and traceback, or its result.
 
     `covey queue ls QUEUE` lists the ids. Here and in `retry`, the id of a Celery task that has failed works too.
-    `covey tap --trace TRACE` shows the job's attempts, and the call that added it.
+    `covey tap --trace TRACE` shows the job's attempts, and the call that added it. Secrets are redacted.
     """
     from .calls import fetch_job
 

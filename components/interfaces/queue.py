@@ -13,6 +13,8 @@ from covey.bus.messages import MAX_NAME_LENGTH
 from covey.bus.rpc.typed.interface import Interface
 from covey.bus.rpc.typed.results import Maybe, Result, one_of
 from covey.bus.secret_values import SECRET_HEADER as SECRET_HEADER  # noqa: PLC0414
+from covey.bus.secret_values import decode_redacted as decode_redacted  # noqa: PLC0414
+from covey.bus.secret_values import secret_headers as secret_headers  # noqa: PLC0414
 from covey.config.utilities.routine import JOB_TRACE_PREFIX
 from msgspec import Meta
 
@@ -183,7 +185,7 @@ class Outcome(Claim, frozen=True, omit_defaults=True):
     Without `uses_attempt`, the job is only postponed. `headers` are stored with the result.
     """
 
-    result: Any = None
+    result: msgspec.Raw = NO_BODY  # Decoding would drop the marks of its secrets.
     error: JobError | None = None
     retry_after: Seconds | None = None
     final: bool = False
@@ -221,12 +223,16 @@ class JobSummary(Result, frozen=True):
 
 
 class JobDetails(JobSummary, frozen=True, kw_only=True):
-    """A job with its data. Once it is done, it has a result instead of a body and headers. An event has a `topic`."""
+    """A job with its data. Once it is done, it has a result instead of a body and headers. An event has a `topic`.
+
+    If the body or the result has secrets, `redacted` is that value with a placeholder for each.
+    """
 
     body: Any
     headers: dict[str, str]
     result: Any
     topic: Maybe[str] = msgspec.UNSET
+    redacted: Maybe[Any] = msgspec.UNSET
 
 
 class Cutoff(Result, frozen=True):

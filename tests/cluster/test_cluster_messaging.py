@@ -16,6 +16,7 @@ from click.testing import CliRunner
 from covey import errors
 from covey.cli.root import root
 from covey.testing import Cluster, Node
+from pydantic import SecretStr
 
 pytestmark = pytest.mark.cluster
 Bus = covey.SyncConnection
@@ -232,6 +233,14 @@ def test_subscribe_receives_what_publish_sent(shared: Cluster, words: list[str],
     assert ("looks like JSON" in result.stderr) == (body == "12")
     event = json.loads(shared[2].covey("subscribe", topic, "--node", "n1", "--count", "1", "-o", "json").out)
     assert (event["topic"], event["body"], event["welcome"]) == (topic, body, True)
+
+
+def test_subscribe_redacts_secrets(shared: Cluster) -> None:
+    with covey.connect_sync(shared[1].state) as bus:
+        bus.publish("cli.login", {"user": "ann", "password": SecretStr("hunter2")})
+        bus.call("bus", "ping")
+        printed = shared[1].covey("subscribe", "cli.login", "--count", "1", "-o", "json").out
+    assert json.loads(printed)["body"] == {"user": "ann", "password": "<redacted>"}
 
 
 def test_subscribe_reports_its_timeout(shared: Cluster) -> None:

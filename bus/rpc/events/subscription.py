@@ -89,7 +89,7 @@ class Event(msgspec.Struct, frozen=True, gc=False):
 
     `welcome` marks a retained event, published before the subscription began. `headers` are the publisher's claim,
     which nothing has verified. `at` is `published_at` in Unix microseconds. `encoded_body` is empty unless the body
-    may have a model with unset fields, which only its encoding tells.
+    may have a model with unset fields, which only its encoding tells, or the subscription `keeps_encoding`.
     """
 
     topic: str
@@ -179,6 +179,8 @@ class Subscription:
     def __init__(self, owner: Subscriptions, spec: Subscribe) -> None:
         self.spec = spec
         self.middleware: tuple[Middleware, ...] = ()
+        self.keeps_encoding = False
+        """Set this for every event to have its `encoded_body`, which alone tells what was sent as a secret."""
         self.peers: set[int] | None = None
         """For a subscription to all nodes, the nodes that it covers besides the local one."""
         self._unconfirmed_peers: set[int] = set()
@@ -486,7 +488,7 @@ class Subscription:
         if missed:
             self._owner.count_losses(missed=missed)
         has_marks = not _CONTAINERS.isdisjoint(map(type, bodies)) and unset_fields.may_have_marks(data)
-        items = codec.split_items(data, count) if has_marks else ()
+        items = codec.split_items(data, count) if has_marks or self.keeps_encoding else ()
         # In the usual case every optional field has its default, so the events are built lazily without a loop.
         if not (envelope.causes or envelope.headers or missed or is_retained or items):
             sequences = range(first_sequence, first_sequence + len(bodies))

@@ -15,7 +15,7 @@ from covey.bus.rpc.services.handler_errors import CANCELLED
 from covey.bus.rpc.timing.deadlines import clamp_wait
 from covey.bus.secret_values import secret_headers
 from covey.bus.stacks import skip_callers
-from covey.components.interfaces.queue import MAX_SECONDS, MAX_TRACEBACK_CHARACTERS, Claim, JobError, Outcome
+from covey.components.interfaces.queue import MAX_SECONDS, MAX_TRACEBACK_CHARACTERS, NO_BODY, Claim, JobError, Outcome
 from covey.config.fields.quantity_text import to_seconds
 from covey.config.utilities.known_secrets import scrub
 from covey.errors import BadArguments, CoveyError, Failed, InternalError, Retry, UsageError
@@ -32,7 +32,7 @@ def read_outcome(claim: Claim, job: RunningJob, task: asyncio.Task[msgspec.Raw |
     error = RuntimeError(CANCELLED) if task.cancelled() else task.exception()
     if error is not None:
         return failure_outcome(claim, job, error)
-    result = task.result()
+    result = task.result() or NO_BODY
     return Outcome(claim.id, claim.claim, result=result, headers=secret_headers(result))
 
 

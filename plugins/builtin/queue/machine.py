@@ -28,6 +28,7 @@ from covey.components.interfaces.queue import (
     LEASE_SECONDS,
     MAX_JOBS_PER_CALL,
     MAX_TRACEBACK_CHARACTERS,
+    NO_BODY,
     STATES,
     Assignment,
     Changed,
@@ -359,9 +360,10 @@ class QueueMachine:
             self.table.delete(key)
             return
         record = replace(self.table.jobs[key], data=NO_DATA, size=0, shared="", error=None, omitted=(), lost_claims=())
+        result = None if outcome.result == NO_BODY else outcome.result
         try:
-            done = replace(record, data=Data(headers=outcome.headers, result=outcome.result).pack())
-        except covey.TooLarge as error:
+            done = replace(record, data=Data(headers=outcome.headers, result=result).pack())
+        except (covey.TooLarge, covey.BadArguments) as error:
             done = replace(record, error=JobError(covey.ResultDropped.code, error.message))
         results = self.table.usage.results
         if done.data != NO_DATA and not results.admits(key[0], done.count_bytes(key)):

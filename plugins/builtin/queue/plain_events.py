@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import covey
 import msgspec
 from covey.components.interfaces.job_keys import PLAIN_EVENT_SUFFIX
-from covey.components.interfaces.queue import DURABLE_HEADER, SECRET_HEADER
+from covey.components.interfaces.queue import DURABLE_HEADER, SECRET_HEADER, secret_headers
 
 from .dispatcher import Dispatcher
 from .records import Data, Publication
@@ -83,6 +83,7 @@ class PlainEvents:
         while True:
             try:
                 async with self._bus.subscribe(pattern, node="all") as events:
+                    events.keeps_encoding = True
                     self._started[pattern].set()
                     await self._store_until_flood(dispatcher, pattern, events)
             except covey.CoveyError as error:
@@ -141,7 +142,9 @@ def _needs_storing(event: covey.Event, reserved_names: Collection[str]) -> bool:
 
 
 def _pack(event: covey.Event) -> Publication:
-    """Return an event as a job. Decoding has dropped the marks of its secrets, so taps must hide the whole body."""
-    body = msgspec.Raw(event.encoded_body or msgspec.msgpack.encode(event.body))
-    data = Data(body, {**event.headers, SECRET_HEADER: "1"}).pack()
+    """Return an event as a job."""
+    body = msgspec.Raw(event.encoded_body)
+    # The event may have inherited this header from the job whose handler has published it.
+    headers = {name: value for name, value in event.headers.items() if name != SECRET_HEADER}
+    data = Data(body, headers | secret_headers(body)).pack()
     return Publication(event.topic, secrets.token_hex(12) + PLAIN_EVENT_SUFFIX, data)

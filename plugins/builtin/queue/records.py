@@ -20,6 +20,8 @@ from covey.components.interfaces.queue import (
     JobSummary,
     NewEvent,
     State,
+    decode_redacted,
+    secret_headers,
 )
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -241,9 +243,9 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         """Return the job with its data and its whole error."""
         data = unpack_data(packed)
         summary = msgspec.structs.asdict(replace(self.summarize(key), error=self.error))
-        return JobDetails(
-            **summary, body=data.body, headers=data.headers, result=data.result, topic=self.topic or UNSET
-        )
+        job = JobDetails(**summary, body=data.body, headers=data.headers, result=data.result, topic=self.topic or UNSET)
+        encoded = _split_data(packed).get("result" if self.state == "done" else "body", NO_BODY)
+        return replace(job, redacted=decode_redacted(encoded)) if secret_headers(encoded) else job
 
 
 def _stand_in(reason: str = "the stored job cannot be decoded") -> Record:

@@ -67,6 +67,15 @@ def test_show_has_the_trace_id_of_the_attempts(bus: Any, covey: Any) -> None:
     assert job["trace"] in covey("queue", "show", "mail", "a").stdout.split()
 
 
+@pytest.mark.parametrize("output", ["table", "json", "yaml"])
+@pytest.mark.parametrize("redacted", [{}, {"redacted": ["<redacted>"]}], ids=["from 0.10.0", "marked"])
+def test_show_prints_no_secret(bus: Any, covey: Any, output: str, redacted: dict[str, Any]) -> None:
+    bus.responses[SERVICE, "job"] |= {"body": ["hunter2"], "headers": {"covey-has-secrets": "1"}, **redacted}
+    shown = covey("queue", "show", "mail", "a", "-o", output).stdout
+    assert "<redacted>" in shown
+    assert "hunter2" not in shown
+
+
 def test_show_ends_with_the_traceback(bus: Any, covey: Any) -> None:
     bus.responses[SERVICE, "job"]["error"]["traceback"] = "Traceback:\n  File x\nKeyError: \x1b[2J\n"
     assert covey("queue", "show", "mail", "a").stdout.endswith(

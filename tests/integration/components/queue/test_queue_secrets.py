@@ -1,11 +1,15 @@
-"""No tap shows a secret of a job, although its queue decodes, forwards and stores it."""
+"""Neither a tap nor a command shows a secret of a job, although its queue decodes, forwards and stores it."""
 
 import asyncio
 import base64
 from collections.abc import Callable
 
 import pytest
+from covey.cli.core.options import Settings
+from covey.cli.core.session import Session
+from covey.cli.queue.calls import fetch_job
 from covey.components.daemon.process.test_harness import HostedCluster
+from covey.components.interfaces.queue import call_queue
 from covey.testing import clock, cluster
 from pydantic import SecretStr
 
@@ -47,5 +51,40 @@ def test_the_secrets_of_bodies_and_results_are_hidden_on_every_node(cluster: Cal
                 shown += repr(records)
             assert is_shown("an unmarked body", shown)
             assert not is_shown(SECRET, shown)
+
+    first.run(main())
+
+
+def test_queue_show_redacts_exactly_the_secrets(cluster: Callable[[int], HostedCluster]) -> None:
+    first, second = cluster(2)
+    login = {"user": "ann", "passwords": [SecretStr(SECRET)]}
+    redacted = {"user": "ann", "passwords": ["<redacted>"]}
+
+    async def log_in(body: object) -> object:
+        return login
+
+    async def show(queue: str) -> list[object]:
+        session = Session(second.bus, Settings(), timeout=20)
+        jobs = [await fetch_job(session, queue, job.id) for job in (await call_queue(session).jobs(queue=queue)).jobs]
+        assert SECRET not in repr(jobs)
+        return [job.body for job in jobs]
+
+    async def main() -> None:
+        queue = second.bus.queue("logins")
+        await queue.subscribe("login")
+        await queue.put(login)
+        await queue.put(login | {"large": "x" * 300_000})
+        await second.bus.publish("login", login, durable=True)
+        for plain in (login, SecretStr(SECRET), {"user": "bob"}):
+            await second.bus.publish("login", plain)
+        await asyncio.sleep(1)
+        large = redacted | {"large": "x" * 300_000}
+        assert await show("logins") == [redacted, large, redacted, redacted, "<redacted>", {"user": "bob"}]
+
+        queue = second.bus.queue("results")
+        async with queue.work(log_in):
+            job = await queue.put(None)
+            assert (await job.result(timeout=20))["passwords"] == [SECRET]
+        assert (await fetch_job(Session(second.bus, Settings(), timeout=20), "results", job.id)).result == redacted
 
     first.run(main())
