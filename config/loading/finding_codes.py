@@ -241,6 +241,8 @@ FINDINGS: dict[str, str] = {
     "`covey condition show resource-unreadable`.",
     "doctor.rollout": "A change of declared resources has not reached all nodes and cannot go on, or a node runs a "
     "release that ignores rollouts. See `covey cluster rollout status`.",
+    "doctor.exposed_key": "A declared file has a private key and no `Mode`, and all users can read it. Declare a "
+    "`Mode`. covey does not choose one, because that could lock out the service that reads the key.",
     "doctor.name_taken": "A plugin has the class `File` or the controller `file`, and keeps it. Rename it in the "
     "plugin to use the built-in one.",
     "doctor.orphaned": "Stored resources belong to a plugin that is not installed on their node. Reinstall it, or "

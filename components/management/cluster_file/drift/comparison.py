@@ -38,7 +38,7 @@ class Report(msgspec.Struct, frozen=True):
     """What a node runs, and the `differences` that it finds by itself.
 
     `plugins` maps third-party plugins to their versions. `secrets` has a proof of each shared secret, for the caller's
-    nonce; it allows guessing, so it must reach only components.
+    nonce; it allows guessing, so it must reach only components. `exposed_keys` has paths, only for `doctor`.
     """
 
     version: str
@@ -47,6 +47,7 @@ class Report(msgspec.Struct, frozen=True):
     secrets: frozenset[bytes] = frozenset()
     differences: tuple[Difference, ...] = ()
     corrected: tuple[Correction, ...] = ()
+    exposed_keys: tuple[str, ...] = ()
 
 
 def compare_reports(reports: Mapping[int, Report], names: Mapping[int, str]) -> Iterator[tuple[int, Difference]]:

@@ -22,6 +22,7 @@ from msgspec import UNSET
 from msgspec.structs import asdict
 
 from .comparison import Difference, Report, compare_reports
+from .exposed_keys import describe_exposed_key
 from .local_report import CHECK_TIMEOUT_SECONDS, LocalReporter, ResourceCheck
 
 REPORT_TIMEOUT_SECONDS = CHECK_TIMEOUT_SECONDS + 3.0
@@ -94,13 +95,14 @@ class DriftHandlers:
         `brief`, nothing but the declared resources is compared.
         """
         names = {number: name for number, name in self._node_names().items() if number in numbers}
+        reports: dict[int, Report] = {}
         if brief:
             checked = [number for number in names if number in with_resources]
             results = await asyncio.gather(*map(self._reporter.check_declared, checked))
             differences = [(number, each) for number, result in zip(checked, results, strict=True) for each in result]
             differences += await self._find_hold(with_resources)
         else:
-            differences, _ = await self._compare(names, dict.fromkeys(with_resources, "last_discovery"))
+            differences, reports = await self._compare(names, dict.fromkeys(with_resources, "last_discovery"))
         findings = [
             Finding("doctor.held", "warning", None, each.message, each.hint)
             if each.kind == "hold"
@@ -113,6 +115,8 @@ class DriftHandlers:
             for number, each in differences
             if each.is_failure
         ]
+        for number, report in reports.items():
+            findings += [describe_exposed_key(number, names[number], path) for path in report.exposed_keys]
         unknown = {
             number for number, each in differences if each.state == "unknown" and each.kind in ("node", "resource")
         }

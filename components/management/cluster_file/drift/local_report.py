@@ -23,6 +23,7 @@ from covey.errors import CoveyError, InvalidFile, Refused, SecretFileError
 from covey.plugins.discovery import Candidate
 
 from .comparison import Correction, Difference, Report, compare_runtimes, compare_servers, enumerate_some
+from .exposed_keys import find_exposed_keys
 
 CHECK_TIMEOUT_SECONDS = 12.0
 """Seconds for each check of a node. They run concurrently."""
@@ -70,6 +71,7 @@ class LocalReporter:
             frozenset(hmac.digest(secret.encode(), b"covey drift 1" + nonce, "sha256") for secret in secrets),
             tuple(differences),
             tuple(corrected),
+            await find_exposed_keys(self._local_node.bus) if resources == "last_discovery" else (),
         )
 
     def _third_party(self) -> list[Candidate]:
