@@ -16,7 +16,8 @@ SITE := $(VENV)/site
 RELEASES := 52fbf17 6645589 60d644b 60786a9 27fcddd 407499e c20a2d8 c72329d bf9d47b 4ec2c47
 NEWEST := $(VENV)/newest
 ANSIBLE := $(VENV)/ansible
-STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py tests/test_capabilities.py tests/test_method_lists.py tests/test_messages.py
+STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py tests/test_capabilities.py tests/test_method_lists.py tests/test_messages.py \
+	tests/test_deletion_paths.py
 # The fast suite has no Hypothesis tests, and that plugin would spend seconds preparing for the deselected ones.
 FAST_SUITE := --suite=fast -p no:hypothesispytest
 

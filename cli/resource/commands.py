@@ -13,7 +13,7 @@ from covey.cli.core.output import Block, Fields, Stream, Table, format_cell
 from covey.cli.core.session import Session, run_in_session, run_query
 from covey.cli.core.waiting import confirm_subject, yes_option
 from covey.components.client.operations.node_numbers import node_number
-from covey.errors import CoveyError, UsageError
+from covey.errors import CoveyError, Refused, UsageError
 
 from . import actions
 from .assignments import assignment_parameters, read_assignments
@@ -298,12 +298,18 @@ def define(name: str, node: str | None, **assignments: tuple[str, ...]) -> int:
 @click.argument("key")
 @_node_option
 @yes_option
+@click.option(
+    "--if-reversible/--allow-irreversible",
+    default=None,
+    help="Refuse (exit code 5) to destroy the data of a declared resource, or destroy it. Default: ask on a terminal, "
+    "and refuse in a script or with --yes.",
+)
 @_force_option
 @header_option
-def undefine(name: str, key: str, node: str | None, yes: bool, force: bool) -> int:
+def undefine(name: str, key: str, node: str | None, yes: bool, if_reversible: bool | None, force: bool) -> int:
     """Permanently remove a resource, if its controller supports this.
 
-    See `covey resource show --help` for KEY.
+    A resource that is declared with `protect: true` is refused. See `covey resource show --help` for KEY.
     """
 
     async def locate(session: Session) -> tuple[str, int]:
@@ -314,11 +320,21 @@ def undefine(name: str, key: str, node: str | None, yes: bool, force: bool) -> i
     confirm_subject(f"Remove {name} {key}?", yes, locate, lambda found: f"It is on node {found[1]}.")
 
     async def remove(resources: ResourcesMethods, number: int | None) -> Row:
+        if if_reversible is False:  # A node of 0.10.0 does not know the argument.
+            return await resources.undefine(cls=name, key=key, of_node=number, force=force, if_reversible=False)
         return await resources.undefine(cls=name, key=key, of_node=number, force=force)
 
     def render(data: Row) -> list[Block]:
         return [f"{name} {format_cell(data.key)} on node {data.node_name}: removed"]
 
+    try:
+        return _change_resource(name, node, remove, render)
+    except Refused as error:
+        may_ask = if_reversible is None and not yes
+        if not (may_ask and "irreversible" in error.details):
+            raise
+        confirm_subject(f"{error.message}. Destroy the data for good?", yes, locate)
+    if_reversible = False
     return _change_resource(name, node, remove, render)
 
 

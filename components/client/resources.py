@@ -1,6 +1,7 @@
 """`bus.resources`: list, change and watch resources, with typed results."""
 
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING
 
 from covey.bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
@@ -91,12 +92,18 @@ class Resources:
         *,
         node: int | str | None = None,
         force: bool = False,
+        if_reversible: bool = True,
         timeout: float | None = None,
     ) -> ResourceRow:
-        """Remove a resource and return its last state. One that a failover service manages needs `force`."""
+        """Remove a resource and return its last state. One that a failover service manages needs `force`.
+
+        Raises Refused if the resource is protected. Destroying the data of a declared one needs `if_reversible=False`.
+        """
         number, resources = await self._node_number(node), await self._for_change(cls, timeout)
-        row = await resources.undefine(cls=cls, of_node=number, key=_format_key(key), force=force)
-        return _to_resource_row(row)
+        undefine = partial(resources.undefine, cls=cls, of_node=number, key=_format_key(key), force=force)
+        if if_reversible:  # A node of 0.10.0 does not know the argument.
+            return _to_resource_row(await undefine())
+        return _to_resource_row(await undefine(if_reversible=False))
 
     async def run(
         self,

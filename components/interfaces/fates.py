@@ -24,6 +24,7 @@ class Cause(StrEnum):
     CONTROLLER_CHANGES = auto()
     HELD_UP = auto()
     SAVED_FIRST = auto()
+    NOT_SAVED = auto()
     REPLACES_COPY = auto()
     MAY_REPLACE_COPY = auto()
     REPLACES_INTACT_COPY = auto()
@@ -37,6 +38,8 @@ class Cause(StrEnum):
     COPY_UNKNOWN = auto()
     EDITED = auto()
     OVERWRITES = auto()
+    REPLACES_ORIGINAL = auto()
+    LOSS = auto()
     OFFLINE = auto()
     AWAITS_VALUE = auto()
 
@@ -60,6 +63,7 @@ TEXTS: dict[str, str] = {
     Cause.HELD_UP: "a failure has held up its removal",
     # What a removal loses.
     Cause.SAVED_FIRST: "covey saves a copy first, but anything written after the save is lost",
+    Cause.NOT_SAVED: "it is declared, and covey saves no copy of what is deleted by hand",
     Cause.REPLACES_COPY: "this replaces the copy from an earlier deletion",
     Cause.MAY_REPLACE_COPY: "its node cannot tell whether this replaces a copy from an earlier deletion",
     Cause.REPLACES_INTACT_COPY: (
@@ -76,6 +80,10 @@ TEXTS: dict[str, str] = {
     Cause.COPY_UNKNOWN: "irreversible: it may be created anew beside a saved copy",
     Cause.EDITED: "irreversible: it returns from its saved copy, unless the previous values create it first",
     Cause.OVERWRITES: "irreversible: the saved copy replaces whatever is there",
+    Cause.REPLACES_ORIGINAL: (
+        "irreversible: the options of its controller have changed, so a new original replaces the saved one"
+    ),
+    Cause.LOSS: "irreversible: {detail}",
     Cause.OFFLINE: "the node is not online, and applies the declarations when it joins",
     Cause.AWAITS_VALUE: "it depends on a value that is not known yet",
 }
@@ -105,7 +113,7 @@ class Fate(Result, frozen=True, omit_defaults=True):
     is_irreversible: bool = False
     """Whether covey cannot bring some data back afterwards: those of the resource, or of a saved copy."""
     detail: str = ""
-    """A controller's objection, or why a removal does not seem intended."""
+    """A controller's objection or the loss that it expects, or why a removal does not seem intended."""
     dependants: str = ""
     """Names the resources that may go with a removed one."""
 

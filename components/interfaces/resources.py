@@ -228,6 +228,10 @@ class DeclaredChange(DeclaredResource, frozen=True, omit_defaults=True):
     """Whether a `define` brings a deleted resource back from its copy."""
     has_copy: Maybe[bool] = UNSET
     """Whether there is a copy from an earlier deletion, which this change passes over or replaces, if that is known."""
+    has_earlier_original: bool = False
+    """Whether an original was saved under other options. For a `set`, it also means that this replaces it."""
+    loss: str = ""
+    """Which data the controller expects the change, or the removal, to destroy for good."""
 
     # The rest is about a released resource.
     origin: Origin = Origin.UNKNOWN
@@ -381,7 +385,9 @@ class ResourcesMethods(ResourceQueries, ConditionMethods, RolloutMethods, Protoc
     ) -> Row: ...
     async def keep(self, *, cls: str, key: str, of_node: int | None = ...) -> KeptResource: ...
     async def spell_out_units(self, *, entries: dict[str, Any]) -> dict[str, Any]: ...
-    async def undefine(self, *, cls: str, key: Key, of_node: int | None = ..., force: bool = ...) -> Row: ...
+    async def undefine(
+        self, *, cls: str, key: Key, of_node: int | None = ..., force: bool = ..., if_reversible: bool = ...
+    ) -> Row: ...
     async def run(
         self,
         *,

@@ -399,7 +399,8 @@ class ChangeRequest(msgspec.Struct, frozen=True):
 
     Returns the `Row`, or an `ActionOutcome` for `run`, with `warnings` about invalid controller output. A change with
     an id in `run` can be withdrawn and announces its `ChangeState`. `force` skips the check against failover services.
-    `role` is that of the caller, and None for the node's own changes.
+    `role` is that of the caller, and None for the node's own changes. `if_reversible` refuses a user's `undefine` that
+    loses the data of a declared resource.
 
     Only a node's own declarations use `restore`. Its `values` are the key, and its `action` is the `SavePoint`.
     Only they give `undefine` the key as `values`, with which it reaches the controller even for an unlisted resource.
@@ -416,6 +417,7 @@ class ChangeRequest(msgspec.Struct, frozen=True):
     force: bool = False
     role: Role | None = None
     process_tag: str = ""
+    if_reversible: bool = True
 
     def __repr__(self) -> str:
         return f"ChangeRequest({self.what!r}, {self.cls!r}, {self.id!r}, …)"  # The values may be sensitive.

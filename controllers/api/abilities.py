@@ -84,7 +84,8 @@ class Preview:
 
     `attributes` are those that `discover` would report if the resource were declared. They are None if it does not
     exist, and empty if they are not known. `diffs` has the lines of a unified diff for some attributes, without the
-    header. `warnings` are printed with the plan.
+    header. `warnings` are printed with the plan. `loss` says which data the step would destroy for good, and makes it
+    irreversible.
 
     For a removal, `stays` says why `undefine` would raise `ResourceStays`. `is_created` says whether restoring the
     original would delete the resource. With None, the node's own record counts.
@@ -95,6 +96,7 @@ class Preview:
     warnings: Sequence[str] = ()
     stays: str = ""
     is_created: bool | None = None
+    loss: str = ""
 
 
 class Previewable(ABC):

@@ -82,6 +82,7 @@ class ReportedPreview(Result, frozen=True):
     failure: str = ""
     stays: str = ""
     is_created: bool | None = None
+    loss: str = ""
 
 
 class RunningOperation(Result, frozen=True):

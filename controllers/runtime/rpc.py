@@ -640,7 +640,14 @@ class ControllerService:
             attributes = redact_attributes(description, valid)
         diffs = {name: [scrub(str(line)) for line in lines] for name, lines in preview.diffs.items()}
         warnings = [scrub(str(warning)) for warning in preview.warnings]
-        return ReportedPreview(attributes, diffs, warnings, stays=scrub(preview.stays), is_created=preview.is_created)
+        return ReportedPreview(
+            attributes,
+            diffs,
+            warnings,
+            stays=scrub(preview.stays),
+            is_created=preview.is_created,
+            loss=scrub(preview.loss),
+        )
 
     async def _apply_change(
         self,

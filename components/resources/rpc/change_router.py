@@ -31,7 +31,7 @@ from covey.components.resources.peers import PeerMethods, call_peer
 from covey.controllers.runtime.interface import call_controller
 from covey.controllers.schema.key_notation import key_text
 from covey.controllers.schema.queries import Row
-from covey.errors import BadAttribute, CoveyError, Denied, Overloaded, ResourceManaged
+from covey.errors import BadAttribute, CoveyError, Denied, Overloaded, Refused, ResourceManaged
 
 from .action_history import ActionHistory, Run
 from .caller_watch import wait_for_disconnect
@@ -76,6 +76,8 @@ class ChangeRouter:
         self.routes: dict[str, int] = {}
         self.note_change: Callable[[ChangeRequest, Outcome], list[str]] = lambda change, result: []
         """Learns of each change that succeeded on this node, and returns warnings for its caller."""
+        self.check_declarations: Callable[[ChangeRequest], Awaitable[None]] = _allow
+        """Raises Refused if the declarations forbid a user's change on this node."""
         self._bus = bus
         self._node = node
         self._runner = runner
@@ -83,7 +85,7 @@ class ChangeRouter:
         self._background = background
         self._pending: dict[str, _Pending] = {}
         runner.on("change_state", self._on_change_state)
-        runner.check_change = lambda change: check_against_failover(bus, cluster, change, node)
+        runner.check_change = self._recheck
         runner.headers_of_run = self._headers_of_run
 
     def new_run(self, request: Request) -> str:
@@ -191,11 +193,18 @@ class ChangeRouter:
                 for variant in await self._cluster.variants.fetch_variants(change.cls):
                     require_role(change, variant.description)
             await check_against_failover(self._bus, self._cluster, change, self._node)
-        except (Denied, ResourceManaged) as error:
+            await self.check_declarations(change)
+        except (Denied, Refused, ResourceManaged) as error:
             await audit(
                 self._bus, caller, uid, f"resource_{change.what}", error.code, _audit_details(change, change.id)
             )
             raise
+
+    async def _recheck(self, change: ChangeRequest) -> None:
+        """Raise CoveyError if a change that has waited is no longer allowed."""
+        await check_against_failover(self._bus, self._cluster, change, self._node)
+        if change.run in self._pending:  # Any other change is the node's own, which a plan has checked.
+            await self.check_declarations(change)
 
     def _submit(self, pending: _Pending, cause: str) -> tuple[str, Awaitable[Outcome | CoveyError]]:
         run = pending.change.run
@@ -260,6 +269,10 @@ class ChangeRouter:
         return refusal
 
 
+async def _allow(change: ChangeRequest) -> None:
+    pass
+
+
 async def _unwrap(outcome: Awaitable[Outcome | CoveyError]) -> Outcome:
     result = await asyncio.shield(outcome)
     if isinstance(result, CoveyError):
@@ -276,6 +289,8 @@ def _audit_details(change: ChangeRequest, resource_id: str | None, key: str | No
         details["run"] = change.run
     if change.force:
         details["force"] = True
+    if not change.if_reversible:
+        details["allow_irreversible"] = True
     return details
 
 

@@ -269,11 +269,21 @@ class ResourceHandlers(ActionHandlers):
 
     @verb(Role.OPERATOR)
     async def undefine(
-        self, request: Request, *, cls: str, key: Key, of_node: int | None = None, force: bool = False
+        self,
+        request: Request,
+        *,
+        cls: str,
+        key: Key,
+        of_node: int | None = None,
+        force: bool = False,
+        if_reversible: bool = True,
     ) -> Row:
-        """Remove a resource and return its last row. One that a failover service manages needs `force`."""
+        """Remove a resource and return its last row. One that a failover service manages needs `force`.
+
+        Raises Refused if it is protected, or with `if_reversible` if the data of a declared resource would be lost.
+        """
         row = await self._find_changeable(cls, key, of_node)
-        change = ChangeRequest("undefine", cls, row.id, force=force)
+        change = ChangeRequest("undefine", cls, row.id, force=force, if_reversible=if_reversible)
         try:
             return await self._changes.route(request, row.node, change, Row)
         except ResourceStays as error:  # Callers know this failure by the general code.

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +34,7 @@ from covey.controllers.schema.content import (
 from covey.errors import Cancelled, CoveyError, ResourceStays
 
 from .changes import Changer, find_id
+from .copy_space import NO_SPACE, find_unkept
 from .diff import format_diff
 from .host_checks import find_change_warnings, find_removal_warnings
 from .location import Signature, Snapshot, locate, read_signature
@@ -105,6 +106,8 @@ class File(Controller, Restorable, Previewable):
         self._stored_paths = dict(self._has_held_secret)
         self._changing_path = ""
         self._lacks_declarations = False
+        self._unkept: tuple[Proposal, set[str]] = Proposal(), set()
+        """The last proposal, which a plan passes with each of its paths, and those whose copies would not be kept."""
 
     @discovery_deadline
     def first_rendering_timeout(self) -> float:
@@ -180,11 +183,27 @@ class File(Controller, Restorable, Previewable):
             diffs["Template"] = lines[2:] or lines  # The first two name the file, unless there is only a note.
         if proposal.wants_attributes or proposal.wants_diffs:
             return Preview(attributes=attributes, diffs=diffs)
+        loss = self._preview_loss(spec.path, proposal)
         if proposal.is_removal:
-            return self._preview_removal(spec, proposal)
+            return replace(self._preview_removal(spec, proposal), loss=loss)
         if spec.kind == "absent":
-            return Preview(warnings=list(find_removal_warnings(spec.path, self._changer.environment())))
-        return Preview(warnings=list(find_change_warnings(spec, proposal.declared)))
+            return Preview(warnings=list(find_removal_warnings(spec.path, self._changer.environment())), loss=loss)
+        return Preview(warnings=list(find_change_warnings(spec, proposal.declared)), loss=loss)
+
+    def _preview_loss(self, path: str, proposal: Proposal) -> str:
+        """Return why the present content of a path would be lost, or "". The store then need not keep it."""
+        known, unkept = self._unkept
+        if known is not proposal:
+            with self._lock:
+                before = {each: entry.declared for each, entry in self._entries.items()}
+            after = {each.key["Path"]: each.attributes for each in proposal.declared}
+            unkept = find_unkept(self._store, before, after)
+            self._unkept = proposal, unkept
+        if path in unkept:
+            self._store.expendable.add(path)
+            return NO_SPACE
+        self._store.expendable.discard(path)
+        return ""
 
     def _preview_removal(self, spec: Spec, proposal: Proposal) -> Preview:
         """Predict the removal of a path: its warnings, any reason why the path stays, and whether covey created it."""
@@ -226,6 +245,8 @@ class File(Controller, Restorable, Previewable):
         path = resource.key["Path"]
         with self._changing(path) as entry:
             self._refuse_alias(path, ResourceStays)
+            if entry.declared.get("Type") != "absent" and entry.declared:
+                self._store.expendable.discard(path)  # This removal is by hand, and not the one that a plan has shown.
             self._changer.release(path, is_declared_absent=entry.declared.get("Type") == "absent")
             entry.reported = None
 

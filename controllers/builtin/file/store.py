@@ -21,11 +21,15 @@ from covey.controllers.api.base import Failed
 
 from .location import MAX_FOUND_BYTES, Snapshot
 
-MAX_COPIES = {"original": 1, "edited": 10, "previous": 3}
-"""Copies per path: of what covey found first, of what others wrote later, and of what covey wrote."""
+MAX_COPIES = {"original": 1, "removed": 10, "edited": 10, "previous": 3}
+"""Copies per path: of what covey found first, of what others wrote later and covey removed or replaced, and of what
+covey wrote."""
+
+PERMANENT_SUFFIXES = (".original", ".removed")
+"""These copies may be all that is left of a file, so they never make room for those of other paths."""
 
 MAX_SAVED_BYTES = 256 * 1024 * 1024
-"""The size of all copies. Beyond it, the oldest are deleted, except for the originals."""
+"""The size of all copies. Beyond it, the oldest are deleted, except for the permanent ones."""
 
 MAX_UNLISTED_HISTORIES = 2000
 """Paths that keep their history after they are no longer listed. That many can be removed, and rolled back, at once."""
@@ -101,6 +105,8 @@ class Store:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self.expendable: set[str] = set()
+        """The paths whose removal a plan has shown as irreversible, so that their copies need not be permanent."""
         self._saved_bytes: int | None = None
         self._key = b""
         self._key_lock = threading.Lock()
@@ -151,7 +157,7 @@ class Store:
             if old.data is None:
                 text = f"{path} is larger than {MAX_FOUND_BYTES >> 20} MiB, so it cannot be saved first"
                 raise Failed(text, "move it away")
-            copy = self._add_copy(path, history, old, [old_id, reported_id])
+            copy = self._add_copy(path, history, old, [old_id, reported_id], is_removal=not new_id)
             reported_copy = None if copy.reason == "previous" else self.copies_directory(path) / copy.name
             if new_id:
                 history.written = [each for each in history.written if each == old_id]
@@ -160,6 +166,14 @@ class Store:
         # Without copies, losing the record only makes covey's own content count as found.
         self._save_history(path, history, sync=bool(history.copies))
         return reported_copy
+
+    def predict_reason(self, path: str, found: Snapshot) -> str:
+        """Return whether the next change would save a content as `original`, `previous` or `edited`."""
+        content_id = self.identify(path, found.kind, found.data)
+        history = self._current_history(path, found, content_id)
+        if history.original in (None, content_id):
+            return "original"
+        return "previous" if content_id in history.written else "edited"
 
     def record_permissions(self, path: str, old: Snapshot) -> None:
         """Save the owner and the mode that are about to be replaced, unless covey has changed the path before."""
@@ -248,7 +262,8 @@ class Store:
         unlisted = set(self.directory.glob("saved/*")).difference(map(self.copies_directory, listed))
         oldest_first = sorted(unlisted, key=lambda directory: directory.stat().st_mtime_ns)
         for directory in oldest_first[:-MAX_UNLISTED_HISTORIES]:
-            if any(directory.glob("*.original")):  # Look on the disk, since the history may be damaged.
+            # Look on the disk, since the history may be damaged.
+            if any(copy.suffix in PERMANENT_SUFFIXES for copy in directory.iterdir()):
                 continue
             if not self.load(directory / ".history.json", History, History()).has_foreign_data:
                 shutil.rmtree(directory)
@@ -269,7 +284,7 @@ class Store:
             history.is_inherited = history.has_original and history.original != ""
         return msgspec.structs.replace(history, format=5)
 
-    def _add_copy(self, path: str, history: History, old: Snapshot, ids: list[str]) -> _Copy:
+    def _add_copy(self, path: str, history: History, old: Snapshot, ids: list[str], *, is_removal: bool) -> _Copy:
         """Write a copy, and delete those that it displaces. Content that is saved again keeps its one copy."""
         for copy in list(history.copies):
             if copy.reason == "original" and copy.ids[0] != history.original:
@@ -285,6 +300,8 @@ class Store:
             reason = same.reason
         else:
             reason = "previous" if ids[0] in history.written else "edited"
+        if reason == "edited" and is_removal and old.data and path not in self.expendable:
+            reason = "removed"
         if same is not None and same.reason != reason:
             (self.copies_directory(path) / same.name).unlink(missing_ok=True)
             same = None
@@ -302,13 +319,25 @@ class Store:
                 history.copies.remove(displaced)
                 (self.copies_directory(path) / displaced.name).unlink(missing_ok=True)
 
+    def count_available_bytes(self) -> int:
+        """Return how much of the limit the permanent copies leave."""
+        available = MAX_SAVED_BYTES
+        for copy in self._list_copies():
+            if copy.suffix in PERMANENT_SUFFIXES:
+                with suppress(FileNotFoundError):  # A change may run meanwhile.
+                    available -= copy.stat().st_size
+        return available
+
+    def _list_copies(self) -> Iterable[Path]:
+        return self.directory.glob("saved/*/[0-9]*")
+
     def _evict_oldest_copies(self, size: int) -> None:
         """Keep the copies within their limit. The running total ignores deletions, so it is recounted at the limit."""
         if self._saved_bytes is None or self._saved_bytes + size > MAX_SAVED_BYTES:
-            copies = {copy: copy.stat() for copy in self.directory.glob("saved/*/[0-9]*")}
+            copies = {copy: copy.stat() for copy in self._list_copies()}
             self._saved_bytes = sum(status.st_size for status in copies.values())
             for copy in sorted(copies, key=lambda copy: copies[copy].st_mtime_ns):
-                if self._saved_bytes + size > MAX_SAVED_BYTES and copy.suffix != ".original":
+                if self._saved_bytes + size > MAX_SAVED_BYTES and copy.suffix not in PERMANENT_SUFFIXES:
                     copy.unlink()
                     self._saved_bytes -= copies[copy].st_size
         self._saved_bytes += size

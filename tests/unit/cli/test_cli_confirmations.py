@@ -100,3 +100,26 @@ def test_a_node_that_was_replaced_at_the_prompt_is_not_undefined(covey: Any, bus
     outcome = covey("node", "undefine", "3", input="y\n")
     assert outcome.exit_code == 3 and "core.changed_meanwhile" in outcome.stderr
     assert {verb for _, verb, _ in bus.calls} == {"node_ls"}
+
+
+@pytest.mark.usefixtures("terminal")
+@pytest.mark.parametrize(
+    ("options", "answers", "code"),
+    [([], "y\ny\n", 0), ([], "y\nn\n", 130), (["--yes"], "y\n", 5), (["--if-reversible"], "y\ny\n", 5)],
+)
+def test_deleting_a_declared_resource_by_hand_needs_a_second_answer(
+    covey: Any, bus: Any, options: list[str], answers: str, code: int
+) -> None:
+    row = {"class": "Db", "id": "1", "key": {"Name": "a"}, "node": 1, "attributes": {}, "age_s": None}
+    deleted = []
+
+    def undefine(if_reversible: bool = True, **_: Any) -> Any:
+        if if_reversible:
+            raise Refused("deleting Db a is irreversible", irreversible=["Db a on n1"])
+        deleted.append(row)
+        return row
+
+    bus.responses |= {("resources", "show"): row, ("resources", "undefine"): undefine, ("resources", "deadline"): 1.0}
+    bus.responses |= {("dcm", "node_ls"): [], ("resources", "declaration"): None}
+    outcome = covey("resource", "undefine", "Db", "a", *options, input=answers)
+    assert (outcome.exit_code, bool(deleted)) == (code, code == 0), outcome.stderr

@@ -304,6 +304,53 @@ def test_saved_copies_are_private_and_bounded(host: Host, monkeypatch: pytest.Mo
     assert host.saved() == [(".original", "first"), (".previous", "d")]
 
 
+def edit_files(host: Host, names: str) -> list[Path]:
+    """Let covey create files, and give each ten bytes that covey has not written."""
+    paths = [host.path.with_name(name) for name in names]
+    for path in paths:
+        host.apply(path, Content="")
+        path.write_text(path.name * 10)
+    return paths
+
+
+def preview_losses(host: Host, paths: list[Path], **values: Any) -> list[bool]:
+    resources = [covey.Resource("File", {"Path": str(path)}, "", values) for path in paths]
+    proposal = covey.Proposal(declared=resources)
+    return [bool(host.controller.preview(resource, proposal).loss) for resource in resources]
+
+
+@pytest.mark.parametrize("is_planned", [True, False])
+def test_the_copy_of_a_removed_file_goes_only_if_a_plan_has_said_so(
+    host: Host, monkeypatch: pytest.MonkeyPatch, is_planned: bool
+) -> None:
+    monkeypatch.setattr(store, "MAX_SAVED_BYTES", 25)
+    paths = edit_files(host, "abcd")
+    if is_planned:
+        assert preview_losses(host, paths, Type="absent") == [False, False, True, True]
+    for path in reversed(paths):
+        host.apply(path, Type="absent")
+    assert {text[0] for _, text in host.saved()} == set("ab" if is_planned else "abcd")
+    assert preview_losses(host, edit_files(host, "e"), Type="absent") == [True], "the earlier copies count too"
+
+
+def test_replacing_more_edited_contents_than_can_be_saved_is_a_loss(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "MAX_SAVED_BYTES", 25)
+    paths = edit_files(host, "abc")
+    content = host.node.store("new")
+    assert preview_losses(host, paths, Content=content) == [True] * 3
+    assert preview_losses(host, paths, Mode="0600") == [False] * 3
+    monkeypatch.setattr(store, "MAX_SAVED_BYTES", 30)
+    assert preview_losses(host, paths, Content=content) == [False] * 3
+
+
+def test_an_original_is_kept_beyond_the_limit(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "MAX_SAVED_BYTES", 1)
+    host.path.write_text("theirs")
+    assert preview_losses(host, [host.path], Type="absent") == [False]
+
+
 def test_only_the_last_removed_files_and_the_originals_keep_their_copies(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:

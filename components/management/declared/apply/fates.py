@@ -32,7 +32,15 @@ class Fates:
     last_undeclared: Mapping[str, int] = field(default_factory=dict)
     """For a rollback, the last version without the resource of each declaration."""
 
-    def decide(self, row: DeclaredChange, node: str, *, may_add_data: bool = False, is_edited: bool = False) -> Fate:
+    def decide(
+        self,
+        row: DeclaredChange,
+        node: str,
+        *,
+        may_add_data: bool = False,
+        is_edited: bool = False,
+        was_never_deleted: bool = False,
+    ) -> Fate:
         """Return the fate of the resource of one node's row. `Circumstances` explains the options."""
         if row.ability is None:  # The node has not said, so the descriptions decide.
             descriptions = self.classes.get(row.cls, ())
@@ -47,6 +55,7 @@ class Fates:
             changes_controller=row.cls in self.file.classes or row.cls in self.file.removed_classes,
             may_add_data=may_add_data,
             is_edited=is_edited,
+            was_never_deleted=was_never_deleted,
         )
         return decide_fate(row, circumstances)
 

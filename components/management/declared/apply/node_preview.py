@@ -17,7 +17,7 @@ from covey.bus.messages import Role
 from covey.bus.rpc.typed.interface import Interface
 from covey.components.interfaces.cluster_file import NodeChange
 from covey.components.interfaces.declarations import controller_of
-from covey.components.interfaces.fates import Fate
+from covey.components.interfaces.fates import Cause, Fate
 from covey.components.interfaces.resources import DeclaredChange, Origin
 from covey.components.management.declared.model.declaration import SECTION, Classes, Declaration, is_built_in_file
 from covey.components.management.declared.model.references import Reading, Reference
@@ -29,9 +29,11 @@ from covey.config.utilities.suggestions import format_some
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.content import is_content_reference
 from covey.errors import BadAttribute, CoveyError, ResourceNotFound, Timeout
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from .context import Apply, declared_resources
+from .deletion_history import DeletionHistory, read_deletion_history
 from .fates import Fates
 from .reference_plan import Values, describe_values, predict_values
 from .review import MAX_WARNINGS
@@ -76,6 +78,8 @@ class NodePreview:
         self._fates = fates
         self._values: dict[str, Values] = {}
         """The known values of references, by node."""
+        self._deletions: DeletionHistory | None = None
+        """It is read only if some node cannot tell whether it has a copy."""
         self._data_classes = {
             cls: versions
             for cls, versions in apply.classes.items()
@@ -89,8 +93,11 @@ class NodePreview:
         # A check on the nodes reads their secret files, so the caller needs the role that the changes require.
         rows_of = self._rows_of if self._file.role >= self._apply.plan.role else self._releases_of
         merged: dict[tuple[str, ...], NodeChange] = {}
-        for node, rows in zip(nodes, await asyncio.gather(*map(rows_of, nodes)), strict=True):
-            # After a restore, a resource may have been deleted although it is declared.
+        rows_by_node = await asyncio.gather(*map(rows_of, nodes))
+        # After a restore, a resource may have been deleted although it is declared, and the history does not show it.
+        if not is_held and any(self._has_unknown_copy(row) for rows in rows_by_node for row in rows):
+            self._deletions = await read_deletion_history(self._apply, self._data_classes)
+        for node, rows in zip(nodes, rows_by_node, strict=True):
             for row, fate in self._decide_fates(node, rows, existing={} if is_held else self._apply.before):
                 self._warn_about_leftover(node, row, fate)
                 for warning in self._list_warnings(node, row, fate):
@@ -187,12 +194,18 @@ class NodePreview:
     def _with_changed_controllers(self, new: _Declarations, rows: list[DeclaredChange]) -> list[DeclaredChange]:
         """Give each of the `new` declarations whose controller this file changes a row `unknown` instead of its own.
 
-        The node has responded under the old settings.
+        The node has responded under the old settings. It may still make the change under them, so its losses count.
         """
         unpredictable = {name: each for name, each in new.items() if each.cls in self._file.classes}
         corrected = [row for row in rows if row.action == "release" or row.name not in unpredictable]
         note = "this file changes its controller, and the node applies it after the next discovery"
-        return corrected + [_unknown_row(name, each, note) for name, each in unpredictable.items()]
+        responses = {row.name: row for row in rows if row.action != "release"}
+        for name, declaration in unpredictable.items():
+            row = _unknown_row(name, declaration, note)
+            if response := responses.get(name):
+                row = replace(row, has_earlier_original=response.has_earlier_original, loss=response.loss)
+            corrected.append(row)
+        return corrected
 
     async def _with_diffs(
         self, node: str, peer: _PeerMethods, declarations: _Declarations, rows: list[DeclaredChange]
@@ -218,7 +231,7 @@ class NodePreview:
             return row
         # The node did not have the template yet. A diff does not show that a resource with data exists, though.
         if row.action == "unknown" and row.cls not in self._data_classes:
-            return replace(rendered, warnings=row.warnings)
+            return replace(rendered, warnings=row.warnings, loss=row.loss)
         return replace(row, failure=rendered.note or row.failure, diffs=rendered.diffs)
 
     async def _render(self, node: str, peer: _PeerMethods, templates: _Declarations) -> dict[str, DeclaredChange]:
@@ -255,6 +268,8 @@ class NodePreview:
         if row.overwritten and self._file.is_rollback:
             found = ", ".join(f"{name} was {value}" for name, value in row.overwritten.items())
             yield f"{resource} cannot be restored; before covey changed it, {found}"
+        if row.action == "release" and self._file.is_rollback and Cause.OTHER_OPTIONS in fate.causes:
+            yield f"{resource} cannot be restored: {fate.describe()}; {_describe_original(row)}"
         if row.name not in self._apply.changed:
             return
         if fate.outcome == "create_over_copy":
@@ -297,7 +312,30 @@ class NodePreview:
         new, edited = self._compare_data(node, existing) if may_create else (set(), set())
         unchecked = new | (edited & self._apply.unfinished)
         for row in rows:
-            yield row, self._fates.decide(row, node, may_add_data=row.name in unchecked, is_edited=row.name in edited)
+            fate = self._fates.decide(
+                row,
+                node,
+                may_add_data=row.name in unchecked,
+                is_edited=row.name in edited,
+                was_never_deleted=self._was_never_deleted(node, row),
+            )
+            yield row, fate
+
+    def _has_unknown_copy(self, row: DeclaredChange) -> bool:
+        """Return whether a row may create a resource with data, without knowing whether it has a saved copy."""
+        may_create = row.action == "unknown" or (row.action == "define" and row.has_copy is UNSET)
+        return may_create and row.cls in self._data_classes
+
+    def _was_never_deleted(self, node: str, row: DeclaredChange) -> bool:
+        """Return whether covey has never deleted the resource of a row that cannot tell whether it has a copy."""
+        declaration = self._apply.after.get(row.name)
+        if self._deletions is None or declaration is None or not self._has_unknown_copy(row):
+            return False
+        # A node that has responded knows the deletions before the oldest retained version from its own records.
+        if row.action == "unknown" and not self._deletions.is_complete:
+            return False
+        resources = declared_resources({row.name: declaration}, self._data_classes, node)
+        return self._deletions.dropped.isdisjoint(resources)
 
     def _with_values(self, change: NodeChange, node: str) -> NodeChange:
         """Add the values that the references of a row's declaration have on a node."""
@@ -327,6 +365,13 @@ def _as_node_change(row: DeclaredChange, fate: Fate) -> NodeChange:
     is_adopted = row.action == "release" and row.origin is not Origin.CREATED
     change = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, note, row.diffs, fate=fate)
     return replace(change, is_adopted=True) if is_adopted else change
+
+
+def _describe_original(row: DeclaredChange) -> str:
+    """Say what is left of a released resource's original after a change of its controller's options."""
+    if row.has_earlier_original:
+        return "its controller still has the original from before that change, which you can restore by hand"
+    return "it keeps covey's changes, and no original from before that change is known"
 
 
 def _without_host_details(row: DeclaredChange) -> DeclaredChange:

@@ -2,6 +2,7 @@
 
 A plan calls `decide_fate` with the facts that each node has sent, and stores only the removals that it allows. A node
 calls it again, with its present facts, when it makes a change. The manual has the rules for removals as a table.
+Every deletion is decided here, which `tests/test_deletion_paths.py` checks.
 """
 
 from typing import NamedTuple
@@ -10,6 +11,7 @@ from covey.components.interfaces.fates import Cause, Fate
 from covey.components.interfaces.resources import Ability, DeclaredChange, Origin
 from covey.controllers.schema.key_notation import UNIT_CLASS
 from msgspec import UNSET
+from msgspec.structs import replace
 
 
 class Circumstances(NamedTuple):
@@ -32,6 +34,8 @@ class Circumstances(NamedTuple):
     """Whether its class holds data, and the node may have yet to create it."""
     is_edited: bool = False
     """Whether its class holds data, and the apply gives it other values."""
+    was_never_deleted: bool = False
+    """Whether the history of the settings shows that covey cannot have a copy from a deletion."""
 
 
 def ability_of(cls: str, *, can_restore: bool, can_undefine: bool = True) -> Ability:
@@ -45,6 +49,18 @@ def ability_of(cls: str, *, can_restore: bool, can_undefine: bool = True) -> Abi
 
 def decide_fate(facts: DeclaredChange, circumstances: Circumstances) -> Fate:
     """Return what becomes of a resource. For a `release`, that is what its removal would do."""
+    fate = _decide_step(facts, circumstances)
+    if fate.outcome in ("leave", "refuse"):
+        return fate
+    if facts.has_earlier_original and facts.action != "release":
+        fate = replace(fate, causes=(*fate.causes, Cause.REPLACES_ORIGINAL), is_irreversible=True)
+    if facts.loss and not fate.detail:  # With a `detail`, the controller declines the deletion that would cause it.
+        fate = replace(fate, causes=(*fate.causes, Cause.LOSS), is_irreversible=True, detail=facts.loss)
+    return fate
+
+
+def _decide_step(facts: DeclaredChange, circumstances: Circumstances) -> Fate:
+    may_pass_over_copy = circumstances.may_add_data and not circumstances.was_never_deleted
     match facts.action:
         case "release":
             return _decide_removal(facts, circumstances)
@@ -53,11 +69,22 @@ def decide_fate(facts: DeclaredChange, circumstances: Circumstances) -> Fate:
         case "set":
             return Fate("change")
         case "unknown" if facts.awaits_value:
-            return Fate("unknown", (Cause.AWAITS_VALUE,), is_irreversible=circumstances.may_add_data)
+            return Fate("unknown", (Cause.AWAITS_VALUE,), is_irreversible=may_pass_over_copy)
         case "unknown":
             causes = (Cause.OFFLINE,) if facts.is_offline else ()
-            return Fate("unknown", causes, is_irreversible=circumstances.may_add_data)
+            return Fate("unknown", causes, is_irreversible=may_pass_over_copy)
     return Fate("leave")
+
+
+def decide_direct_deletion(*, is_declared: bool, is_file: bool) -> Fate:
+    """Return the fate of a resource that is deleted without a plan: by hand, or to undo its failed creation.
+
+    The node saves no copy for that, so only a file can be brought back. covey does not answer for an undeclared
+    resource.
+    """
+    if is_declared and not is_file:
+        return Fate("delete", (Cause.NOT_SAVED,), is_irreversible=True)
+    return Fate("delete")
 
 
 def _decide_creation(facts: DeclaredChange, circumstances: Circumstances) -> Fate:
@@ -68,7 +95,7 @@ def _decide_creation(facts: DeclaredChange, circumstances: Circumstances) -> Fat
         return Fate("restore", (Cause.HAS_COPY,))
     if facts.has_copy:
         return Fate("create_over_copy", (Cause.OTHER_COPY,), is_irreversible=True)
-    if facts.has_copy is UNSET:
+    if facts.has_copy is UNSET and not circumstances.was_never_deleted:
         return Fate("create", (Cause.COPY_UNKNOWN,), is_irreversible=True)
     return Fate("create")
 

@@ -6,7 +6,7 @@ from typing import Any
 from covey.components.interfaces.fates import Cause, Fate
 from covey.components.interfaces.resources import Origin
 from covey.components.management.declared.model.declaration import Secrets, Tombstone, resolve
-from covey.components.management.declared.model.fate import Circumstances, decide_fate
+from covey.components.management.declared.model.fate import Circumstances, decide_direct_deletion, decide_fate
 from covey.components.management.declared.model.units import units_in_use
 from covey.components.management.declared.node.state.declared_class import DeclaredClass, Identity
 from covey.components.management.declared.node.state.entries import Assessment, Entry, ExpectedResult, Observation
@@ -67,6 +67,11 @@ class PlannedChange:
         return self.entry.target.key
 
     @property
+    def _is_file(self) -> bool:
+        """Whether the class is covey's own `File`."""
+        return self._declared.is_restorable and not self._declared.restores_deleted
+
+    @property
     def fate(self) -> Fate:
         """What the change does to the resource, by what the node knows now."""
         if tombstone := self.entry.declaration.tombstone:
@@ -80,7 +85,7 @@ class PlannedChange:
         if facts.origin is Origin.FOREIGN and not tombstone.needs_record:
             facts = replace(facts, origin=Origin.ADOPTED)
         circumstances = Circumstances(
-            is_file=self._declared.is_restorable and not self._declared.restores_deleted,
+            is_file=self._is_file,
             is_rollback=is_rollback,
             last_undeclared=tombstone.last_undeclared,
             has_other_values=self.assessment.has_other_values,
@@ -125,7 +130,9 @@ class PlannedChange:
         is_repair = self.assessment.action == "define" and self._is_known_to_have_existed
         # Restoring data that were saved a moment ago could only lose what was written since.
         is_restored_at_once = self._declared.restores_deleted and self._restores_original
-        if needs_original and not (is_repair or is_restored_at_once or self._takes_removal_back):
+        is_shown = self._declared.identify_edit(self.entry) in self._declared.shown_replacements
+        keeps_original = self._takes_removal_back or (self._declared.has_earlier_original(record) and not is_shown)
+        if needs_original and not (is_repair or is_restored_at_once or keeps_original):
             points.append("original")
         if self._removes_something and self._needs_removal_copy(record):
             points.append("removal")
@@ -279,8 +286,8 @@ class PlannedChange:
         if action == "define":
             # If this node has seen or created the resource before, somebody has deleted it and this is a repair.
             is_repair = self.entry.was_seen or isinstance(record.origin, Created)
-            if self._declared.is_restorable and not self._declared.restores_deleted and not is_repair:
-                # Nobody has confirmed this deletion, so it is only for a file, whose controller keeps what it removes.
+            deletion = decide_direct_deletion(is_declared=True, is_file=self._is_file)
+            if not (is_repair or deletion.is_irreversible):  # Nobody has confirmed this deletion.
                 return Undefine(self.key)
             return SetBack(unknown=record.unknown_attributes)  # Without values, it does nothing.
         # A resource that this unfinished change has defined has no previous values to return to.

@@ -32,5 +32,6 @@ def collect_release_facts(declared: DeclaredClass, name: str, cls: str, identity
         managed_since=record.managed_since,
         has_copy=declared.has_unused_copy(identity.id) or record.is_restoring,
         has_had_other_options=declared.has_had_other_options(record),
+        has_earlier_original=declared.has_earlier_original(record),
         has_other_options=declared.has_other_options(record),
     )

@@ -46,9 +46,6 @@ DISCOVERY_POLL_SECONDS = 0.02
 
 DIFF_TIMEOUT_SECONDS = 10.0
 
-COPY_UNKNOWN = "its controller cannot tell whether creations of this class pass over copies of deleted data"
-"""A warning, which only the first such row of a class has."""
-
 UNCHECKED = ReportedPreview(warnings=["it could not be checked, because its controller did not respond in time"])
 """Stands in for a missing response. Its `attributes` are empty and not None, so the resource does not seem missing."""
 
@@ -141,7 +138,7 @@ class NodePreview:
         shown = [old.identify(old.entries[row.name]) for row in releases if row.action == "release"]
         self._note_shown(cls, [identity.id for identity in shown if identity], observation)
         if new.restores_deleted:
-            changes = _warn_of_unknown_copies(await self._with_copies(changes, new))
+            changes = await self._with_copies(self._show_replaced_originals(cls, changes, new), new)
             releases = await self._with_copies(releases, old)
         changes = await self._with_warnings(changes, new, new, is_removal=False)
         releases = await self._with_warnings(releases, old, new, is_removal=True)
@@ -156,6 +153,17 @@ class NodePreview:
             present = running.entry_of(resource_id)
             if present is None or not present.declaration.tombstone:
                 note_known_values(running, resource_id, observation)
+
+    def _show_replaced_originals(
+        self, cls: str, rows: list[DeclaredChange], new: DeclaredClass
+    ) -> list[DeclaredChange]:
+        """Mark the edits that replace an original from other options of the controller, and let only them do so."""
+        running = self._running(cls)
+        edited = self._list_changed(cls, {name: entry.declaration for name, entry in new.entries.items()})
+        names = {row.name for row in rows if row.action == "set"}.intersection(edited)
+        names = {name for name in names if new.has_earlier_original(new.record_of(new.entries[name]))}
+        running.shown_replacements = {new.identify_edit(new.entries[name]) for name in names}
+        return [replace(row, has_earlier_original=True) if row.name in names else row for row in rows]
 
     def _list_maintained(self, cls: str) -> set[str]:
         """Return the ids of the applied resources that this node would recreate if they went missing."""
@@ -287,12 +295,6 @@ def _with_warning(row: DeclaredChange, *warnings: str) -> DeclaredChange:
     return replace(row, warnings=(*row.warnings, *warnings))
 
 
-def _warn_of_unknown_copies(rows: list[DeclaredChange]) -> list[DeclaredChange]:
-    """Warn in the first creation of a class whose controller cannot tell whether it passes over a copy."""
-    first = next((row for row in rows if row.action == "define" and row.has_copy is UNSET), None)
-    return [_with_warning(row, COPY_UNKNOWN) if row is first else row for row in rows]
-
-
 def _mark_outdated(rows: list[DeclaredChange], cls: str, changed: set[str]) -> list[DeclaredChange]:
     """Warn in the rows of the `changed` declarations that they rest on an older listing. Each gets at least one row."""
     warning = f"the plan uses an older listing, because the discovery took more than {DISCOVERY_TIMEOUT_SECONDS:g} s"
@@ -309,7 +311,7 @@ def _with_preview(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChan
     the same resource.
     """
     failure = [f"it will fail: {preview.failure}"] if preview.failure else []
-    row = _with_warning(row, *preview.warnings, *failure)
+    row = replace(_with_warning(row, *preview.warnings, *failure), loss=preview.loss)
     if row.action != "release":
         return row
     # The controller's answer comes from the *original*, the state that it saved before covey's first change. If the

@@ -46,6 +46,11 @@ class DeclaredClass:
         """That of the whole node."""
         self.watched_removals: set[str] = set()
         """The tombstones whose resources had no copy when this run first looked, so it knows all their attempts."""
+        self.shown_replacements: set[tuple[str, str, str]] = set()
+        """The edits, as from `identify_edit`, that the last plan has shown as replacing an earlier original.
+
+        No other change replaces one, since nobody has consented to that: the node was offline, or it corrects drift.
+        """
         self.verdicts: Mapping[str, Verdict] = {}
         self.copying: set[str] = set()
         """The ids of the resources whose data a running call saves, deletes or restores."""
@@ -406,6 +411,15 @@ class DeclaredClass:
     def has_had_other_options(self, record: Record) -> bool:
         """Return whether the controller's options have changed at any time since a record began."""
         return record.has_had_other_options or self.has_other_options(record)
+
+    def has_earlier_original(self, record: Record) -> bool:
+        """Return whether the controller has an original of a resource's data that it has saved under other options."""
+        is_unreviewed = self.has_other_options(record) and record.has_adopted_original
+        return self.restores_deleted and (record.has_earlier_original or is_unreviewed)
+
+    def identify_edit(self, entry: Entry) -> tuple[str, str, str]:
+        """Return the id of a declaration's resource, the digest of its values, and that of the controller's options."""
+        return entry.id, entry.declaration.digest, self.options_digest
 
     def values_to_give_back(self, entry: Entry) -> dict[str, Any]:
         """Return the earlier values of the attributes that a rollback has dropped, until they have been set.

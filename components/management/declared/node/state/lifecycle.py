@@ -102,6 +102,8 @@ class Lifecycle(Struct, omit_defaults=True, kw_only=True, dict=True):
     """Identifies the controller's options under which the resource was last declared here. 0.7.0 has recorded none."""
     has_had_other_options: bool = False
     """Whether those options have changed since this node has defined or adopted the resource."""
+    has_earlier_original: bool = False
+    """Whether the controller still has an original that it has saved under other options. 0.10.0 drops this."""
     applied_digest: str = ""
     """The digest of the values with `drift: report` that were last applied, and that are therefore not set again.
 
@@ -124,6 +126,11 @@ class Lifecycle(Struct, omit_defaults=True, kw_only=True, dict=True):
     def removed(self) -> str:
         """The version of the tombstone that has been carried out, or ""."""
         return "" if isinstance(self.removal, NotRemoved) else self.removal.version
+
+    @property
+    def has_adopted_original(self) -> bool:
+        """Whether the controller has saved a resource that the host had, as opposed to its absence."""
+        return isinstance(self.origin, Deleted) or (isinstance(self.origin, Adopted) and self.origin.has_original)
 
     def _set_origin(self, origin: Unclaimed | Created | Adopted | Deleted) -> None:
         if not isinstance(self.origin, Foreign):  # Only `note_declared` ends that.
@@ -148,6 +155,7 @@ class Lifecycle(Struct, omit_defaults=True, kw_only=True, dict=True):
 
     def note_original_saved(self, is_earlier: bool = False) -> None:
         """The controller has saved a new original, or the removal of a `Deleted` resource is taken back."""
+        self.has_earlier_original = False
         match self.origin:
             case Deleted(digest):
                 self._set_origin(Adopted(True, digest) if is_earlier else Unclaimed(has_original=True))
@@ -161,6 +169,7 @@ class Lifecycle(Struct, omit_defaults=True, kw_only=True, dict=True):
 
     def note_options_changed(self) -> None:
         """The creation and the original may be those of a resource on another backend."""
+        self.has_earlier_original |= self.has_adopted_original
         origin = self.origin
         self._set_origin(replace(origin, has_original=False) if isinstance(origin, Adopted) else Unclaimed())
         self.has_had_other_options = True
@@ -175,6 +184,7 @@ class Lifecycle(Struct, omit_defaults=True, kw_only=True, dict=True):
         self.known_values = {}
         self.managed_since = None
         self.has_had_other_options = False
+        self.has_earlier_original = False
         self.forget_attributes_except(())
 
     def note_copy_saved(self, digests: tuple[str, ...], is_needed: bool) -> None:

@@ -145,7 +145,7 @@ def test_an_operator_cannot_change_a_class_that_requires_an_admin(node: HostedNo
         lambda: apply(node, {}, prune=True),
         lambda: node.call("resources", "define", cls="Role", values={"Name": "bob"}),
         lambda: node.call("resources", "set", cls="Role", key="ann", values={"Timeout": 3}),
-        lambda: node.call("resources", "undefine", cls="Role", key="ann", force=True),
+        lambda: node.call("resources", "undefine", cls="Role", key="ann", force=True, if_reversible=False),
     ]
     with as_operator():
         assert not apply(node, role(Timeout=2))["changed"]

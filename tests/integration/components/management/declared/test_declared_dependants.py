@@ -130,6 +130,16 @@ def test_a_removal_names_the_dependants_of_other_owners_and_is_irreversible(node
     }
 
 
+def test_a_deletion_by_hand_respects_the_dependants(backend: Any, node: HostedNode) -> None:
+    node.call("resources", "define", cls="Repository", values={"Name": "undeclared"})
+    apply(node, "ci", entry("Hook", "deploy", "shop", protect=True) | entry("Hook", "test", "undeclared"))
+    with pytest.raises(Refused, match="resources/deploy protects Hook deploy, which may go with Repository shop"):
+        node.call("resources", "undefine", cls="Repository", key="shop", if_reversible=False)
+    with pytest.raises(Refused, match=r"irreversible: Hook test \(resources/test\) may go with it"):
+        node.call("resources", "undefine", cls="Repository", key="undeclared")
+    assert backend.objects.keys() == {"docs", "shop", "undeclared", "deploy", "test"}
+
+
 def test_a_protected_dependant_refuses_only_the_removal_of_its_own_parent(backend: Any, node: HostedNode) -> None:
     apply(node, "ci", entry("Hook", "deploy", "shop", protect=True))
     message = "resources/deploy protects Hook deploy, which may go with Repository shop on n1"

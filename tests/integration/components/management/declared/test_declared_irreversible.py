@@ -5,6 +5,7 @@ import yaml
 from covey.bus.rpc.client import connect
 from covey.components.interfaces.hold import HOLD_KEY
 from covey.components.management.declared.apply import context
+from covey.controllers.builtin.file import store
 from covey.errors import ChangedMeanwhile, Failed, Refused
 from covey.testing import clock, cluster
 from support.declared.stores import site
@@ -84,6 +85,36 @@ def test_a_creation_that_cannot_be_checked_is_irreversible_but_an_edit_is_not(si
     shown = node.covey("cluster", "apply", str(site.root / "cluster.yaml"), "--plan").out
     assert shown.count("irreversible: it may be created anew") == 1
     assert apply(site, harmless, wait=False).changed
+
+
+@pytest.mark.parametrize("obstacle", ["no has_removal_copy", "offline"])
+def test_what_covey_has_never_deleted_has_no_copy_to_pass_over(site, monkeypatch, obstacle):
+    site.apply(site.entries("deleted", classes=["Account"]))
+    site.apply({})
+    if obstacle == "offline":
+        monkeypatch.setattr(context, "list_online", lambda *_: set())
+    else:
+        monkeypatch.delattr(site.plugin.Accounts, "has_removal_copy")
+    assert apply(site, site.entries("new", classes=["Account"]), wait=False).changed
+    with pytest.raises(Refused, match=r"irreversible steps for Account (Account-)?deleted on n1; nothing"):
+        apply(site, site.entries("deleted", "other", ["Account"]))
+
+
+def test_the_removal_of_a_file_whose_copy_does_not_fit_is_irreversible(site, monkeypatch):
+    monkeypatch.setattr(store, "MAX_SAVED_BYTES", 15)
+    created = site.entries("a", classes=["File"], drift="report") | site.entries("b", classes=["File"], drift="report")
+    site.apply(created)
+    for name in "ab":
+        (site.root / name).write_text(name * 10)
+    absent = {
+        name: {"class": "File", "values": {"Path": entry["values"]["Path"], "Type": "absent"}}
+        for name, entry in created.items()
+    }
+    for resources in (absent, {}):
+        with pytest.raises(Refused, match=f"irreversible steps for File {site.root}/b on n1; nothing"):
+            apply(site, resources, undefine=True)
+    apply(site, absent, if_reversible=False)
+    assert [copy.read_text() for copy in site.node.state.glob("files/saved/*/*.removed")] == ["a" * 10]
 
 
 def test_the_warning_of_a_creation_says_that_only_the_admin_can_restore_the_copy_afterwards(site):

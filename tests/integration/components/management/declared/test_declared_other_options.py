@@ -4,7 +4,8 @@ import json
 
 import pytest
 from covey.components.interfaces.fates import TEXTS, Cause
-from covey.errors import Failed
+from covey.components.management.declared.apply import context
+from covey.errors import Failed, Refused
 from covey.testing import clock, cluster
 from support.declared.stores import CLASSES, column, site
 
@@ -84,3 +85,52 @@ def test_a_rotated_secret_is_no_change_of_options(site):
     site.node.clock.advance("2s")
     site.roll_back(site.first)
     assert "new" not in site.objects["Account"]
+
+
+def change_token(site):
+    """Change an option that selects no other backend."""
+    token = site.root / "token"
+    token.touch(0o600)
+    token.write_text("first-token")
+    site.set_options(token={"file": str(token)})
+
+
+def apply_unattended(site, content):
+    text = json.dumps({"covey": 1, "resources": site.entries("found", content, ["Account"])})
+    site.node.call("dcm", "cluster_apply", text=text, if_reversible=True, timeout=60)
+    site.node.clock.advance("6s")
+
+
+def test_only_an_edit_with_consent_replaces_an_original_from_other_options(site):
+    site.apply(site.entries("found", classes=["Account"]))
+    change_token(site)
+    with pytest.raises(Refused, match="irreversible steps for Account found on n1"):
+        apply_unattended(site, "edited")
+    site.objects["Account"]["found"]["Content"] = "drift"
+    site.node.call("resources", "refresh")
+    site.node.clock.advance("6s")
+    assert (site.contents("found")[1], site.plugin.copies["found", "original"]) == ("ours", {"Content": "theirs"})
+
+    site.apply(site.entries("found", "edited", ["Account"]))
+    assert site.plugin.copies["found", "original"] == {"Content": "ours"}
+    apply_unattended(site, "edited again")
+    (warning,) = site.roll_back(site.first)["warnings"]
+    assert "Account found cannot be restored" in warning and "no original from before" in warning
+
+
+def test_an_edit_that_its_node_could_not_show_keeps_the_original_and_a_rollback_says_so(site, monkeypatch):
+    site.apply(site.entries("found", classes=["Account"]))
+    change_token(site)
+    with monkeypatch.context() as patch:
+        patch.setattr(context, "list_online", lambda *_: set())
+        apply_unattended(site, "edited")
+    assert (site.contents("found")[1], site.plugin.copies["found", "original"]) == ("edited", {"Content": "theirs"})
+    (warning,) = site.roll_back(site.first)["warnings"]
+    assert "Account found cannot be restored" in warning and "still has the original" in warning
+
+
+def test_a_created_resource_has_no_original_to_lose(site):
+    site.apply(site.entries("new", classes=["Account"]))
+    change_token(site)
+    assert column(site.apply(site.entries("new", "edited", ["Account"])), "new", "is_irreversible") == [None] * 3
+    assert site.contents("new")[1] == "edited"
