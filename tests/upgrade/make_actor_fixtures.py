@@ -41,6 +41,7 @@ failover:
     resources: [{class: Flag, key: web}]
     start_timeout: 2m
     kill: false
+    fence: none
 """
 
 

@@ -12,7 +12,9 @@ from upgrade.recording import check_anonymous, record_keys, run, write_node_file
 CLUSTER_FILE = {
     "covey": 1,
     "controllers": {"exec": {"options": {"files": ["flag.yaml"]}}},
-    "failover": {"web": {"resources": [{"class": "Flag", "key": "web"}], "stop_timeout": "2s", "kill": False}},
+    "failover": {
+        "web": {"resources": [{"class": "Flag", "key": "web"}], "stop_timeout": "2s", "kill": False, "fence": "none"}
+    },
 }
 
 

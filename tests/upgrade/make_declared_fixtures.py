@@ -140,13 +140,15 @@ def leave_unfinished_work(node: Node) -> None:
     (directory / "refuse").touch()
     del content["resources"]["old"]
     with pytest.raises(CalledProcessError):  # The settings are stored, and the removal stays pending.
-        apply(node, content, "--prune", "--undefine")
+        apply(node, content, "--prune", "--undefine", "--allow-irreversible")
     content["resources"]["shopping"]["values"]["Text"] = "beer"
-    apply(node, content)
+    apply(node, content, "--no-wait", "--allow-irreversible")  # It also attempts the removal again.
     node.wait("the halt", lambda status: status["state"] == "halted", ask=("resources", "rollout_status"))
     block_until(lambda: (directory / "notes/shopping").read_text() == "milk\n", "the previous value")
     other = {"class": "Note", "values": {"Name": "other", "Text": "unrelated"}}
-    apply(node, {"covey": 1, "resources": {"other": other}}, "--wait")  # This parks what has failed.
+    apply(
+        node, {"covey": 1, "resources": {"other": other}}, "--wait", "--allow-irreversible"
+    )  # This parks what has failed.
     run(node, "resource", "set", "Note", "news", "Text=rumour")
     block_until(lambda: b"Publish" in next(node.state.rglob("declared.journal")).read_bytes(), "the owed action")
     block_until(lambda: (directory / "notes/news").read_text() == "headline\n", "the correction")

@@ -1,6 +1,6 @@
 """Write the files that the files test_released_*.py open. Run it with the interpreter of a release:
 
-    PYTHONPATH=tests .venv/release-bf9d47b/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/bf9d47b
+    PYTHONPATH=tests .venv/release-4ec2c47/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/4ec2c47
 
 It needs etcd and PostgreSQL, and pytest and Celery in that environment. make_journal_fixtures.py and
 make_removal_fixtures.py are run separately. The nodes have generated identities and no controllers for hardware, so
@@ -30,7 +30,8 @@ from upgrade.make_actor_fixtures import record_actor_state
 from upgrade.make_blocked_fixtures import record_blocked_service
 from upgrade.make_celery_fixtures import record_celery
 from upgrade.make_declared_fixtures import record_declared_state
-from upgrade.make_queue_fixtures import record_offer, record_queues
+from upgrade.make_queue_fixtures import record_format_3, record_queues
+from upgrade.make_reference_fixtures import record_references
 from upgrade.make_replicated_fixtures import record_replicated_service
 from upgrade.make_retained_fixtures import record_retained_events
 from upgrade.make_rollback_fixtures import record_rollback
@@ -86,8 +87,10 @@ failover:
     requires: [{class: Flag, key: link, when: Running}]
     failures: 5
     kill: false
+    fence: none
   batch:
     resources: [{class: Flag, key: batch}]
+    fence: none
   db:
     nodes: [n1]
     resources: [{class: Flag, key: db, running: Running}]
@@ -254,7 +257,8 @@ if __name__ == "__main__":
     record_actor_state(directory / "actor")
     record_rollback(directory / "rollback")
     record_queues(directory / "queues")
-    record_offer(directory / "queues" / "offer.json")
+    record_format_3(directory / "queues" / "format-3.backup")
+    record_references(directory / "references")
     record_celery(directory / "celery.backup")
     record_retained_events(directory / "retained")
     record_replicated_service(directory / "replicated")

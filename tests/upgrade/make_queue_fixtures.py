@@ -1,19 +1,22 @@
 """Record a node that has a job in each state, with headers, a durable event, and an offer. See make_fixtures.py."""
 
 import shutil
-import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
 import covey
-from covey.testing import Cluster, Node, running_cluster
+from covey.testing import Cluster, Node
 from upgrade.recording import archive_stopped_node, check_anonymous, record_keys, run, write_json, write_node_file
 
 QUEUE = "shop.mail"
 EVENT_QUEUE = "shop.audit"
 WORKER = "worker-1"
 YEAR_SECONDS = 365 * 86_400
+
+OFFER_QUEUE = "shop.idle"
+SUBSCRIBERS = ("shop.audit", "shop.stock")
+LARGE_BODY = "grüße " * 50_000
+SHARED_BODY = "世界 " * 2_000
 
 STATES = {
     "done": "done",
@@ -80,16 +83,25 @@ def record_queues(target: Path) -> None:
         archive_stopped_node(node, target / "state.tar.gz")
 
 
-def record_offer(file: Path) -> None:
-    """Save the first value of a job that is put while an idle worker waits. The next value follows in milliseconds."""
-    with running_cluster() as (node,), covey.connect_sync(node.state) as bus, ThreadPoolExecutor(1) as thread:
-        bus.queue(QUEUE).put("enables the queues", delay=YEAR_SECONDS, id="delayed")
-        with bus.registry.watch(f"/queues/jobs/{QUEUE}/") as changes:
-            next(changes)  # The watch has begun once it has yielded the present state.
-            bus.call("covey-queue", "exchange", queue=QUEUE, worker=WORKER, sequence=1, take=1)
-            thread.submit(bus.call, "covey-queue", "wait_ready", queue=QUEUE, worker=WORKER, wait=5)
-            time.sleep(2)  # Nothing shows that the poll has arrived.
-            bus.queue(QUEUE).put({"to": "grüße, 世界"}, id="offered", attempts=1)
-            offer = next(change.value for change in changes if change.key.endswith("/offered"))
-    assert offer["state"] == "running", offer
-    write_json(file, offer)
+def record_format_3(file: Path) -> None:
+    """Save a backup with priorities, a large body, a body that two queues share, a pause and an offer."""
+    with closing(Cluster(1)) as cluster:
+        node = cluster[1]
+        write_node_file(node)
+        node.start()
+        node.wait_ready()
+        with covey.connect_sync(node.state) as bus:
+            bus.queue(QUEUE).put(LARGE_BODY, id="large")
+            bus.queue(QUEUE).put("urgent", id="urgent", priority=9)
+            run(node, "queue", "pause", QUEUE)
+            for name in SUBSCRIBERS:
+                bus.queue(name).subscribe("shop.*")
+            bus.publish("shop.paid", SHARED_BODY, durable=True, id="order-7")
+            report = {"queue": OFFER_QUEUE, "worker": WORKER, "sequence": 1, "take": 1}
+            bus.call("covey-queue", "exchange", report | {"defaults": {"starts_early": True}})
+            bus.queue(OFFER_QUEUE).put("offered", id="offered")
+            kinds = {entry.key.split("/")[2] for entry in bus.registry.ls("/queues/")}
+        run(node, "registry", "backup", file)
+        assert node.stop() == 0
+        assert {"bodies", "offers", "paused"} <= kinds, kinds
+        check_anonymous(node, file)

@@ -1,7 +1,7 @@
 """Record a node at each point of the removals and restorations of a restorable resource. Run it with a release:
 
-    PYTHONPATH=tests .venv/release-bf9d47b/bin/python tests/upgrade/make_removal_fixtures.py \\
-        tests/upgrade/fixtures/bf9d47b/removals.tar.xz
+    PYTHONPATH=tests .venv/release-4ec2c47/bin/python tests/upgrade/make_removal_fixtures.py \\
+        tests/upgrade/fixtures/4ec2c47/removals.tar.xz
 
 Each story happens to the box `shop` of both classes in boxes.py, while a client writes to it. An *image* is what a
 crash would leave: the state directory with the journal and the registry, and the controllers' boxes and copies. The

@@ -23,7 +23,7 @@ ENCODED = {
     "bus.capture.tap": "TapOptions",
     "bus.counters": "Counters",
     "bus.messages": "Envelope NodeInfo Peer SubnetRoute WorkerOptions Hello Welcome ErrorBody Subscribe Resolve"
-    " Subscribed",
+    " Subscribed PeerSubscribe",
     "bus.rpc.component_context": "Local",
     "bus.rpc.streams.outflow": "Batch",
     "bus.server.events.retained_files": "Changes",
@@ -54,6 +54,8 @@ ENCODED = {
     "components.interfaces.groups": "GroupMember",
     "components.interfaces.health": "Finding Health NodeReport ProbeResult",
     "components.interfaces.hold": "Hold",
+    "components.interfaces.job_bodies": "StoredJob",
+    "components.interfaces.job_keys": "JobUsage",
     "components.interfaces.liveness": "PathObservation ClockVerdict",
     "components.interfaces.nodes": "ClusterDefinition NodeDefinition Verdict NodePlacement DefinitionStatus",
     "components.interfaces.queue": "NewJob NewEvent JobDefaults Added Published Outcome Exchanged JobDetails JobList"
@@ -73,6 +75,7 @@ ENCODED = {
     "components.management.cluster_file.drift.comparison": "Difference Correction Report",
     "components.management.declared.model.declaration": "Declaration",
     "components.management.declared.model.endings": "Endings",
+    "components.management.declared.model.references": "Reading",
     "components.management.declared.model.removals": "Removals",
     "components.management.declared.node.execution.journal": "_File",
     "components.management.declared.rollouts.state": "Change Report Progress",
@@ -105,7 +108,7 @@ ENCODED = {
     "controllers.builtin.file.store": "History",
     "controllers.builtin.postgresql.backlog": "Backlog",
     "controllers.schema.classes": "ClassDescription",
-    "plugins.builtin.queue.records": "Data Record Submission Publication",
+    "plugins.builtin.queue.records": "Data Record Publication",
 }
 """The structs that reach the wire, the disk or JSON output, by their names in the release that was recorded last.
 

@@ -19,12 +19,9 @@ from covey.testing import Node
 from support.failover.flags import Flags, failover, handed, has_guard, move
 from support.waiting import block_until
 from upgrade.mixed_cluster import CURRENT, bootstrap, join, nodes_of, run_released
-from upgrade.releases import PREVIOUS, V0_2, V0_8, since
+from upgrade.releases import V0_2, since
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
-
-KEPT_GUARDS = since(V0_8)
-"""The releases whose guards have the present version of the protocol."""
 
 RESTART_ON_N1 = handed("n1", "n1")
 
@@ -105,14 +102,12 @@ def check_management(flags: Flags) -> None:
         move(flags, target)
         assert flags.journal() == handed(source, target)
     assert flags.active == ["n1.a", "n1.b"]
-    assert owner.call("registry", "get", key=MEMBERS + "n1")["value"]["version"] == 8
+    assert owner.call("registry", "get", key=MEMBERS + "n1")["value"]["version"] == 9
 
 
 @pytest.mark.parametrize("has_watchdog", [False, True], ids=["plain", "watchdog"])
 @pytest.mark.parametrize("release", since(V0_2))
-def test_a_guard_that_outlives_the_upgrade_is_kept_or_replaced(
-    release: str, has_watchdog: bool, tmp_path: Path
-) -> None:
+def test_a_guard_that_outlives_the_upgrade_is_replaced(release: str, has_watchdog: bool, tmp_path: Path) -> None:
     watchdog = tmp_path / "watchdog"
     watchdog.touch()
     with released_service(release, tmp_path, watchdog=watchdog if has_watchdog else None) as (flags, installation):
@@ -123,31 +118,12 @@ def test_a_guard_that_outlives_the_upgrade_is_kept_or_replaced(
         installation.install(CURRENT)
         start_all(flags)
 
-        is_kept = release in KEPT_GUARDS
-        if not is_kept:
-            block_until(lambda: has_ended(guard), "the replacement of the guard")
+        block_until(lambda: has_ended(guard), "the replacement of the guard")
         flags.wait(owner, "running", "n1")
-        needs_restart = has_watchdog and not is_kept
-        assert flags.journal() == (RESTART_ON_N1 if needs_restart else [])
-        if needs_restart:
+        assert flags.journal() == (RESTART_ON_N1 if has_watchdog else [])
+        if has_watchdog:
             assert b"V" in watchdog.read_bytes(), "the former guard has left the watchdog armed"
         check_management(flags)
-        assert has_ended(guard) != is_kept
-
-
-def test_a_guard_that_has_outlived_two_upgrades_still_starts_its_keeper(tmp_path: Path) -> None:
-    with released_service(V0_8, tmp_path, watchdog=None) as (flags, installation):
-        owner, other = flags.cluster
-        guard = find_guard(owner)
-        for version in (PREVIOUS, CURRENT):
-            assert other.stop() == 0
-            owner.kill()
-            installation.install(version)
-            start_all(flags)
-            flags.wait(owner, "running", "n1")
-        assert flags.journal() == []
-        check_management(flags)
-        assert not has_ended(guard)
 
 
 @pytest.mark.parametrize("release", since(V0_2))

@@ -20,7 +20,7 @@ from support.nodes.backup_package import SECOND, put_backup
 from support.waiting import block_until
 from upgrade.mixed_cluster import working_in
 from upgrade.releases import FIXTURES, PREVIOUS, V0_6, since
-from upgrade.test_released_declarations import is_whole, read_json
+from upgrade.test_released_declarations import is_journal_whole, is_whole, read_json
 from upgrade.test_released_files import check_output, unpack
 
 VALUE_TYPES = {
@@ -45,7 +45,8 @@ def test_registry_values_keep_their_meaning(release: Path, prefix: str) -> None:
 
 def test_the_journal_of_an_actor_is_read_whole(release: Path) -> None:
     data = zlib.decompress(base64.b64decode(read_json(release / "registry.json")["/declared-journals/exec"]))
-    assert is_whole(decode_records(data)["Zone"], msgspec.msgpack.decode(data)["records"]["Zone"])
+    assert decode_records(data)["Zone"]
+    assert is_journal_whole(data)
 
 
 def test_a_retained_event_is_restored(release: Path) -> None:

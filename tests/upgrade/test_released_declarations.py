@@ -18,7 +18,12 @@ from covey.components.management.alerts.silences import active_silences
 from covey.components.management.declared.model.compatibility import ReleasedJournal
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.model.removals import Removals
-from covey.components.management.declared.node.execution.journal import FileJournal, _File, decode_records
+from covey.components.management.declared.node.execution.journal import (
+    FileJournal,
+    _File,
+    decode_records,
+    encode_records,
+)
 from covey.components.management.declared.node.state.states import Checking, GivenUp, SetBack
 from covey.components.management.declared.rollouts.state import Progress, Report
 from covey.components.management.declared.rollouts.stored import Applied, decode_changes
@@ -28,7 +33,7 @@ from covey.controllers.api.base import Node as ControllerNode
 from covey.controllers.builtin.file.changes import Changer
 from covey.controllers.builtin.file.store import Store
 from covey.controllers.schema.description import load_description
-from upgrade.releases import FIXTURES, V0_4, V0_5, V0_9, since
+from upgrade.releases import FIXTURES, PREVIOUS, V0_4, V0_5, V0_9, since
 from upgrade.test_released_files import contains
 
 MOTD = "/proc/self/cwd/host/motd"
@@ -51,6 +56,12 @@ def read_json(file: Path) -> Any:
 def is_whole(decoded: Any, stored: Any) -> bool:
     """Return whether today's types have kept everything in a stored JSON value."""
     return contains(json.loads(msgspec.json.encode(decoded)), stored)
+
+
+def is_journal_whole(data: bytes) -> bool:
+    """Return whether a journal that is read and written again has all that it had."""
+    rewritten = encode_records(decode_records(data))
+    return contains(msgspec.msgpack.decode(rewritten)["records"], msgspec.msgpack.decode(data)["records"])
 
 
 @pytest.fixture(params=since(V0_4))
@@ -83,6 +94,13 @@ def test_what_a_node_has_applied_is_read_whole(release: Path) -> None:
     (stored,) = [value for key, value in read_json(release / "registry.json").items() if key.startswith(APPLIED_PREFIX)]
     del stored["node"]
     assert stored["digests"] and is_whole(msgspec.convert(stored, Applied), stored)
+
+
+def test_the_journals_of_the_previous_release_are_written_as_they_were() -> None:
+    """An actor's journal passes between the nodes of both releases."""
+    for case in read_json(FIXTURES / PREVIOUS / "journals.json"):
+        data = base64.b64decode(case["journal"])
+        assert msgspec.msgpack.decode(encode_records(decode_records(data))) == msgspec.msgpack.decode(data)
 
 
 def test_a_failure_in_a_journal_of_0_9_is_not_collateral() -> None:

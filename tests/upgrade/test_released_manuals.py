@@ -25,20 +25,7 @@ class Correction(NamedTuple):
     reason: str
 
 
-CORRECTIONS: list[Correction] = [
-    Correction(
-        "docs/operate/clusters.md",
-        "--if-safe --at '2026-11-23 12:00' || test $? = 5",
-        "--if-safe --at '2026-11-23 12:00'",
-        "The node now checks the services of the cluster that it leaves, so a safe move back is not refused.",
-    ),
-    Correction(
-        "docs/start/first-failover.md",
-        "    resources: [{class: Flag, key: web}]\n",
-        "    resources: [{class: Flag, key: web}]\n    fence: none\n",
-        "A new failover service needs fencing or `fence: none`, as the changelog says.",
-    ),
-]
+CORRECTIONS: list[Correction] = []
 
 
 def git(*arguments: str) -> bytes:

@@ -5,12 +5,13 @@ from pathlib import Path
 
 import covey
 import pytest
-from covey.components.interfaces.job_keys import FENCE_KEY, JOBS_PREFIX, parse_key
+from covey.components.interfaces.job_keys import FENCE_KEY, JOBS_PREFIX, format_key, parse_key
 from covey.plugins.builtin.queue.records import decode_record
 from covey.plugins.builtin.queue.storage import FENCE_VALUES
 from covey.plugins.builtin.queue.table import JobTable
 from covey.testing import Node
-from upgrade.releases import FIXTURES, V0_7, V0_8, V0_9, since
+from upgrade.make_queue_fixtures import LARGE_BODY, OFFER_QUEUE, SHARED_BODY, SUBSCRIBERS, WORKER
+from upgrade.releases import FIXTURES, V0_7, V0_8, V0_9, V0_10, since
 from upgrade.test_released_declarations import is_whole, read_json
 from upgrade.test_released_files import contains, node, unpack
 
@@ -20,7 +21,7 @@ QUEUE = "shop.mail"
 EVENT_QUEUE = "shop.audit"
 
 
-@pytest.mark.parametrize("version", since(V0_7))
+@pytest.mark.parametrize("version", [V0_7, V0_8, V0_9])
 def test_a_job_in_each_state_is_read_whole(version: str) -> None:
     release = FIXTURES / version / "queues"
     stored, jobs = read_json(release / "registry.json"), read_json(release / "jobs.json")
@@ -32,10 +33,9 @@ def test_a_job_in_each_state_is_read_whole(version: str) -> None:
     assert {job["state"] for job in jobs.values()} == {"ready", "delayed", "running", "failed", "done"}
 
 
-@pytest.mark.parametrize("version", since(V0_9))
-def test_a_stored_offer_is_recognised(version: str) -> None:
+def test_a_stored_offer_is_recognised() -> None:
     """The worker may never have heard of the job, so the job is not to blame if that worker stays silent."""
-    stored = read_json(FIXTURES / version / "queues" / "offer.json")
+    stored = read_json(FIXTURES / V0_9 / "queues" / "offer.json")
     record = decode_record(stored)
     assert is_whole(record, stored)
     table = JobTable(last_number=0)
@@ -43,15 +43,24 @@ def test_a_stored_offer_is_recognised(version: str) -> None:
     assert table.queues[QUEUE].workers["worker-1"].is_shared
 
 
+def restore(node: Node, backup: Path) -> None:
+    result = node.covey("registry", "restore", str(backup), "--node", str(node.file), "--no-hold", "--yes")
+    assert result.code == 0, result.err
+
+
 def check_stored_jobs(node: Node, release: Path) -> None:
     """Each job is as the release has left it, unless its delay has passed. One that is done expires after an hour."""
+    stored = read_json(release / "registry.json")
     for job_id, released in read_json(release / "jobs.json").items():
         if released["state"] == "done":
             continue
         current = node.wait("the dispatcher", bool, ask=("covey-queue", "job"), queue=QUEUE, id=job_id)
         if released["due"] is not None and released["due"] <= time.time():
             released = {name: value for name, value in released.items() if name not in ("state", "since", "due")}
-        assert contains(current, released), current
+        value = stored[format_key((QUEUE, job_id))]
+        if "at" in value and released["state"] == "ready":  # Format 3 stores only the time of the put.
+            released |= {"created": value["at"], "since": value["at"]}
+        assert contains(current, released), f"{current} differs from {released}"
 
 
 def check_jobs_finish(node: Node) -> None:
@@ -84,14 +93,14 @@ def check_events(node: Node) -> None:
 
 @pytest.mark.system
 @pytest.mark.cluster
-@pytest.mark.parametrize(("version", "source"), [(V0_7, "backup"), (V0_8, "state directory"), (V0_9, "backup")])
+@pytest.mark.parametrize(
+    ("version", "source"), [(V0_7, "backup"), (V0_8, "state directory"), (V0_9, "backup"), (V0_10, "state directory")]
+)
 def test_a_node_finishes_the_jobs_of_a_release(version: str, source: str, node: Node) -> None:
-    """These releases wrote the formats 1 and 2. A job is stored in the same way in both sources."""
+    """These releases wrote the formats 1 to 3. A job is stored in the same way in both sources."""
     release = FIXTURES / version / "queues"
     if source == "backup":
-        backup = str(release / "registry.backup")
-        result = node.covey("registry", "restore", backup, "--node", str(node.file), "--no-hold", "--yes")
-        assert result.code == 0, result.err
+        restore(node, release / "registry.backup")
     else:
         unpack(node, release / "state.tar.gz", release / "n1.yaml", inline=True)
     node.start()
@@ -100,3 +109,23 @@ def test_a_node_finishes_the_jobs_of_a_release(version: str, source: str, node: 
     check_jobs_finish(node)
     if version in since(V0_8):
         check_events(node)
+
+
+@pytest.mark.system
+@pytest.mark.cluster
+@pytest.mark.parametrize("version", since(V0_10))
+def test_priorities_bodies_pauses_and_offers_of_format_3_are_kept(version: str, node: Node) -> None:
+    def take(queue: str) -> list[object]:
+        report = {"ask": ("covey-queue", "exchange"), "queue": queue, "worker": "new", "sequence": 1, "take": 10}
+        return [job["body"] for job in node.wait("the dispatcher", bool, **report)["jobs"]]
+
+    restore(node, FIXTURES / version / "queues" / "format-3.backup")
+    node.start()
+    node.wait_online()
+    assert [take(name) for name in SUBSCRIBERS] == [[SHARED_BODY]] * 2
+    offered = node.call("covey-queue", "job", queue=OFFER_QUEUE, id="offered")
+    assert (offered["state"], offered["worker"]) == ("running", WORKER)
+    assert take(QUEUE) == []
+    assert node.covey("queue", "resume", QUEUE).code == 0
+    jobs = node.call("covey-queue", "exchange", queue=QUEUE, worker="new", sequence=2, take=10)["jobs"]
+    assert [job["body"] for job in jobs] == ["urgent", LARGE_BODY]

@@ -17,7 +17,7 @@ from covey.components.daemon.process.test_harness import Clock, HostedNode
 from covey.components.management.declared.node.execution.journal import decode_records
 from upgrade.boxes import CLASSES, Call, Store, cluster_file, install, running_node
 from upgrade.releases import FIXTURES, V0_8, V0_9, since
-from upgrade.test_released_declarations import is_whole
+from upgrade.test_released_declarations import is_journal_whole
 
 pytestmark = pytest.mark.slow
 
@@ -142,7 +142,7 @@ def test_a_halted_step_in_a_journal_is_read_whole(release: str, folder: Path) ->
     (step,) = [record.data_step for record in records["LocalBox"].values() if record.data_step]
     assert (step.key, step.is_restoring) == ({"Name": "shop"}, True)
     assert "the disk has failed" in step.problem
-    assert is_whole(records, msgspec.msgpack.decode(data)["records"])
+    assert is_journal_whole(data)
 
 
 @pytest.mark.parametrize(("release", "image"), IMAGES)

@@ -21,7 +21,7 @@ from covey.testing import Cluster
 from support.nodes.backup_package import SECOND, put_backup
 from upgrade.mixed_cluster import working_in
 from upgrade.releases import FIXTURES, V0_7, V0_8, since
-from upgrade.test_released_declarations import is_whole, read_json
+from upgrade.test_released_declarations import is_journal_whole, is_whole, read_json
 from upgrade.test_released_files import check_output, unpack
 
 
@@ -33,7 +33,7 @@ def release(request: pytest.FixtureRequest) -> Path:
 def test_the_journal_is_read_whole(release: Path) -> None:
     data = (release / "declared.journal").read_bytes()
     records = decode_records(data)
-    assert is_whole(records, msgspec.msgpack.decode(data)["records"])
+    assert is_journal_whole(data)
     by_name = {record.name.split()[0]: record for by_id in records.values() for record in by_id.values()}
     assert by_name["key"].selector == {"role": "web"}
     assert by_name["adopted"].overwritten == {"Text": "'theirs'"}

@@ -17,6 +17,7 @@ MESSAGES = re.compile(
     bus\.(counters|peers|rpc|streams|transport|capture\.tap|server\..*(locator|json_gateway))\.
     | bus\.messages\.(Hello|Welcome|Subscribed?|Resolve|WorkerOptions)$
     | components\.(dcm|dcm\.enrolment|resources|alerts)\.messages\.
+    | components\.groups\.messages\.(Heartbeat|Beat)$
     | components\.(dcm\.network\.trial\.|interfaces\.queue\.QueueStats$)
     | .*\.(peer_messages|peer_transport|worker_messages|relocation|controller_settings|dry_run|node_report)\.
     """,
@@ -25,21 +26,25 @@ MESSAGES = re.compile(
 """Matches the released names of structs that are only sent. Any other struct is taken to be stored."""
 
 
-ALWAYS_SENT = {
-    "bus.messages.Subscribed": {"tally"},
-    "bus.server.routing.locator._Client": {"unresponsive"},
-    "bus.server.routing.locator._Status": {"pools"},
-    "components.interfaces.queue.QueueStats": {"completed_total", "failed_total", "failing", "stalled_seconds"},
-}
+ALWAYS_SENT: dict[str, set[str]] = {}
 """Fields of messages that the previous release declares as optional but always sends, so that they can be required."""
 
-NEVER_NEEDED = {"components.dcm.network.trial.Report": {"too_old"}}
+NEVER_NEEDED = {
+    "components.registry.raft.peer_messages.AppendEntries": {"upgraded"},
+    "components.registry.raft.peer_messages.AppendEntriesResponse": {"format"},
+    "components.registry.raft.peer_messages.RebuildRequest": {"format"},
+    "components.groups.messages.Heartbeat": {"forgets"},
+}
 """Optional fields of messages that the previous release sets only for nodes older than itself."""
+
+UNSENT = re.compile(r".*queue\.records\.Submission$")
+"""A message that no cluster sends once an upgraded node has raised the format of its queues."""
 
 
 def read_structs(release: str) -> dict[str, list[str]]:
     """Return the features of each struct of a release that this checkout can meet."""
     recorded = yaml.load((FIXTURES / release / "structs.yaml").read_bytes(), yaml.CSafeLoader)
+    recorded = {name: found for name, found in recorded.items() if not UNSENT.match(name)}
     if release != PREVIOUS:
         return {name: found for name, found in recorded.items() if not MESSAGES.match(name)}
     assert all(map(MESSAGES.match, ALWAYS_SENT | NEVER_NEEDED)), "a stored struct must stay as it is"

@@ -4,11 +4,11 @@ import pytest
 from covey.errors import Preflight
 from support.waiting import block_until
 from upgrade.mixed_cluster import CURRENT, PYTHONS, bootstrap, form_with_three_servers, join, nodes_of
-from upgrade.releases import PREVIOUS, V0_1, V0_4, V0_8
+from upgrade.releases import PREVIOUS, V0_1, V0_4, V0_9
 
 pytestmark = pytest.mark.long
 
-OUTDATED = [V0_1, V0_4, V0_8]
+OUTDATED = [V0_1, V0_4, V0_9]
 
 
 def status_of(node):
@@ -35,7 +35,7 @@ def test_a_node_that_is_upgraded_alone_waits_until_the_old_nodes_have_stopped(re
         first, second, third = form_with_three_servers(cluster)
         restart_upgraded(third)
         reason = wait_for_state(third, "failed")["reason"]
-        assert "older than 0.9.0" in reason
+        assert "older than 0.10.0" in reason
         assert "stop covey on all nodes" in reason
         first.wait("a write", lambda _: True, ask=("registry", "put"), key="/app/key", value=1)
         assert [status_of(node)["node_state"] for node in (first, second)] == ["online", "online"]
@@ -79,7 +79,7 @@ def test_a_forgotten_node_is_taken_offline_and_the_cluster_goes_on(release, is_s
 
 
 def test_a_node_does_not_join_the_previous_release_while_an_older_node_is_a_member():
-    with nodes_of(PREVIOUS, V0_8, PREVIOUS, isolation="inline") as cluster:
+    with nodes_of(PREVIOUS, V0_9, PREVIOUS, isolation="inline") as cluster:
         server, old, upgraded = cluster
         bootstrap(server)
         join(server, old)
