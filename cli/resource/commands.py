@@ -8,7 +8,7 @@ import click
 from covey.cli.core.command_types import CommandGroup
 from covey.cli.core.header_option import header_option
 from covey.cli.core.node_names import NODE, require_node
-from covey.cli.core.options import settings
+from covey.cli.core.options import OUTPUT_FORMATS, GlobalOption, settings
 from covey.cli.core.output import Block, Fields, Stream, Table, format_cell
 from covey.cli.core.session import Session, run_in_session, run_query
 from covey.cli.core.waiting import confirm_subject, yes_option
@@ -129,7 +129,13 @@ def ls(name: str, select: str, node: str | None, fresh: bool, columns: str | Non
     (SQL pattern), in (list), && (and), || (or) and ! (not). Numbers are in the attribute's unit unless they have their
     own, as in 10GiB or 30s. An unknown value matches neither a test nor its negation; find it with `X == null`
     or `unreadable()`. Timestamps compare with `now() + 14d`.
+
+    `-o declarations` runs a discovery, and prints a cluster file that adopts the resources as they are.
     """
+    if settings().output == "declarations":
+        if columns is not None:
+            raise click.UsageError("--columns does not apply to -o declarations")
+        return _print_declarations(name, select, node)
     declared = Declarations()
 
     async def request(session: Session) -> list[Row]:
@@ -154,6 +160,25 @@ def ls(name: str, select: str, node: str | None, fresh: bool, columns: str | Non
         lambda data: _render_list(data, declared, columns, empty),
         timeout=MAX_QUERY_SECONDS if fresh else QUERY_TIMEOUT_SECONDS,
     )
+
+
+_output_option = GlobalOption(
+    ["-o", "--output", "output"],
+    type=click.Choice((*OUTPUT_FORMATS, "declarations")),
+    help="Output format (default: table).",
+)
+ls.params = [_output_option if each.name == "output" else each for each in ls.params]
+
+
+def _print_declarations(cls: str, select: str, node: str | None) -> int:
+    from covey.cli.cluster.settings_file import as_yaml
+
+    from .adoption import TIMEOUT_SECONDS, fetch_cluster_file
+
+    async def request(session: Session) -> dict[str, Any]:
+        return await fetch_cluster_file(session, cls, await node_number(session, node) if node else None, select)
+
+    return run_query(request, lambda data: [as_yaml(data)], timeout=TIMEOUT_SECONDS)
 
 
 def _render_list(data: list[Row], declared: Declarations, requested: str | None, empty: str) -> list[Block]:
