@@ -25,12 +25,11 @@ from covey.components.management.declared.node.state.states import (
 )
 from covey.components.management.declared.node.state.transitions import TURN_FAILED
 from covey.components.resources.messages import ChangeRequest
-from covey.config.utilities.known_secrets import scrub
 from covey.controllers.api.abilities import SavePoint
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.conformance import checked_changes
 from covey.controllers.schema.content import is_content_reference
-from covey.controllers.schema.values import format_value
+from covey.controllers.schema.value_changes import format_visible
 from covey.errors import BadAttribute, CoveyError, OtherKey
 from msgspec.structs import replace
 
@@ -258,7 +257,7 @@ class PlannedChange:
         actual = observation.attributes(self.entry.id) or {}
         for name in self.assessment.attributes:
             if can_set_back(self._declared.description, name, actual):
-                record.overwritten.setdefault(name, scrub(format_value(actual[name])))
+                record.overwritten.setdefault(name, format_visible(actual[name]))
 
     def _keep_earlier_values(self, record: Record, observation: Observation) -> None:
         """Remember the values of the attributes that this change is the first to set, for a rollback.
