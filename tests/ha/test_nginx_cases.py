@@ -5,7 +5,7 @@ The tests judge by the hosts' own addresses and units.
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,7 @@ import psutil
 import pytest
 from support.failover.devices import Devices
 from support.failover.site import NGINX
-from support.nodes.systemd_shell import SystemdShell, two_hosts
+from support.nodes.systemd_shell import SystemdShell, clustered, two_hosts
 from support.waiting import block_until
 
 pytestmark = pytest.mark.long
@@ -29,6 +29,7 @@ PIDFile=/run/nginx.pid
 TimeoutStartSec=0
 ExecStartPre=/bin/sh -c 'while [ -e {directory}/hold ]; do sleep 0.1; done'
 ExecStart=/usr/sbin/nginx -e stderr -c {directory}/nginx.conf
+ExecReload=/usr/sbin/nginx -e stderr -c {directory}/nginx.conf -s reload
 """
 
 AGENTS = {"shop": {"agent": "ocf:heartbeat:IPaddr2", "parameters": {"ip": "10.0.0.9", "cidr_netmask": 24}}}
@@ -36,13 +37,27 @@ ADDRESS = {"class": "OcfHeartbeatIPaddr2", "key": "shop"}
 SERVER = {"class": "Service", "key": "nginx"}
 
 
+def install_nginx(host: SystemdShell, configuration: str) -> None:
+    (host.directory / "nginx.conf").write_text(configuration)
+    host.add_units({"nginx.service": UNIT.format(directory=host.directory)})
+    host.run("mkdir -p /run/resource-agents")
+
+
 @pytest.fixture
 def hosts(two_hosts: list[SystemdShell]) -> list[SystemdShell]:
     for host in two_hosts:
-        (host.directory / "nginx.conf").write_text(NGINX.format(name=host.directory.name))
-        host.add_units({"nginx.service": UNIT.format(directory=host.directory)})
-        host.run("mkdir -p /run/resource-agents")
+        install_nginx(host, NGINX.format(name=host.directory.name))
     return two_hosts
+
+
+@pytest.fixture
+def hosts_without_site(tmp_path: Path) -> Iterator[list[SystemdShell]]:
+    """Three hosts whose nginx serves what `/run/site.conf` says."""
+    configuration = NGINX.format(name="").replace("server { listen 80; return 200 ; }", "include /run/site*.conf;")
+    with clustered(tmp_path, 3, "inline") as three_hosts:
+        for host in three_hosts:
+            install_nginx(host, configuration)
+        yield three_hosts
 
 
 def apply(host: SystemdShell, service: dict[str, Any], options: str = "", **sections: Any) -> str:
@@ -199,3 +214,34 @@ def test_an_nginx_that_systemd_keeps_restarting_is_reported_and_then_left(hosts)
         if has_address(second):
             break
     assert has_address(second) and not has_address(first)
+
+
+def checked_site(statement: str) -> dict[str, Any]:
+    return {
+        "class": "File",
+        "values": {"Path": "/run/site.conf", "Content": f"server {{ listen 80; {statement}; }}\n"},
+        "on_change": [SERVER | {"action": "Reload"}],
+        "rollout": {"check": ["curl", "-fsS", "http://127.0.0.1/"]},
+    }
+
+
+def test_a_failed_start_brings_back_a_site_that_was_stopped_before_its_first_check(hosts_without_site) -> None:
+    first = hosts_without_site[0]
+    service = {"resources": [ADDRESS, SERVER], "fence": "none"}
+
+    def serves_good_site() -> bool:
+        return first.succeeds("curl -fsS http://10.0.0.9/ -m 0.2 | grep good")
+
+    for host in hosts_without_site:  # nginx serves before its start ends, so the stop precedes the check.
+        host.add_units({"nginx.service.d/slow.conf": "[Service]\nExecStartPost=/bin/sleep 3\n"})
+    assert apply(first, service, "--no-wait", resources={"site": checked_site("return 200 good")}).endswith("0")
+    block_until(serves_good_site, "the site", 120)
+    first.covey("failover stop shop")
+    assert "no node could check site" in first.run("covey cluster rollout status || true")
+
+    assert apply(first, service, resources={"site": checked_site("retrun 200")}).endswith("0")
+    first.covey("failover start shop --no-wait")
+    seconds_until(serves_good_site, "the earlier site", 180)
+    for host in hosts_without_site:
+        block_until(lambda host=host: host.succeeds("grep good /run/site.conf"), "the earlier file")
+    assert "halted" in first.run("covey cluster rollout status || true")

@@ -102,18 +102,27 @@ def systemd_shell(tmp_path: Path) -> Iterator[SystemdShell]:
         yield SystemdShell(pid, tmp_path)
 
 
-@pytest.fixture
-def two_hosts(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[SystemdShell]]:
-    """Two hosts whose nodes form a cluster. An indirect parameter sets their isolation."""
-    isolation = getattr(request, "param", "process")
-    with booted(tmp_path, "n1", "n2") as pids:
-        first, second = hosts = [SystemdShell(pid, tmp_path / f"n{number}") for number, pid in enumerate(pids, 1)]
+@contextmanager
+def clustered(directory: Path, count: int, isolation: str) -> Iterator[list[SystemdShell]]:
+    """Yield hosts whose nodes form a cluster."""
+    names = [f"n{number}" for number in range(1, count + 1)]
+    with booted(directory, *names) as pids:
+        hosts = [SystemdShell(pid, directory / name) for name, pid in zip(names, pids, strict=True)]
         for host in hosts:
             host.run("covey --state /run/covey node init node.yaml --adapter eth0")
             host.run(f"sed -i /^isolation:/d node.yaml; echo 'isolation: {isolation}' >> node.yaml")
             host.run("covey node install node.yaml --unit /run/systemd/system/covey.service")
             host.run("systemctl daemon-reload; systemctl start covey")
+        first, *others = hosts
         first.covey("cluster define test --wait --timeout 90s")
-        first.covey(f"node define 10.0.0.2 --wait --timeout 90s --token {second.covey('node prepare')}")
+        for number, host in enumerate(others, 2):
+            first.covey(f"node define 10.0.0.{number} --wait --timeout 90s --token {host.covey('node prepare')}")
         first.covey("cluster wait-for ready")
+        yield hosts
+
+
+@pytest.fixture
+def two_hosts(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[SystemdShell]]:
+    """Two hosts whose nodes form a cluster. An indirect parameter sets their isolation."""
+    with clustered(tmp_path, 2, getattr(request, "param", "process")) as hosts:
         yield hosts

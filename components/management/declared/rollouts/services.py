@@ -56,6 +56,8 @@ class Service(NamedTuple):
     """What it only requires or checks. That runs on other nodes too, whether or not they have the service."""
     unfit: frozenset[str] = frozenset()
     """The names of the nodes that lack one of its requirements."""
+    is_recovering: bool = False
+    """Whether it is *changing* or *vacant* after a failure. `failures` may be empty while the nodes try again."""
 
     def runs_on(self, node_name: str) -> bool:
         """Return whether it has started on a node."""
@@ -92,9 +94,11 @@ def summarize(records: ServiceRecords) -> Service:
     retrying = not stored.failure
     failures = {node: report.failed for node, report in candidates.items() if report.failure(retrying=retrying)}
     can_run = any(not report.unfit(retrying=retrying) for report in candidates.values())
+    state = _find_state(records, can_run=can_run, has_failed=bool(failures))
+    has_failed_lately = any(report.failed or report.retry for report in candidates.values())
     return Service(
         name=records.name,
-        state=_find_state(records, can_run=can_run, has_failed=bool(failures)),
+        state=state,
         resources=_identify(records.definition.resources),
         owner=stored.owner if stored.active and not _is_kept_down(stored) else "",
         run=f"{records.name}:{stored.token}",
@@ -103,6 +107,7 @@ def summarize(records: ServiceRecords) -> Service:
         is_new=not stored.proven,
         watched=_identify(records.definition.watched),
         unfit=frozenset(node for node in records.members if records.current_report(node).unmet),
+        is_recovering=state in ("changing", "vacant") and has_failed_lately,
     )
 
 

@@ -72,8 +72,7 @@ def successor(
             continue
         unproved.append(name)
         if succession.stays_unchecked(name, services):
-            # The value says whether the nodes go back after a failed check, which takes a policy.
-            unchecked[name] = present.progress.unchecked[name] and wanted[name].policy is not None
+            unchecked[name] = succession.goes_back(name, change, services)
     progress = Progress(
         start.id, start.started, "running", tuple(unproved), ranks=succession.ranks(), unchecked=unchecked
     )
@@ -139,8 +138,9 @@ class _Succession:
         self.candidates = wanted.keys() & (self.changed | present.changes.keys() | given_up | awaiting)
         """The declarations for which some node may need a turn."""
 
+        self._superseded = _list_superseded(present, wanted, self.nodes)
         self._inherited = {
-            node.id: _inherited(present, wanted, self.candidates, node, identify)
+            node.id: _inherited(present, wanted, self.candidates, node, identify, self._superseded)
             for node in (*self.nodes, _FUTURE_NODE)
         }
         self._undoing_rename = {node.id for node in self.nodes if _undoes_rename(present, wanted, node)}
@@ -191,6 +191,21 @@ class _Succession:
             return True
         own_services = services_of(self._wanted[name], services)
         return bool(own_services) and all(service.state != "running" for service in own_services)
+
+    def goes_back(self, name: str, change: Change, services: Sequence[Service]) -> bool:
+        """Return whether the nodes return to their earlier versions if a change that `stays_unchecked` fails its check.
+
+        A new version is judged by itself: its predecessor may have had nothing to return to, but it has.
+        """
+        if self._wanted[name].policy is None:
+            return False
+        if self._present.progress.unchecked[name]:
+            return True
+        if name not in self._superseded or not change.earlier_versions:
+            return False
+        # The new version may be the cure for a failure, which must not be blamed on it.
+        own_services = services_of(self._wanted[name], services)
+        return not any(service.has_failed_everywhere or service.is_recovering for service in own_services)
 
     def ranks(self) -> dict[str, int]:
         """Return `Progress.ranks`: -1 for each node that goes first, and 1 for each that goes last.
@@ -247,8 +262,8 @@ class _Succession:
         present = self._present
         if name in node.given_up:
             return _Position(None)  # Its version has failed there, so it must not try that outside its next turn.
-        # This is what the node falls back on: a proved version, or else the one from before a rename.
-        version = _proved_version(present, name, node) or self._inherited[node.id].get(name)
+        # The declaration may have had another name before.
+        version = _fallback(present, name, node, self._superseded) or self._inherited[node.id].get(name)
         is_unchanged = name not in self.changed
         if is_unchanged and name in present.progress.unchecked:
             # A node keeps an unchecked change, but is not done with it until the check has run.
@@ -379,16 +394,43 @@ def _undoes_rename(present: Rollout, wanted: Mapping[str, Declaration], node: No
     return False
 
 
-def _proved_version(present: Rollout, name: str, node: Node) -> Declaration | None:
-    """Return the version that a node keeps if its turn is interrupted: never an unproved one."""
+def _list_superseded(present: Rollout, wanted: Mapping[str, Declaration], nodes: Sequence[Node]) -> set[str]:
+    """Return the changes that `wanted` replaces or drops while they await the start of a service, and have not failed.
+
+    A removal is left out, as is a change that `wanted` only takes back.
+    """
+    awaiting_start = (present.changes.keys() & present.progress.unchecked.keys()).difference(present.progress.skipped)
+    superseded = set()
+    for name in awaiting_start - find_failed_changes(present, nodes).keys():
+        known_versions = (present.wanted[name], *present.changes[name].earlier_versions)
+        if wanted.get(name) not in known_versions and not present.is_removal(name):
+            superseded.add(name)
+    return superseded
+
+
+def _fallback(present: Rollout, name: str, node: Node, superseded: Collection[str]) -> Declaration | None:
+    """Return the version that a node keeps until its turn in the successor, and to which it returns after a failure.
+
+    That is a proved version if the node has one to return to. Otherwise it is the unchecked one that is `superseded`:
+    the service may have run with it, and may be unable to start without any.
+    """
     version = present.version(name, node)
-    if version is not None and name in present.unproved and name in present.changes:
-        return present.changes[name].earlier(node)
-    return version
+    if version is None or name not in present.unproved or name not in present.changes:
+        return version
+    earlier = present.changes[name].earlier(node)
+    if name not in superseded:
+        return earlier
+    would_go_back = earlier is not None and present.progress.unchecked[name]
+    return earlier if would_go_back else version
 
 
 def _inherited(
-    present: Rollout, wanted: Mapping[str, Declaration], names: Collection[str], node: Node, identify: Identify
+    present: Rollout,
+    wanted: Mapping[str, Declaration],
+    names: Collection[str],
+    node: Node,
+    identify: Identify,
+    superseded: Collection[str],
 ) -> dict[str, Declaration]:
     """Return, for each of `names` that continues a dropped declaration on a node, that dropped declaration.
 
@@ -400,7 +442,7 @@ def _inherited(
         is_still_wanted = name in wanted and concerns(wanted[name], node)
         if declaration.tombstone or is_still_wanted:
             continue
-        version = _proved_version(present, name, node)
+        version = _fallback(present, name, node, superseded)
         own = own_version(version, node)
         if own is not None and (resource := identify(own)) is not None:
             released[resource] = version

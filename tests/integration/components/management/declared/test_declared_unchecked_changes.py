@@ -33,32 +33,46 @@ def stop_before_first_claim(node, valves):
     node.call("failover", "stop", name="fast", timeout=60)
 
 
+def apply_site(node, files, text, **keys):
+    site = {
+        "class": "File",
+        "values": {"Content": text},
+        "per_node": {file.name: {"Path": str(file)} for file in files},
+        "on_change": [{"class": "Valve", "key": "fast", "action": "Reload"}],
+        **keys,
+    }
+    node.call("dcm", "cluster_apply", text=json.dumps({"covey": 1, "resources": {"site": site}}), timeout=60)
+
+
+def assert_typo_is_taken_back(node, files, **keys):
+    apply_site(node, files, "typo", **keys)
+    wait_for_rollout(node, "waiting")
+    assert [file.read_text() for file in files] == ["typo", "typo"]
+    node.call("failover", "start", name="fast", wait=False)
+    wait_for_rollout(node, "halted")
+    node.wait("the earlier files", lambda _: all(file.exists() and file.read_text() == "good" for file in files))
+
+
 @pytest.mark.parametrize(
     ("stop", "keys"), [(stop_during_first_start, {}), (stop_before_first_claim, {"rollout": {"at_once": 1}})]
 )
 def test_a_service_without_a_recorded_start_gets_its_earlier_file_back(valves, cluster, stop, keys):
     node, _ = with_commands(cluster(2, controllers={"valves": {}, "file": {}}))
     files = [valves.settings / name for name in ("n1", "n2")]
-
-    def apply(text):
-        site = {
-            "class": "File",
-            "values": {"Content": text},
-            "per_node": {file.name: {"Path": str(file)} for file in files},
-            "on_change": [{"class": "Valve", "key": "fast", "action": "Reload"}],
-            **keys,
-        }
-        node.call("dcm", "cluster_apply", text=json.dumps({"covey": 1, "resources": {"site": site}}), timeout=60)
-
     node.clock.advance("2s")
-    apply("good")
+    apply_site(node, files, "good", **keys)
     wait_for_rollout(node, "complete")
     stop(node, valves)
     assert "proven" not in node.call("registry", "get", key="/failover/state/fast")["value"]
+    assert_typo_is_taken_back(node, files, **keys)
 
-    apply("typo")
+
+def test_a_failed_start_brings_back_a_first_version_that_was_never_checked(valves, cluster):
+    node, _ = with_commands(cluster(2, controllers={"valves": {}, "file": {}}))
+    files = [valves.settings / name for name in ("n1", "n2")]
+    node.clock.advance("2s")
+    stop_during_first_start(node, valves)
+    apply_site(node, files, "good")
     wait_for_rollout(node, "waiting")
-    assert [file.read_text() for file in files] == ["typo", "typo"]
-    node.call("failover", "start", name="fast", wait=False)
-    wait_for_rollout(node, "halted")
-    node.wait("the earlier files", lambda _: [file.read_text() for file in files] == ["good", "good"])
+    assert_typo_is_taken_back(node, files)
+    node.wait("the start", lambda row: row["state"] == "running", ask=("failover", "why"), name="fast")
