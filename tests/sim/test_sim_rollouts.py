@@ -336,6 +336,60 @@ def test_a_change_to_a_stopped_service_goes_back_unless_that_had_failed_everywhe
     assert world.values("a") == [expected] * 3
 
 
+def keyed_site(value: int) -> Declaration:
+    """Return a site that is recognised under another name."""
+    return msgspec.structs.replace(site(value), values={"Key": "site", "Value": value})
+
+
+def apply_unchecked(world: World, **wanted: Declaration) -> None:
+    world.apply(**wanted)
+    for node in world.active():
+        world.report(node, absent=tuple(wanted))
+    assert world.state == "waiting"
+
+
+@pytest.mark.parametrize("proven", [[], ["Service nginx"]], ids=["new service", "old service"])
+@pytest.mark.parametrize("edits", [[-1], [-1, -2]])
+@pytest.mark.parametrize("name", ["a", "renamed"])
+def test_a_failed_start_goes_back_to_a_first_version_that_was_never_checked(
+    proven: list[str], edits: list[int], name: str
+) -> None:
+    world = World()
+    world.services = web_service("", stopped=True, proven=proven)
+    apply_unchecked(world, a=keyed_site(1))
+    for value in edits:
+        apply_unchecked(world, **{name: keyed_site(value)})
+    world.services = web_service("n1 n2 n3", proven=proven)
+    world.advance()
+    assert (world.state, world.values(name)) == ("halted", [1] * 3)
+
+
+@pytest.mark.parametrize(("failed_before", "expected"), [("", 1), ("n1 n2 n3", 2)])
+def test_a_failed_start_goes_back_to_the_checked_version_unless_that_has_failed_since(
+    failed_before: str, expected: int
+) -> None:
+    world = World(a=site(1))
+    world.services = web_service(failed_before, stopped=True)
+    apply_unchecked(world, a=site(2))
+    world.services = web_service("", stopped=True)
+    apply_unchecked(world, a=site(-1))
+    world.services = web_service("n1 n2 n3")
+    world.advance()
+    assert (world.state, world.values("a")) == ("halted", [expected] * 3)
+
+
+@pytest.mark.parametrize("may_retry", [False, True])
+def test_the_correction_of_a_first_version_is_not_blamed_for_its_failures(may_retry: bool) -> None:
+    world = World()
+    world.services = web_service("", proven=[])
+    apply_unchecked(world, a=site(-1))
+    world.services = web_service("n1 n2 n3", may_retry=may_retry, proven=[])
+    apply_unchecked(world, a=site(1))
+    world.services = web_service("n1 n2 n3", proven=[])
+    world.advance()
+    assert (world.state, world.values("a")) == ("waiting", [1] * 3)
+
+
 def test_failures_that_a_good_run_has_followed_neither_blame_a_change_nor_keep_it_from_going_back() -> None:
     world = World(a=site(1))
     world.services = web_service("n1 n2 n3", may_retry=True, stopped=True)
