@@ -109,6 +109,7 @@ class _Planner:
                 note_known_values(self._declared, entry.id, self._observation)
         elif assessment.state == "different" and assessment.obstacle is DRIFT_IS_REPORTED:
             self._note_restorable_match(entry)
+        self._note_normal_forms(entry)
         self._declared.remember_applied(entry)
         return standing, reason
 
@@ -170,6 +171,22 @@ class _Planner:
             record.managed = (*record.managed, *unnoted)
         if entry.declaration.gives_back and isinstance(record.state, Settled):
             self._declared.keep_record(entry).forget_attributes_except(entry.target.values)
+
+    def _note_normal_forms(self, entry: Entry) -> None:
+        """Copy the normal forms that only the registry knows to the record, as after the loss of the journal.
+
+        The record is about to say that the values are applied. It must then explain them too, because a restore or a
+        rename takes the forms out of the registry, and with `drift: report` no `set` would learn them again.
+        """
+        actual = self._observation.attributes(entry.id)
+        if entry.target is None or actual is None:
+            return
+        for name, wanted in entry.target.values.items():
+            forms = (wanted, actual.get(name))
+            is_recorded = self._declared.record_of(entry).normal.get(name) == forms
+            if not is_recorded and self._declared.is_normal_form(entry, name, *forms):
+                record = self._declared.keep_record(entry)
+                record.normal = {**record.normal, name: forms}
 
     def _note_secrets(self, entry: Entry) -> None:
         """Note the secret files with which a resource matches, so that a later change of them waits for a turn.

@@ -1,7 +1,9 @@
 """With `drift: report`, nothing but a new version overwrites an edit."""
 
 import pytest
+from covey.bus.rpc.client import connect
 from covey.components.management.declared.node.execution import journal
+from covey.components.resources.messages import APPLIED_PREFIX
 from covey.errors import Failed
 from covey.testing import clock, cluster
 from support.declared.stores import site
@@ -141,24 +143,44 @@ def test_a_retry_uses_a_secret_that_has_just_been_corrected(site, template, monk
     assert (rollout_state(site), template.path.read_text()) == ("complete", "second-secret")
 
 
-def test_an_adjusted_value_is_no_drift_after_the_journal_is_lost(site, monkeypatch):
+def lose_journal(site):
+    site.node.call("dcm", "node_offline")
+    site.node.clock.advance("3s")
+    (path,) = site.node.state.rglob(journal.FILE_NAME)
+    path.unlink()
+    site.node.call("dcm", "node_online")
+    site.node.clock.advance("6s")
+
+
+def lose_stored_work(site):
+    """Do to the node what the restore of an older backup on other nodes does."""
+
+    async def delete():
+        async with connect(site.node.state, component=True) as bus:
+            await bus.call("registry", "delete", key=f"{APPLIED_PREFIX}1/digests")
+
+    site.node.run(delete())
+    restart(site)
+
+
+def rename(site):
+    site.apply({"renamed": site.entries("new", "FIRST", ["Account"], drift="report")["Account-new"]})
+
+
+@pytest.mark.parametrize("then", [lose_journal, lose_stored_work, rename])
+def test_an_adjusted_value_is_no_drift_after_the_journal_is_lost(site, monkeypatch, then):
     async def define(self, resource, values):
         self.objects[resource.key["Name"]] = stored = {"Content": values["Content"].lower()}
         return stored
 
     def list_drift():
-        return [item["name"] for item in site.node.call("resources", "declared", fresh=True)["items"]]
+        return [item["key"] for item in site.node.call("resources", "declared", fresh=True)["items"]]
 
     monkeypatch.setattr(site.plugin.Accounts, "define", define)
     site.apply(site.entries("new", "FIRST", ["Account"], drift="report"))
-    for _ in range(2):
-        site.node.call("dcm", "node_offline")
-        site.node.clock.advance("3s")
-        (path,) = site.node.state.rglob(journal.FILE_NAME)
-        path.unlink()
-        site.node.call("dcm", "node_online")
-        site.node.clock.advance("6s")
+    for step in (lose_journal, then):
+        step(site)
         assert list_drift() == []
     site.objects["Account"]["new"]["Content"] = "edited"
     look(site)
-    assert (list_drift(), site.contents("new")[1]) == (["Account-new"], "edited")
+    assert (len(list_drift()), site.contents("new")[1]) == (1, "edited")
