@@ -119,14 +119,15 @@ def _wait_option(until: str) -> Callable[[Callable[..., int]], Callable[..., int
 
 @command.subcommand("define", examples=["covey failover define web.yaml"])
 @click.argument("file")
+@_wait_option("the new and changed services run")
 @if_safe_option
 @yes_option
-def define(file: str, if_safe: IfSafe, yes: bool) -> int:
+def define(file: str, wait: bool, if_safe: IfSafe, yes: bool) -> int:
     """Define or update the services in a YAML file, or with `-` in standard input.
 
     Each service is probed on all nodes and then started on one. Changing the resources of a running service restarts
-    those after the first difference. On a terminal, it asks before it interrupts a service. Use `covey failover ls` to
-    follow the result.
+    those after the first difference. On a terminal, it asks before it interrupts a service. Exits with 1 if a service
+    fails to start, or if no node can run it.
     """
     text, name = read_text(file), input_name(file)
 
@@ -139,11 +140,12 @@ def define(file: str, if_safe: IfSafe, yes: bool) -> int:
 
     async def apply(session: Session) -> list[DefinedService]:
         from covey.bus.rpc.typed.interface import ping
+        from covey.components.client.operations.rollouts import follow_rollout
         from covey.components.management.failover.interface import DefinedService
         from msgspec.structs import asdict
 
         await _call(session, lambda _: ping(session, "failover"))
-        done = await definition.commit(session)
+        done = await follow_rollout(session, await definition.commit(session), wait)
         changes = {change.name: f"{change.action}d" for change in done.changes}
         return [
             DefinedService(**asdict(service), change=changes.get(service.name, "unchanged"))
@@ -159,7 +161,7 @@ def define(file: str, if_safe: IfSafe, yes: bool) -> int:
             for each in services
         ] or ["the file defines no services"]
 
-    return run_confirmed(definition, lambda: run_query(apply, lines, timeout=60.0))
+    return run_confirmed(definition, lambda: run_query(apply, lines, timeout=WAIT_TIMEOUT_SECONDS if wait else 60.0))
 
 
 @command.subcommand("undefine", examples=["covey failover undefine web --yes"])

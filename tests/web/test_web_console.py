@@ -223,7 +223,7 @@ def test_the_overview_explains_alerts_and_services(lab: Cluster, page: Page, con
             {"covey": 1, "failover": {"shop": {"resources": [{"class": "Lamp", "key": "lamp-05"}], "fence": "none"}}}
         )
     )
-    assert lab[2].covey("failover", "define", str(file)).code == 0
+    assert lab[2].covey("failover", "define", str(file), "--no-wait").code == 0
     page.reload()
     expect(panel(page, "Failover services")).to_contain_text("shop")
     expect(panel(page, "Health")).to_contain_text("service shop is")  # the lamp never comes on

@@ -130,7 +130,7 @@ class LostOwners(Area):
         }
         await self._undefine()  # A restore or a rollback may have brought an earlier one back.
         path = world.area(Edits).write({"covey": 1, "failover": {SERVICE: service}})
-        return (await world.covey(f"failover define {path}")).code == 0 and await self._is_defined()
+        return (await world.covey(f"failover define {path} --no-wait")).code == 0 and await self._is_defined()
 
     async def _clean_up(self) -> None:
         """The service must run again once the faults have ended. It is then removed."""

@@ -57,7 +57,7 @@ class Replicas(Area):
         if await world.read_settings() and not self._is_defined:
             (world.site.folder / "books.yaml").write_text(json.dumps({"covey": 1, "failover": {SERVICE: DEFINITION}}))
             async with self._writing:
-                await world.covey("failover define books.yaml")
+                await world.covey("failover define books.yaml --no-wait")
                 await world.read_settings()
             await self._wait_for_redundancy(15)
 

@@ -15,7 +15,7 @@ from explore.world import Area, Timeline, Unsettled, World
 
 from .alerts import Alerts
 from .declared import Declared
-from .services import units_of
+from .services import Services, units_of
 
 RETURN_WITHIN_SECONDS = 45.0
 """For the checks to fail and for the return, even if changes are slow."""
@@ -90,8 +90,16 @@ class Rollouts(Area):
             self.world.report("wait-ends-too-early", difference[1])
         services = self.world.settings.get("failover", {}).values()
         has_broken_unit = any("broken" in units_of(service) for service in services)
-        if outcome.code == 1 and not (self.is_broken() or has_broken_unit):
+        if outcome.code == 1 and not (self.is_broken() or has_broken_unit or self._blames_idle_service(outcome)):
             self.world.report("good-rollout-fails", outcome.error["message"])
+
+    def _blames_idle_service(self, outcome: Outcome) -> bool:
+        """Return whether a command has failed for a service that indeed runs nowhere. `Services` judges the outage."""
+        services = self.world.area(Services)
+        for name, service in services.definitions.items():
+            if f"`covey failover why {name}`" in outcome.error.get("hint", ""):
+                return not any(map(services.hosts_running, units_of(service)))
+        return False
 
     async def _follow_hosts(self) -> None:
         world, declared = self.world, self.world.area(Declared)

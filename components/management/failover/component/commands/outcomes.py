@@ -220,7 +220,8 @@ def assess_start(situation: Situation, formers: Iterable[Situation] = ()) -> Sta
         return StartOutcome(name, "failed", f"the service {name} has failed on every node that can run it: {failures}")
     if state == "stopped":
         return StartOutcome(name, "unplaced", detail)
-    if not (situation.holder or situation.choice):
+    is_instance_starting = situation.replication and situation.replication.starting
+    if not (situation.holder or situation.choice or is_instance_starting):
         return StartOutcome(name, "unreported", detail)
     awaits_stuck_service = any(explain.summary(former).state in ("blocked", "paused", "unknown") for former in formers)
     is_held_up = awaits_stuck_service or explain.is_owner_lost(situation)

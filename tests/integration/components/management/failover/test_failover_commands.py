@@ -40,6 +40,19 @@ def test_bad_definitions_are_refused_with_their_positions(start_flags) -> None:
     assert flags.wait(node, "running", "n1")["lease_s"] == 120
 
 
+def test_define_fails_if_its_service_starts_nowhere(start_flags) -> None:
+    flags = start_flags(1)
+    (node,) = flags.cluster
+    (flags.folder / "refuse-start.n1.b").touch()
+    failover(node, "define", flags.file(restarts=0), "--no-wait")
+    node.wait("the failure", lambda rows: rows[0]["outcome"] == "failed", ask=("failover", "start_outcomes"))
+    repeated = node.covey("failover", "define", flags.file(restarts=0))
+    assert repeated.code == 1 and "web has failed on every node that can run it" in repeated.err
+
+    failover(node, "define", flags.file(resources=ONLY_A))
+    assert flags.active == ["n1.a"]
+
+
 def test_a_failing_service_restarts_then_moves_and_a_failed_stop_blocks_it(start_flags) -> None:
     flags = start_flags(2)
     first, _ = flags.cluster
@@ -156,7 +169,7 @@ def test_edits_and_a_restart_touch_only_what_they_concern(start_flags) -> None:
 
     def define(*keys: str) -> None:
         resources = [{"class": "Flag", "key": key} for key in keys]
-        failover(first, "define", flags.file(nodes=["n1", "n2"], resources=resources, lease="10m"))
+        failover(first, "define", flags.file(nodes=["n1", "n2"], resources=resources, lease="10m"), "--no-wait")
 
     def wait_for_resources(*names: str) -> None:
         first.wait("the resources", lambda _: flags.active == list(names))

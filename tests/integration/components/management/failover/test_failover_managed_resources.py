@@ -128,7 +128,7 @@ def test_a_unit_is_protected_under_its_short_name_its_aliases_and_its_umbrella(
     flags = start_flags(1, units={})
     (node,) = flags.cluster
     resources = [{"class": "Service", "key": key} for key in ("nginx", "mysql", "postgresql@15-main")]
-    assert node.covey("failover", "define", flags.file(resources=resources)).code == 0
+    assert node.covey("failover", "define", flags.file(resources=resources), "--no-wait").code == 0
     for unit in ("nginx", "mariadb", "postgresql"):
         with pytest.raises(errors.ResourceManaged):
             node.call("resources", "run", cls="Service", key=f"{unit}.service", action="Start")

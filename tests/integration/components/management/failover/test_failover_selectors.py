@@ -324,3 +324,16 @@ def test_after_a_resume_nodes_that_enrol_before_or_after_it_wait_for_their_turns
         (tmp_path / node).mkdir()
     first.call("resources", "rollout_retry", timeout=60)
     assert (tmp_path / wait_for_state(first, "running") / "page").exists()
+
+
+def test_an_apply_fails_until_some_node_can_run_its_service(pumps, cluster, tmp_path):
+    first, second = cluster(2, controllers={"pumps": {}}, labels={})
+    file = tmp_path / "cluster.yaml"
+    file.write_text(json.dumps({"covey": 1, "failover": water(WEB)}))
+    for _ in ("new", "repeated"):
+        with pytest.raises(Failed, match=r"the service water is stopped.*role=web"):
+            first.run(first.bus.cluster.apply(file))
+
+    second.set_labels(WEB)
+    assert wait_for_state(first, "running") == "n2"
+    assert not first.run(first.bus.cluster.apply(file)).changed
