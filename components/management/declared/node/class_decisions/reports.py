@@ -162,6 +162,8 @@ def adjustments(declared: DeclaredClass) -> Iterator[DeclaredCorrection]:
     """Yield the declared values that a controller has replaced by others. It may have ignored or limited them."""
     for name, entry in declared.entries.items():
         record = declared.record_of(entry)
+        if not record.normal_at:
+            continue  # The forms come from the registry, which does not say when the controller returned them.
         for message in _describe_adjustments(entry, record):
             item = status_item(name, entry, "", message, "")
             yield DeclaredCorrection(name, item.cls, item.key, item.message, record.normal_at)

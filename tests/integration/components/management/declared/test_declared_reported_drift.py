@@ -181,6 +181,7 @@ def test_an_adjusted_value_is_no_drift_after_the_journal_is_lost(site, monkeypat
     for step in (lose_journal, then):
         step(site)
         assert list_drift() == []
+    assert site.node.call("resources", "declared")["corrected"] == [], "the time of the adjustment is unknown"
     site.objects["Account"]["new"]["Content"] = "edited"
     look(site)
     assert (len(list_drift()), site.contents("new")[1]) == (1, "edited")
