@@ -1,4 +1,4 @@
-"""The controller of the simulated hosts, written as a third party would write one."""
+"""The controllers of the simulated hosts, written as a third party would write them."""
 
 import asyncio
 from contextlib import suppress
@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import covey
+import pydantic
 
 from .host import BROKEN, DATABASE_PREFIX, UNITS, Host
 
@@ -58,15 +59,14 @@ CLASSES = {
         "poll": {"every": "5s"},
     },
 }
-CLASSES["Database"] = CLASSES["Setting"]
 
 
 def tenant_headers(tenant: str) -> dict[str, str]:
     return {"tenant": tenant} if tenant else {}
 
 
-class SimulatedHost(covey.Controller, covey.Restorable):
-    """Units for failover, settings and databases to declare, a server that loads them, and a sensor."""
+class SimulatedHost(covey.Controller):
+    """Units for failover, settings to declare, a server that loads them, and a sensor."""
 
     def __init__(self) -> None:
         self._host = Host(Path(self.node.state))
@@ -87,9 +87,13 @@ class SimulatedHost(covey.Controller, covey.Restorable):
         found = [covey.Found("Unit", key={"Name": unit}) for unit in UNITS]
         found.append(covey.Found("Sensor", key={"Name": self._host.name}))
         found.append(covey.Found("Server", key={"Name": "web"}))
+        return found + self._find_settings("Setting")
+
+    def _find_settings(self, cls: str) -> list[covey.Found]:
+        found = []
         for name in self._host.setting_names():
-            if (values := self._host.read_setting(name)) is not None:
-                cls = "Database" if name.startswith(DATABASE_PREFIX) else "Setting"
+            is_of_class = name.startswith(DATABASE_PREFIX) == (cls == "Database")
+            if is_of_class and (values := self._host.read_setting(name)) is not None:
                 found.append(covey.Found(cls, key={"Name": name}, **values))
         return found
 
@@ -153,30 +157,6 @@ class SimulatedHost(covey.Controller, covey.Restorable):
         self._host.record("undefine", name, "changes")
         self._host.remove_setting(name)
 
-    @classmethod
-    def can_restore(cls, class_name: str) -> bool:
-        return class_name == "Database"
-
-    async def save(self, resource: covey.Resource, point: str) -> None:
-        self._host.save_copy(resource.key["Name"], point)
-
-    async def has_removal_copy(self, resource: covey.Resource) -> bool:
-        return self._host.read_copy(resource.key["Name"], "removal") is not None
-
-    async def restore(self, resource: covey.Resource, point: str) -> dict[str, Any] | None:
-        """Replace the database by an empty one, and then load the rows."""
-        name = resource.key["Name"]
-        if (copy := self._host.read_copy(name, point)) is None:
-            await self.undefine(resource)
-            return None
-        self._host.record("restoration", name, "attempts")
-        self._host.remove_setting(name)
-        self._host.write_setting(name, copy["values"])
-        if self._host.has("restore-fails"):
-            raise covey.Failed("the rows cannot be loaded")
-        self._host.add_rows(name, copy["rows"])
-        return dict(copy["values"])
-
     async def _hang_in_removal(self, name: str) -> None:
         """Outlast the deadline, as a thread does that waits for a lock."""
         self._host.set_flag(f"removal-sent.{name}", True)
@@ -213,3 +193,39 @@ class SimulatedHost(covey.Controller, covey.Restorable):
     async def _wait_while(self, flag: str) -> None:
         while self._host.has(flag):  # noqa: ASYNC110 (another process ends the hang)
             await asyncio.sleep(0.5)
+
+
+class DatabaseOptions(pydantic.BaseModel):
+    timeout: int = 10
+
+
+class SimulatedDatabases(SimulatedHost, covey.Restorable):
+    """Settings that have rows. They have a controller of their own, so that its options concern no other step."""
+
+    options: DatabaseOptions
+
+    def describe(self) -> Any:
+        return {"covey": 4, "classes": {"Database": CLASSES["Setting"] | {"format": 1}}}
+
+    async def discover(self) -> list[covey.Found]:
+        return self._find_settings("Database")
+
+    async def save(self, resource: covey.Resource, point: str) -> None:
+        self._host.save_copy(resource.key["Name"], point)
+
+    async def has_removal_copy(self, resource: covey.Resource) -> bool:
+        return self._host.read_copy(resource.key["Name"], "removal") is not None
+
+    async def restore(self, resource: covey.Resource, point: str) -> dict[str, Any] | None:
+        """Replace the database by an empty one, and then load the rows."""
+        name = resource.key["Name"]
+        if (copy := self._host.read_copy(name, point)) is None:
+            await self.undefine(resource)
+            return None
+        self._host.record("restoration", name, "attempts")
+        self._host.remove_setting(name)
+        self._host.write_setting(name, copy["values"])
+        if self._host.has("restore-fails"):
+            raise covey.Failed("the rows cannot be loaded")
+        self._host.add_rows(name, copy["rows"])
+        return dict(copy["values"])

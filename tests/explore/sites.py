@@ -36,7 +36,11 @@ from .disks import Disks
 from .host import CHECK_SCRIPT, FENCE_SCRIPT, JOB_SCRIPT
 
 SERVERS = ("n1", "n2", "n3")
-CONTROLLERS = {"simulated": "explore.controller:SimulatedHost", "directory": "explore.directory:SharedDirectory"}
+CONTROLLERS = {
+    "simulated": "explore.controller:SimulatedHost",
+    "databases": "explore.controller:SimulatedDatabases",
+    "directory": "explore.directory:SharedDirectory",
+}
 SPARE_NODE = "n4"
 NODES = (*SERVERS, SPARE_NODE)
 NEW_HOST = "n5"

@@ -80,7 +80,7 @@ COMMANDS = {
     "declared": [
         Command("resource define", "Setting Name=other Value={number}"),
         Command("resource set", "Setting {setting} Value={number} --node {node}"),
-        Command("resource undefine", "--yes Setting {setting} --node {node}"),
+        Command("resource undefine", "--yes --allow-irreversible Setting {setting} --node {node}"),
         Command("resource run", "Sensor n1 Calibrate --node n1"),
         Command("resource refresh"),
     ],

@@ -2,7 +2,10 @@
 
 import asyncio
 import itertools
+from contextlib import suppress
 from typing import Any
+
+import covey
 
 from explore.host import DATABASE_PREFIX
 from explore.sites import NODES
@@ -109,6 +112,80 @@ class Databases(Area):
                 world.report("irreversible-not-refused", f"`covey {line}` exited with {second.code}")
         await self._clean_up()
 
+    @step(
+        "declared",
+        weight=3,
+        commands=["resource set", "resource undefine"],
+        node=NODES,
+        on=NODES,
+        client=("command", "python"),
+        protected=(False, True),
+        consents=(False, True),
+    )
+    async def change_by_hand(self, node: str, on: str, client: str, protected: bool, consents: bool) -> None:
+        """Somebody sets a value of a declared database, and then deletes it. covey saves no copy for that."""
+        world, host = self.world, self.world.hosts[node]
+        if not (name := await self._create(guarded=False, protect=protected)):
+            return
+        rows = host.read_rows(name)
+        with world.area(Declared).touched.during([node]):
+            if client == "command":
+                await world.covey(f"resource set Database {name} Value=2 --node {node}", on)
+                line = f"resource undefine Database {name} --node {node} {ALLOW if consents else '--yes'}"
+                code = (await world.covey(line, on)).code
+            else:
+                code = await self._change_in_python(name, node, on, consents)
+            await asyncio.sleep(RETRY_SECONDS)
+        world.log.info("the deletion of %s by hand is judged", name)
+        must_refuse = protected or not consents
+        if must_refuse and not rows <= host.read_rows(name):
+            world.report("deleted-by-hand", f"{name} on {node} has lost its rows")
+        if self._is_calm() and code != (REFUSED if must_refuse else 0):
+            world.report("deletion-by-hand-misjudged", f"the deletion of {name} has ended with the code {code}")
+        if self._is_calm() and (host.read_setting(name) or {}).get("Value") != 1:
+            world.report("change-by-hand-stays", f"{name} on {node} is not as declared")
+        await self._clean_up()
+
+    async def _change_in_python(self, name: str, node: str, on: str, consents: bool) -> int:
+        """Return the exit code that the deletion would have as a command."""
+        resources = self.world.buses[on].resources
+        consent = {"if_reversible": False} if consents else {}
+        with suppress(covey.CoveyError):
+            await resources.set("Database", name, {"Value": 2}, node=node)
+        try:
+            await resources.undefine("Database", name, node=node, **consent)
+        except covey.CoveyError as error:
+            return error.exit_code
+        return 0
+
+    @step("declared", weight=2, commands=["cluster apply", "cluster rollback"], node=NODES, at_once=(False, True))
+    async def change_options(self, node: str, at_once: bool) -> None:
+        """One host's database is adopted. Its controller gets another timeout, before an edit or with it."""
+        world, host = self.world, self.world.hosts[node]
+        history = await world.query("dcm", "cluster_history")
+        if not history or not self._begin():
+            return
+        name = next(self._names)
+        host.write_setting(name, {"Value": 7, "Groups": [], "ReadOnly": False})
+        host.add_rows(name, [next(self._rows)])
+        self._unfinished.add(name)
+        declared, edited = _database(name, guarded=False), _database(name, guarded=False, value=2)
+        adoption = await self._apply(declared, "--yes")
+        if adoption.code == 0 and (original := host.read_copy(name, "original")):
+            options = {"databases": {"options": {"timeout": 20}}}
+            if not at_once:
+                await self._apply(declared, "--yes", options)
+            await self._apply(edited, "--yes", options)
+            undo = await world.covey(f"cluster rollback {history[-1]['version']} --owner {OWNER} --undefine --yes")
+            world.log.info("the original of %s is judged", name)
+            if host.read_copy(name, "original") != original and not world.recovered.since(self._started_at):
+                world.report("original-replaced", f"the original of {name} on {node} was replaced without consent")
+            is_back = host.read_setting(name) == original["values"]
+            is_told = any(f"{name} cannot be restored" in warning for warning in undo.warnings)
+            if undo.code == 0 and self._is_calm() and not (is_back or is_told):
+                world.report("original-not-restored", f"{name} on {node} keeps covey's values, and nothing said so")
+        await self._clean_up()
+
     async def _check_halt(self, node: str, step: str, name: str, rows: set[str], file: dict[str, Any]) -> None:
         """Nothing but a confirmed plan repeats the step. Applying `file` would confirm it."""
         world = self.world
@@ -140,14 +217,18 @@ class Databases(Area):
         if (lost := rows - self.world.hosts[node].read_rows(name)) and self._is_calm():
             self.world.report("rows-lost", f"{name} on {node} lacks {len(lost)} of {len(rows)} rows")
 
-    async def _create(self, guarded: bool) -> str | None:
-        """Declare a new database and give it a row. Return its name, or None if the step cannot be judged."""
+    def _begin(self) -> bool:
+        """Note that a step begins, and return whether it can be judged."""
         self._started_at = self.world.now()
-        if not self._is_calm() or self.world.area(Declared).faulty.within(0):
+        return self._is_calm() and not self.world.area(Declared).faulty.within(0)
+
+    async def _create(self, guarded: bool, **keys: Any) -> str | None:
+        """Declare a new database and give it a row. Return its name, or None if the step cannot be judged."""
+        if not self._begin():
             return None
         name = next(self._names)
         self._unfinished.add(name)
-        if (await self._apply(_database(name, guarded), "--yes")).code != 0:
+        if (await self._apply(_database(name, guarded, **keys), "--yes")).code != 0:
             await self._clean_up()
             return None
         for host in self.world.hosts.values():
@@ -176,13 +257,16 @@ class Databases(Area):
         if self._unfinished:
             await self._clean_up()
 
-    async def _apply(self, resources: dict[str, Any], options: str) -> Outcome:
-        outcome = await self.world.covey(f"{self._apply_line(resources)} {options}")
+    async def _apply(
+        self, resources: dict[str, Any], options: str, controllers: dict[str, Any] | None = None
+    ) -> Outcome:
+        outcome = await self.world.covey(f"{self._apply_line(resources, controllers)} {options}")
         await self.world.read_settings()
         return outcome
 
-    def _apply_line(self, resources: dict[str, Any]) -> str:
-        path = self.world.area(Edits).write({"covey": 1, "owner": OWNER, "resources": resources})
+    def _apply_line(self, resources: dict[str, Any], controllers: dict[str, Any] | None = None) -> str:
+        document = {"covey": 1, "owner": OWNER, "controllers": controllers or {}, "resources": resources}
+        path = self.world.area(Edits).write(document)
         return f"cluster apply {path} --prune"
 
     def _count_attempts(self, node: str, step: str, name: str) -> int:
@@ -196,6 +280,6 @@ class Databases(Area):
         return self.world.is_calm_since(self._started_at - RETRY_SECONDS)
 
 
-def _database(name: str, guarded: bool) -> dict[str, Any]:
+def _database(name: str, guarded: bool, value: int = 1, **keys: Any) -> dict[str, Any]:
     policy = {"rollout": {"at_once": 1}} if guarded else {}
-    return {name: {"class": "Database", "values": {"Name": name, "Value": 1}, **policy}}
+    return {name: {"class": "Database", "values": {"Name": name, "Value": value}, **policy, **keys}}
