@@ -319,7 +319,7 @@ def test_a_manual_change_of_a_declared_value_warns_that_it_will_be_undone(node: 
     assert change("set", values={"Quota": 1, "Password": "undeclared"}) == []
     assert "declares Quota in resources/ann, so covey will restore" in change("set", values={"Quota": 2})[0]
     assert world.accounts["n1"]["ann"]["Quota"] == 1
-    assert "covey will define it again" in change("undefine")[0]
+    assert "covey will define it again" in change("undefine", if_reversible=False)[0]
     assert "ann" in world.accounts["n1"]
 
 
