@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from covey.config.fields.quantity_text import parse_seconds
 from covey.config.fields.unit_conversion import BYTES, SECONDS
 from covey.errors import BadExpression
 
@@ -29,7 +30,7 @@ _MAX_DIGITS = 40
 _TOKEN = re.compile(
     r"""
         (?P<text>"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*')
-      | (?P<number>\d+(?:\.\d+)?(?:[eE][+-]?\d+)?(?:%|[A-Za-z]+)?)(?![A-Za-z0-9_.])
+      | (?P<number>\d+(?:\.\d+)?(?:[eE][+-]?\d+)?(?:%|[A-Za-z]+(?:\d+[A-Za-z]+)*)?)(?![A-Za-z0-9_.])
       | (?P<name>[A-Za-z_][A-Za-z0-9_]*)
       | (?P<sign>&&|\|\||==|!=|=~|<=|>=|[<>()!=@+\-*/,.\[\]])
     """,
@@ -325,7 +326,11 @@ class _Parser:
         value = int(digits) if digits.isdecimal() else float(digits)
         if len(digits) > _MAX_DIGITS or value == float("inf"):
             raise self._error(token, "this number is too large", f"at most {_MAX_DIGITS} digits")
-        return Literal(value, unit, token.span)
+        if not any(map(str.isdigit, unit)):
+            return Literal(value, unit, token.span)
+        if (seconds := parse_seconds(token.text)) is None:
+            raise self._error(token, f"{token.text!r} is not a duration", "write the larger units first: 1h30m")
+        return Literal(seconds, "s", token.span)
 
     def _parse_items(self) -> Items:
         opening = self._advance()

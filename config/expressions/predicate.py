@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal
 
-from covey.config.fields.unit_conversion import accepted_units, conversion_factor
+from covey.config.fields.unit_conversion import accepted_units, conversion_factor, written_factor
 from covey.config.utilities.suggestions import closest_match
 from covey.errors import BadExpression
 
@@ -341,7 +341,7 @@ class _Compiler:
             raise self.error(node, "a timestamp can be subtracted only from a timestamp", "as in now() - 14d")
         # In an attribute, `m` is metres.
         is_duration = duration.kind == "number" and (duration.unit != "m" or duration.declared is None)
-        factor = conversion_factor(duration.unit or "", "s") if is_duration else None
+        factor = _factor_to(duration, "s") if is_duration else None
         if factor is None:
             raise self.error(side_node, f"{duration.label} is not a duration", "give it a unit, as in now() + 14d")
         delta = ev.apply_unary(lambda seconds: timedelta(seconds=seconds), ev.scale(duration.evaluate, factor))
@@ -361,7 +361,7 @@ class _Compiler:
         return left.unit
 
     def _conversion_factor(self, node: Node, typed: _Typed, other: _Typed) -> float:
-        factor = conversion_factor(typed.unit or "", other.unit or "")
+        factor = _factor_to(typed, other.unit or "")
         if factor is not None:
             return factor
         other_unit = f"is in {other.unit}" if other.unit else "has no unit"
@@ -527,6 +527,12 @@ def _narrow(typed: _Typed, kind: Kind, unit: str | None = None) -> _Typed:
         return typed
     evaluate = ev.apply_unary(ev.to_timestamps, typed.evaluate) if kind == "time" else typed.evaluate
     return _Typed(kind, ev.of_type(_TYPES[kind], evaluate), typed.label, unit)
+
+
+def _factor_to(typed: _Typed, unit: str) -> float | None:
+    """Return the factor that converts an operand to a unit. A constant may spell its own as a file does."""
+    convert = conversion_factor if typed.constant is None else written_factor
+    return convert(typed.unit or "", unit)
 
 
 def _from_literal(node: tree.Literal) -> _Typed:

@@ -3,6 +3,8 @@
 `m` means minutes in user input, but metres as the unit of an attribute.
 """
 
+from .quantity_text import parse_bytes, parse_seconds
+
 SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 BYTES = {
     "B": 1,
@@ -32,6 +34,19 @@ def conversion_factor(unit: str, other: str) -> float | None:
         return None
     ratio = size / other_size
     return round(ratio) if abs(ratio - round(ratio)) < 1e-9 * ratio else ratio
+
+
+def written_factor(word: str, unit: str) -> float | None:
+    """Like `conversion_factor`, for a unit that a user wrote after a number, in any spelling of `quantity_text`.
+
+    Only `unit` tells whether `W` is weeks or watts, so this does not suit the units of two attributes.
+    """
+    if (factor := conversion_factor(word, unit)) is not None:
+        return factor
+    for base, amount in (("s", parse_seconds(f"1{word}")), ("B", parse_bytes(f"1{word}"))):
+        if amount is not None and (factor := conversion_factor(base, unit)) is not None:
+            return float(amount) * factor
+    return None
 
 
 def accepted_units(unit: str) -> tuple[str, ...]:

@@ -75,6 +75,7 @@ VALUES: dict[str, Any] = {
         '"a" in Names && !("c" in Names) && 1KiB in Sizes',
         "size >= 20kB && 19KiB < size && size - 1KiB > 18000",
         "Latency >= 2s && Latency < 1m && Latency == 2000 && Latency in [2s]",
+        "Latency == 2sec && Latency < 1w && Latency == 1s1000ms && size == 20KB && Since + 2w == Since + 13d24h",
         "Length == 5m && PercentUsed > 90%",
         "size / 1kB == 20 && size / id == 4000 && id * 2 == 10 && -id == -5 && 2 * (id + 1) == 12",
         'Since > "2026-02-01T00:00:00Z" && Since < "2026-02-01T03:00:00+02:00"',
