@@ -9,13 +9,19 @@ from covey.errors import NoDaemon, not_run
 DEFAULT_STATE = "/var/lib/covey"
 
 
+def resolve_state(state: str | os.PathLike[str] | None) -> Path:
+    """Return this state directory, or the default one. A leading `~` is the home directory, as in a node file."""
+    written = state or os.environ.get("COVEY_STATE") or DEFAULT_STATE
+    return Path(os.path.expanduser(written))  # noqa: PTH111 (Path raises for unknown users)
+
+
 def endpoint_of(state: str | os.PathLike[str] | None) -> str:
     """Return the bus endpoint of a state directory, whether or not anything listens on it."""
     return f"ipc://{_socket_path(state)}"
 
 
 def _socket_path(state: str | os.PathLike[str] | None) -> Path:
-    return Path(state or os.environ.get("COVEY_STATE") or DEFAULT_STATE).absolute() / "run" / "bus.sock"
+    return resolve_state(state).absolute() / "run" / "bus.sock"
 
 
 def find_endpoint(state: str | os.PathLike[str] | None) -> str:

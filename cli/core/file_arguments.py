@@ -42,7 +42,8 @@ def read_input(file: str, size: int = -1) -> bytes:
     appear on a terminal, that terminal replaces the exhausted standard input.
     """
     try:
-        with click.open_file(file, "rb") as source:  # This leaves standard input open.
+        path = os.path.expanduser(file)  # noqa: PTH111 (Not every shell expands `NAME=~/FILE`.)
+        with click.open_file(path, "rb") as source:  # This leaves standard input open.
             data: bytes = source.read(size)
     except OSError as error:
         message = f"cannot read {input_name(file)}: {error.strerror or error}"

@@ -3,7 +3,6 @@
 They are accepted at every command level, and the innermost value wins. Commands read them with `settings()`.
 """
 
-import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -36,7 +35,9 @@ class Settings:
     @property
     def state_directory(self) -> Path:
         """The local node's state directory."""
-        return Path(self.state or os.environ.get("COVEY_STATE") or DEFAULT_STATE_DIR)
+        from covey.bus.rpc.local_endpoint import resolve_state
+
+        return resolve_state(self.state)
 
     def timeout_or(self, default: float = 10.0) -> float:
         """Return the timeout in seconds, or `default` if none was given."""

@@ -352,7 +352,7 @@ def _load_node_file(node_file: str) -> Any:
         raise UsageError("--node needs a file, not standard input")
     config = load_or_fail(node_file)
     state_option = settings().state
-    if state_option is not None and Path(state_option).absolute() != Path(config.node.state_dir).absolute():
+    if state_option is not None and settings().state_directory.absolute() != Path(config.node.state_dir).absolute():
         raise UsageError(
             f"--state {state_option} differs from the state directory in {node_file}: {config.node.state_dir}",
             "omit --state",

@@ -44,8 +44,8 @@ def command(target: str, reload: bool, log_level: str, log_format: str) -> int:
     if not (all(part.isidentifier() for part in module_name.split(".")) and name.isidentifier()):
         raise UsageError(f"'{target}' is not MODULE:NAME", "for `app` in shop.py, write shop:app")
     cluster = settings().cluster
-    if state := settings().state:  # The app's own connections must reach the same node.
-        os.environ["COVEY_STATE"] = str(Path(state).absolute())
+    if settings().state:  # The app's own connections must reach the same node.
+        os.environ["COVEY_STATE"] = str(settings().state_directory.absolute())
     _set_up_log(module_name, log_level, log_format)
     if reload:
         from .reloader import run_with_reload

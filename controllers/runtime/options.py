@@ -2,13 +2,13 @@
 
 import inspect
 import json
-import os
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 from covey.bus.annotations import evaluate_annotation
+from covey.config.fields.field_types import resolve_path
 from covey.config.loading.findings import Finding
 from covey.config.loading.loader import read_bytes
 from covey.config.node import AnyOptions, OptionsOf
@@ -96,12 +96,25 @@ def format_findings_inline(findings: list[Finding]) -> str:
 def validate_options(model: type[BaseModel], options: Mapping[str, Any], directory: str | Path) -> BaseModel:
     """Return options as an instance of their model. Paths are relative to `directory`. Raises PluginError."""
     text = json.dumps(options, ensure_ascii=False).encode()  # JSON is YAML, so the file loader can validate it.
-    instance, findings = read_bytes(text, model, file="options", context={"folder": Path(directory)}, literal=True)
+    folder = Path(directory).absolute()
+    instance, findings = read_bytes(text, model, file="options", context={"folder": folder}, literal=True)
     if instance is None:
         raise PluginError(
             f"invalid options: {format_findings_inline(findings)}", "correct them in the node file or the cluster file"
         )
-    for name, value in instance:
-        if isinstance(value, Path) and name in options:  # pydantic's own path types do not resolve it.
-            object.__setattr__(instance, name, Path(directory) / os.path.expanduser(value))  # noqa: PTH111
+    _resolve_paths(instance, folder)
     return instance
+
+
+def _resolve_paths(value: Any, directory: Path) -> Any:
+    """Resolve the given paths at any depth, which pydantic's own types do not. A model is changed in place."""
+    if isinstance(value, Path):
+        return resolve_path(value, directory)
+    if type(value) in (list, tuple, set, frozenset):
+        return type(value)(_resolve_paths(item, directory) for item in value)
+    if type(value) is dict:
+        return {name: _resolve_paths(item, directory) for name, item in value.items()}
+    if isinstance(value, BaseModel):
+        for name in value.model_fields_set & type(value).model_fields.keys():
+            object.__setattr__(value, name, _resolve_paths(getattr(value, name), directory))  # It may be frozen.
+    return value

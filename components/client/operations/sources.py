@@ -63,6 +63,8 @@ class Sources:
         return {"sources": self._sources}
 
     def _read_source(self, written: str, place: Place) -> ContentSource:
+        with suppress(RuntimeError, ValueError):  # There is no such user, so the name is taken literally.
+            written = str(Path(written).expanduser())
         if self._directory is None and not written.startswith("/"):
             return ContentSource(problem="a source needs an absolute path if the cluster file is standard input")
         path = (self._directory or Path()) / written

@@ -14,6 +14,7 @@ from covey.bus.transport.keys import key_file_problem
 from covey.components.dcm.identity.sources import installed_sources
 from covey.components.dcm.plugins.status import COMPONENTS, CONTROLLERS
 from covey.config.cluster import ClusterSection
+from covey.config.fields.field_types import resolve_path
 from covey.config.fields.quantities import AS_WRITTEN
 from covey.config.host.local_users import uids_of
 from covey.config.loading.findings import Finding, render_findings
@@ -93,7 +94,7 @@ def flatten_settings(config: Any, section: str = "") -> dict[str, Any]:
             flat[path] = value
             may_name_files = _PLUGIN_OPTION.match(path) and not _NAMES_DATA_FILES.match(path)
             for text in _strings_in(value) if may_name_files else ():
-                if digest := _file_digest(config.directory / text):
+                if digest := _file_digest(text, config.directory):
                     flat[f"{path} ({text})"] = digest
 
     walk("", config.model_dump(mode="json", include={section} if section else None))
@@ -157,9 +158,10 @@ def _strings_in(value: Any) -> Iterator[str]:
         yield from _strings_in(item)
 
 
-def _file_digest(path: Path) -> str:
+def _file_digest(written: str, directory: Path) -> str:
     """Return the digest of a file, or "" if it cannot be read."""
     try:
+        path = resolve_path(written, directory)
         return hashlib.blake2b(path.read_bytes()).hexdigest() if path.is_file() else ""
     except OSError, ValueError:
         return ""

@@ -7,9 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from covey.bus.rpc.local_endpoint import endpoint_of
 from covey.bus.transport import keys
 from covey.cli.config.host_checks import check_host
-from covey.cli.core.options import DURATION
+from covey.cli.core.file_arguments import read_input
+from covey.cli.core.options import DURATION, Settings
+from covey.components.client.operations.sources import Sources
+from covey.components.management.failover.component.sections.definition import ReplicatedEntry
 from covey.config.fields.quantities import Duration, Size
 from covey.config.loading.loader import apply_safe_fixes, read_bytes
 from covey.config.loading.yaml_tree import LIMITS
@@ -201,3 +205,21 @@ def test_a_deep_check_reads_the_identity(tmp_path: Path, monkeypatch: pytest.Mon
         write_node_file(tmp_path, NODE.replace("  name", "  state_dir: s\n  name")), host_check=check_host
     )
     assert any("machine-id" in finding.message and "is empty" in finding.message for finding in findings)
+
+
+def test_a_tilde_is_the_home_directory_outside_the_node_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("COVEY_STATE", "~/state")
+    assert Settings().state_directory == Settings(state="~/state").state_directory == tmp_path / "state"
+    assert endpoint_of(None) == endpoint_of(tmp_path / "state")
+    (tmp_path / "page").write_text("hello")
+    assert read_input("~/page") == b"hello"
+    sources = Sources("covey: 1\nresources: {page: {class: File, values: {Content: {source: ~/page}}}}", "-")
+    sources.read({})
+    assert list(sources.contents.values()) == [b"hello"]
+
+
+@pytest.mark.parametrize(("text", "size"), [("2MiB", 2 << 20), ("500", 500), ("'500'", 500), ("2M", 0), ("2TiB", 0)])
+def test_max_lag_is_a_size_or_a_number_of_bytes(text: str, size: int) -> None:
+    entry, _ = read_bytes(f"{{class: Db, key: a, max_lag: {text}}}".encode(), ReplicatedEntry, file="f")
+    assert (entry.max_lag if entry else 0) == size

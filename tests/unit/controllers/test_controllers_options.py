@@ -1,6 +1,7 @@
 """Options of controllers, and classes that a controller makes from them."""
 
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from covey.config.node import AnyOptions, check_node
 from covey.controllers.api.base import Controller, Found, Node, Resource, action
 from covey.controllers.runtime.binding import add_described_classes, bind
 from covey.controllers.runtime.executor import Executor
-from covey.controllers.runtime.options import create_controller, known_options, options_model
+from covey.controllers.runtime.options import create_controller, known_options, options_model, validate_options
 from covey.controllers.runtime.rpc import ControllerService
 from covey.errors import PluginError, Unsupported
 from covey.plugins.manager import PluginManager
@@ -188,3 +189,25 @@ def test_json_schema_covers_the_options_of_builtin_controllers() -> None:
     invalid = yaml.safe_load(YAML)["controllers"]
     for name in ("host", "process"):
         assert list(validator.iter_errors({**valid, "controllers": {name: invalid[name]}}))
+
+
+class Mount(BaseModel, frozen=True):
+    path: Path
+    default: Path = Path("as-given")
+    every: timedelta = timedelta()
+
+
+class MountOptions(BaseModel):
+    folders: list[Path] = []
+    mounts: dict[str, Mount] = {}
+
+
+def test_paths_and_durations_of_pydantic_are_read_as_in_the_node_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", "/home/ann")
+    written = {"folders": ["a", "~/b", "/c"], "mounts": {"m": {"path": "d", "every": "1h30m"}}}
+    assert validate_options(MountOptions, written, "/etc/covey").model_dump() == {
+        "folders": [Path("/etc/covey/a"), Path("/home/ann/b"), Path("/c")],
+        "mounts": {"m": {"path": Path("/etc/covey/d"), "default": Path("as-given"), "every": timedelta(minutes=90)}},
+    }
+    with pytest.raises(PluginError, match="valid duration"):
+        validate_options(MountOptions, {"mounts": {"m": {"path": "d", "every": "5M"}}}, "/etc/covey")

@@ -71,6 +71,15 @@ def test_files_named_by_options_are_validated_and_compared(tmp_path: Path) -> No
         load_node_file(tmp_path / "n1.yaml", PluginManager())
 
 
+def test_a_file_in_the_home_directory_is_compared_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "n1.yaml").write_text(FILE + "controllers: {late: {options: {file: ~/rules}}}\n")
+    config = load_node_file(tmp_path / "n1.yaml", PluginManager())[0]
+    before = flatten_settings(config)
+    (tmp_path / "rules").write_text("allow")
+    assert changed_settings(before, flatten_settings(config)) == ["controllers.late.options.file (~/rules)"]
+
+
 def test_the_log_file_of_an_agent_is_not_a_setting(tmp_path: Path) -> None:
     agent = f"{{agent: 'ocf:heartbeat:pgsql', parameters: {{logfile: {tmp_path}/log}}}}"
     (tmp_path / "n1.yaml").write_text(FILE + f"controllers: {{ocf: {{options: {{agents: {{db: {agent}}}}}}}}}\n")

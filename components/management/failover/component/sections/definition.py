@@ -7,8 +7,9 @@ import msgspec
 from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.config.fields import strict_model
 from covey.config.fields.label_types import Selector, validate_selector
+from covey.config.fields.quantities import SIZE_PATTERN, validate_size
 from covey.config.labels import NO_NODE
-from pydantic import ConfigDict, Field, TypeAdapter, field_validator
+from pydantic import BeforeValidator, ConfigDict, Field, TypeAdapter, WithJsonSchema, field_validator
 
 MAX_SERVICES = 100
 MAX_RESOURCES = 32
@@ -23,6 +24,19 @@ PUBLIC = covey.Setting(public=True)
 _DEFAULT = Definition(resources=())
 _WORDS = TypeAdapter(tuple[covey.Verbatim, ...])
 _Word = Annotated[str, Field(min_length=1, max_length=256)]
+
+
+def _read_lag(value: Any) -> Any:
+    """Convert a size. A plain number is in bytes, as a dump has it."""
+    return validate_size(value) if isinstance(value, str) and not value.isdecimal() else value
+
+
+_Lag = Annotated[
+    int,
+    Field(ge=0, le=MAX_LAG_BYTES),
+    BeforeValidator(_read_lag),
+    WithJsonSchema({"type": ["integer", "string"], "pattern": SIZE_PATTERN, "minimum": 0, "maximum": MAX_LAG_BYTES}),
+]
 
 
 class StrictModel(strict_model.StrictModel):
@@ -72,11 +86,10 @@ class ReplicatedEntry(_Reference):
         description="Writes wait while fewer instances have them, including the primary. Default: 2, or 1 with two "
         "`nodes`. Only for a synchronous class.",
     )
-    max_lag: Annotated[int, PUBLIC] = Field(
+    max_lag: Annotated[_Lag, PUBLIC] = Field(
         default=_DEFAULT.max_lag,
-        ge=0,
-        le=MAX_LAG_BYTES,
-        description="How many bytes behind a replica may be and still take over. Only for an asynchronous class.",
+        description="How far behind a replica may be and still take over, as a size or in bytes. "
+        "Only for an asynchronous class.",
     )
 
 
