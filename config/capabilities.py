@@ -17,6 +17,9 @@ NEWEST_PEER_FEATURE = "resources.references"
 PEER_FEATURES = ("covey-queue.offers", "files.private-keys", NEWEST_PEER_FEATURE)
 """What a node of 0.10.0 expects its peers to announce. The queue announces its format by itself."""
 
+SCOPED_REQUEST_IDS = "registry.scoped-ids"
+"""The node lets a request id count only for its write's keys, where 0.10.0 lets it count for any."""
+
 
 def is_outdated(version: str) -> bool:
     """Return whether a version of covey precedes `OLDEST_PEER_RELEASE`."""

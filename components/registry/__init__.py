@@ -5,6 +5,7 @@ This module only declares the component, so it is cheap to import. `create` is l
 
 from typing import TYPE_CHECKING, Any
 
+from covey.config.capabilities import SCOPED_REQUEST_IDS
 from covey.plugins.hookspecs import Component, hookimpl
 
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ def covey_component() -> Component:
             "registry.reads": (),
             "registry.writes": ("registry.log", "groups"),
         },
+        features=(SCOPED_REQUEST_IDS,),
     )
 
 

@@ -57,6 +57,7 @@ from .requests.pending_writes import (
 )
 from .requests.read_index import PendingRead, ReadIndex
 from .requests.read_queue import ReadQueue
+from .requests.scoped_ids import with_first_id
 from .requests.watchers import PendingWatch, Watchers
 from .requests.write_queue import RESERVE_FACTOR, QueuedWrite, WriteQueue, goes_ahead
 from .settings import Settings
@@ -408,7 +409,7 @@ class RegistryMachine:
                 raise UsageError(f"unsupported registry request {type(event.question).__name__}")
             if self.state is State.DAMAGED and not isinstance(event.question, messages.Status):
                 raise self._damaged_replica_error()
-            handler(self, event.question, waiter)
+            handler(self, with_first_id(event.question, self._is_known_request), waiter)
         except CoveyError as error:
             self._reply(waiter, error)
 
@@ -473,7 +474,7 @@ class RegistryMachine:
         for position, transaction in enumerate(request.transactions):
             item_waiter = Waiter(waiter.request_number, None, waiter.cause, batch, position)
             try:
-                self._handle_transaction(transaction, item_waiter)
+                self._handle_transaction(with_first_id(transaction, self._is_known_request), item_waiter)
             except CoveyError as error:
                 self._reply(item_waiter, error)
 

@@ -53,6 +53,7 @@ from .messages import SERVICE, Caller, Change
 from .permissions import APPLICATION_METHODS, Permissions, may_write_unchecked, needs_check
 from .runtime.engine_choice import usable_engines
 from .runtime.forwarding import RequestRouter
+from .runtime.id_scoping import IdScoping
 from .runtime.lifecycle import GROUP, ReplicaLifecycle
 from .runtime.remote_call import TIMEOUT_MARGIN_SECONDS
 
@@ -114,11 +115,13 @@ class RegistryService:
         engine: RequestRouter,
         lifecycle: ReplicaLifecycle,
         permissions: Permissions,
+        writes: IdScoping,
         node: int,
         engines: Sequence[str],
     ) -> None:
         self._lifecycle = lifecycle
         self._permissions = permissions
+        self._writes = writes
         self._engines = list(engines)
         self._engine = engine
         self._node = node
@@ -201,7 +204,8 @@ class RegistryService:
             check_user_keys([put.key])
         caller = _resolve_caller(request)
         grant = messages.GrantLease(request_id and f"{request_id}/lease", put.ttl, caller, True)
-        lease = (await self._engine.fetch(grant, request, LeaseResult)).lease
+        granted = await self._writes.execute(grant, request, put.key)
+        lease = models.convert(granted, LeaseResult, "the result of 'lease_grant'").lease
 
         async def revoke_unused_lease() -> None:
             with contextlib.suppress(CoveyError):  # If this fails, the lease expires by itself.
@@ -266,7 +270,7 @@ class RegistryService:
             for request_id, argument, operation in zip(ids, arguments, operations, strict=True)
         ]
         if may_write_unchecked(requests.role, operations):
-            results = self._engine.write_batch(transactions, requests.request)
+            results = self._writes.write_batch(transactions, requests.request)
             if results is not None:
                 return results
         return self._write_separately(transactions, requests.request)
@@ -288,23 +292,27 @@ class RegistryService:
             return self._transact_if_allowed(request, transaction, keys)
         if request.role < Role.COMPONENT:
             check_user_keys(keys)
-        return self._engine.execute(transaction, request)
+        return self._writes.execute(transaction, request)
 
     async def _transact_if_allowed(self, request: Request, transaction: messages.Transact, keys: list[str]) -> Any:
         compared = [comparison.key for comparison in transaction.compare]
         request_id = await self._permissions.check_keys(request, keys, compared)
         check_user_keys(keys)
-        return await self._engine.execute(replace(transaction, id=request_id), request)
+        return await self._writes.execute(replace(transaction, id=request_id), request)
 
     def _execute_on_lease(self, request: Request, message: messages.RegistryRequest[Any]) -> Awaitable[Any]:
         async def execute_if_allowed() -> Any:
             lease = message.lease if isinstance(message, messages.RenewLease | messages.RevokeLease) else ""
             request_id = await self._permissions.check_lease(request, lease)
             if isinstance(message, messages.Write):
-                return await self._engine.execute(replace(message, id=request_id), request)
+                return await self._writes.execute(replace(message, id=request_id), request)
             return await self._engine.execute(message, request)
 
-        return execute_if_allowed() if needs_check(request.role) else self._engine.execute(message, request)
+        if needs_check(request.role):
+            return execute_if_allowed()
+        if isinstance(message, messages.Write):
+            return self._writes.execute(message, request)
+        return self._engine.execute(message, request)
 
     @verb(Role.OPERATOR)
     async def backup(self, request: Request, *, consistency: Consistency = "linear") -> BackupTransfer:
@@ -499,7 +507,7 @@ async def main(context: ComponentContext) -> None:
     # Once requests are served, the primary may rebuild a damaged replica before the boot step is reported.
     replica = engine.local_engine
     startup_fault = replica.read_only_reason if replica is not None and replica.damage else lifecycle.startup_error
-    handlers = RegistryService(engine, lifecycle, permissions, local.node, engines)
+    handlers = RegistryService(engine, lifecycle, permissions, IdScoping(context, engine), local.node, engines)
     try:
         async with context.bus.serve(SERVICE, handlers) as service, asyncio.TaskGroup() as tasks:
             service.cluster_id = local.cluster_id

@@ -13,6 +13,7 @@ from covey.components.registry.messages import RegistryRequest
 from covey.components.registry.requests import leases, validation
 from covey.components.registry.requests.held_locks import check_lock_request
 from covey.components.registry.requests.job_admission import JobAdmission
+from covey.components.registry.requests.scoped_ids import with_first_id
 from covey.components.registry.state.entries import Transaction
 from covey.errors import DiskFull, LeaseNotFound, ReadOnly, StaleEpoch, UsageError
 
@@ -49,6 +50,7 @@ class Primary:
 
     async def execute(self, request: RegistryRequest[Any]) -> Any:
         """Return the result of a request. Raises CoveyError, or Fault if etcd fails."""
+        request = with_first_id(request, self._mirror.outcomes.__contains__)
         match request:
             case messages.Transact():
                 return await self._transact(request)

@@ -10,6 +10,8 @@ from covey.components.registry.settings import MAX_OPERATIONS, MAX_TRANSACTION_B
 from covey.components.registry.state.entries import LeasedTransaction, SystemEntry, Transaction
 from covey.errors import BadArguments, Refused, TooLarge
 
+from .scoped_ids import remove_scope
+
 SERVERS_HINT = "use covey registry define-server, undefine-server, online or offline"
 MAX_NAME_BYTES = 512
 MAX_ENTRIES_PER_SLOT = 4_096
@@ -94,6 +96,6 @@ def system_entry(request: AppendSystem) -> SystemEntry:
 
 
 def check_request_id(request_id: str) -> None:
-    """Raise BadArguments if a request id is too long."""
-    if len(request_id) > MAX_NAME_BYTES // 4 and len(request_id.encode()) > MAX_NAME_BYTES:
+    """Raise BadArguments if a request id is too long. Its scope does not count."""
+    if len(request_id) > MAX_NAME_BYTES // 4 and len(remove_scope(request_id).encode()) > MAX_NAME_BYTES:
         raise BadArguments(f"the request id has more than {MAX_NAME_BYTES} bytes")

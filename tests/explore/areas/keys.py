@@ -137,6 +137,19 @@ class Keys(Area):
             if remaining != [f"{prefix}0"] and self.world.is_calm_since(started_at):
                 self.world.report("prefix-deletion-differs", f"{prefix} has {remaining[:5]}, not the one newer key")
 
+    @step("keys", node=NODES, retrier=NODES)
+    async def reuse_request_id(self, node: str, retrier: str) -> None:
+        """INV-14: use one request id for two keys, and retry both writes with another value."""
+        started_at, request_id = self.world.now(), f"reused-{next(self._numbers)}"
+        prefix = f"/app/{request_id}/"
+        with suppress(covey.CoveyError):
+            for name, value in ((node, "first"), (retrier, "retry")):
+                for key in "ab":
+                    await self.world.buses[name].registry.put(prefix + key, value, request_id=request_id)
+            values = [entry.value for entry in await self.world.buses[node].registry.ls(prefix)]
+            if values != ["first", "first"] and self.world.is_calm_since(started_at):
+                self.world.report("request-id-differs", f"{prefix} has {values}, not the first value of both keys")
+
     async def check(self) -> None:
         world = self.world
         for name in set(NODES) - world.disturbed.within(0):

@@ -19,6 +19,7 @@ from covey.components.interfaces.hold import HOLD_KEY
 from covey.components.interfaces.resources import ACTOR_LOCKS
 from covey.components.registry import administration
 from covey.components.registry.runtime import forwarding
+from covey.config.capabilities import SCOPED_REQUEST_IDS
 from support.bus.other_users import AS_USER, UID, other_users
 from support.registry.etcd import Etcd, needs_etcd, running_etcd
 from support.registry.real_nodes import Servers, three_nodes
@@ -224,6 +225,45 @@ async def test_a_retry_is_applied_once_even_by_another_primary(registry: Registr
     assert await requests() == first
     assert await registry.keys() == {"/app/b": 1}
     assert [item["lease"] for item in await registry.leases()] == [first[0]["lease"]]
+
+
+@on_both_engines(1)
+async def test_a_request_id_counts_only_for_its_keys(registry: Registry) -> None:
+    async def write(node: int, key: str, value: int) -> list[Any]:
+        client = registry.on(node)
+        return [
+            await client.put(key=f"/app/{key}/put", value=value, request_id="same"),
+            await client.put(key=f"/app/{key}/ttl", value=value, ttl=600, request_id="same"),
+            await client.txn(then=[put(f"/app/{key}/put", 0), put(f"/app/{key}/old", value)], request_id="same"),
+            await client.delete(key=f"/app/{key}/old", request_id="same"),
+            await client.lease_grant(ttl=600, request_id="same"),
+        ]
+
+    first, second = await write(1, "a", 1), await write(2, "b", 1)
+    assert await write(2, "a", 2) == first and await write(1, "b", 2) == second
+    assert await registry.keys() == {"/app/a/put": 0, "/app/a/ttl": 1, "/app/b/put": 0, "/app/b/ttl": 1}
+    assert first[1]["lease"] != second[1]["lease"]
+
+
+@on_both_engines(1)
+async def test_a_retry_is_applied_once_across_an_upgrade(registry: Registry) -> None:
+    async def write(node: int, value: int) -> list[Any]:
+        client = registry.on(node)
+        return [
+            await client.put(key="/app/put", value=value, request_id="put"),
+            await client.put(key="/app/ttl", value=value, ttl=600, request_id="ttl"),
+        ]
+
+    await registry.put(key="/features/3", value={"definition_id": "d3", "features": []})
+    first = await write(2, 1)
+    assert await registry.put(key="/app/other", value=1, request_id="put") == first[0], "the id was stored unscoped"
+
+    await registry.put(key="/features/3", value={"definition_id": "d3", "features": [SCOPED_REQUEST_IDS]})
+    for node in (1, 1, 2):
+        assert await write(node, 2) == first
+    for key in ("/app/a", "/app/b"):
+        await registry.put(key=key, value=1, request_id="new")
+    assert await registry.keys() == {"/app/put": 1, "/app/ttl": 1, "/app/a": 1, "/app/b": 1}
 
 
 @pytest.mark.slow
