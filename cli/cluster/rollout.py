@@ -72,15 +72,17 @@ def render_rollout(data: RolloutStatus) -> Iterator[Block]:
 
 def render_rollout_outcome(applied: Applied) -> Iterator[Block]:
     """Render what has become of the rollout that an apply has started."""
-    from covey.components.client.operations.rollouts import list_own_declarations
+    from covey.components.client.operations.rollouts import list_own_declarations, list_unmatched
 
     rollout = applied.rollout
     names = list_own_declarations(applied)
-    if not (rollout and names) or rollout.state == "none":
+    if not (rollout and names):
+        return
+    if rollout.state == "none" and not list_unmatched(applied):
         return
     if rollout.state == "running":
         yield "the rollout continues; watch it with `covey cluster rollout status`"
-    elif _has_only_foreign_failures(applied, names, rollout):
+    elif _has_only_foreign_failures(applied, names, rollout) and not list_unmatched(applied):
         yield "these changes are rolled out; those of another owner have failed"
     else:
         yield one_line(rollout.message)

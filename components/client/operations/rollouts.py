@@ -123,7 +123,28 @@ async def _wait_for_declarations(operation: Operation, applied: Applied, context
         require_carried_out(applied, names, rollout, await operation.dcm().cluster_history())
     if applied.revision is not None and rollout.revision > applied.revision:
         operation.warnings.append("the declarations were changed again meanwhile, and this is their rollout")
-    return replace(applied, rollout=rollout)
+    return replace(applied, rollout=replace(rollout, message=_summarize(applied, rollout)))
+
+
+def list_unmatched(applied: Applied) -> list[str]:
+    """Return the declarations that an apply has changed, and whose selectors match no node."""
+    return [each.name for each in applied.changes if each.section == "resources" and each.matching_nodes == []]
+
+
+def _summarize(applied: Applied, rollout: RolloutStatus) -> str:
+    """Return the message of a rollout for an apply. A rollout knows nothing of a declaration that needs no turn."""
+    unmatched = list_unmatched(applied)
+    if not unmatched:
+        return rollout.message
+    subject = format_some([f"resources/{name}" for name in unmatched])
+    if len(unmatched) == 1:
+        fact = f"{subject} is on no node, because none matches its selector"
+    else:
+        fact = f"{subject} are on no node, because none matches their selectors"
+    if rollout.is_open:
+        return f"{rollout.message}; {fact}"
+    has_other_declarations = rollout.state != "none" and bool(list_own_declarations(applied).difference(unmatched))
+    return f"{rollout.message}, but {fact}" if has_other_declarations else fact
 
 
 async def _with_unfinished(operation: Operation, rollback: RolledBack) -> RolledBack:
