@@ -103,6 +103,8 @@ class NodePreview:
                 for warning in self._list_warnings(node, row, fate):
                     self._nodes_by_warning[warning].add(node)
                 change = self._with_values(_as_node_change(row, fate), node)
+                if self._is_correction(row):
+                    change = replace(change, is_correction=True)
                 # `repr` makes the other fields hashable, and lets one that is unset be sorted with one that is set.
                 identity = (row.name, row.action, row.cls, row.key, change.note, repr(change))
                 merged.setdefault(identity, change).nodes.append(node)
@@ -336,6 +338,18 @@ class NodePreview:
             return False
         resources = declared_resources({row.name: declaration}, self._data_classes, node)
         return self._deletions.dropped.isdisjoint(resources)
+
+    def _is_correction(self, row: DeclaredChange) -> bool:
+        """Return whether a row is about one of the file's declarations that its node must apply outside the rollout."""
+        apply = self._apply
+        if row.name in apply.changed or row.name in apply.unfinished or row.name in apply.left_alone:
+            return False
+        if row.action in ("define", "set") or row.failure:
+            return True
+        if row.action != "unknown" or row.name not in apply.after:
+            return False
+        # New settings of its controller, or a new value of a reference, may call for a step.
+        return row.cls in self._file.classes or bool(apply.after[row.name].sources)
 
     def _with_values(self, change: NodeChange, node: str) -> NodeChange:
         """Add the values that the references of a row's declaration have on a node."""

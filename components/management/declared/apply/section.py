@@ -50,7 +50,6 @@ from covey.components.sections.section import Section, SectionPlanner
 from covey.components.sections.service import read_stored
 from covey.config.loading.findings import Problem
 from covey.errors import CoveyError
-from msgspec.structs import replace
 
 from .cluster_check import check_against_cluster
 from .context import Apply
@@ -150,7 +149,7 @@ class DeclarationSection(SectionPlanner):
         await apply.add_classes({halt.step.cls for halt in halts})
         removals, pending_rows = await _plan_removals(apply, fates, rows, halts)
         plan.warnings += preview.warnings
-        _add_rows(plan, _mark_corrections(apply, rows), apply.file.role)
+        _add_rows(plan, rows, apply.file.role)
 
         halted = HaltedSteps(apply, halts, removals)
         halted_rows = await halted.plan_rows()
@@ -291,21 +290,6 @@ async def _plan_removals(
         apply.plan.compare[REMOVALS_KEY] = revision
         apply.plan.put[REMOVALS_KEY] = msgspec.to_builtins(remaining)
     return RemovalUpdate(stored, remaining, allowed), pending_rows
-
-
-def _mark_corrections(apply: Apply, rows: Sequence[NodeChange]) -> list[NodeChange]:
-    """Mark the rows of the steps that the nodes take for the file's declarations outside the rollout."""
-    in_rollout = apply.changed | apply.unfinished
-
-    def is_correction(row: NodeChange) -> bool:
-        if row.name in in_rollout or row.name in apply.left_alone:
-            return False
-        if row.action == "unknown":
-            # New settings of its controller, or a new value of a reference, may call for a step.
-            return row.cls in apply.file.classes or bool(row.references)
-        return row.action in ("define", "set")
-
-    return [replace(row, is_correction=True) if is_correction(row) else row for row in rows]
 
 
 def _add_rows(plan: Plan, rows: Sequence[NodeChange], role: Role) -> None:

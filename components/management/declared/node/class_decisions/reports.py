@@ -44,6 +44,7 @@ HINTS = {
 }
 """The hints for the states in which a resource cannot be compared, and so is not corrected."""
 
+MISSING_CLASS_HINT = "install its plugin on that node and run `covey reload` there, or leave the node out of `nodes`"
 AWAITED_HINT = "it is applied once the resource that it refers to has a value"
 CORRECTING_HINT = "covey is correcting it"
 GIVEN_UP_HINT = "it is tried again when the declaration or the resource changes, or after `covey cluster apply`"
@@ -87,6 +88,8 @@ def differences(now: float, declared: DeclaredClass, observation: Observation) -
         found = assess(declared, entry, observation)
         record = declared.record_of(entry)
         explanation = _explain_record(record, found)
+        if explanation is None and _lacks_class(declared, entry, observation):
+            explanation = _Explanation("failed", found.message, MISSING_CLASS_HINT)
         if explanation is None and found.state == "ok":
             continue
         state, message, hint, is_in_progress = explanation or _explain_difference(now, entry, record, found)
@@ -95,6 +98,15 @@ def differences(now: float, declared: DeclaredClass, observation: Observation) -
         is_intended = found.obstacle is not None and not found.obstacle.is_failure and found.obstacle is not AWAITS_TURN
         is_left = is_intended and state != "failed"
         yield replace(item, is_left=is_left or UNSET, is_in_progress=is_in_progress or UNSET)
+
+
+def _lacks_class(declared: DeclaredClass, entry: Entry, observation: Observation) -> bool:
+    """Return whether a declaration names or selects this node, which has no controller for it and expects none."""
+    if not observation.is_absent or observation.expects_controller:
+        return False
+    if entry.wait and not entry.wait.is_stuck:
+        return False  # Its predecessor may be about to install the controller.
+    return declared.must_have_class(entry)
 
 
 def _explain_record(record: Record, found: Assessment) -> _Explanation | None:
@@ -244,8 +256,17 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
             row = replace(row, action="unknown", note=MAY_NOT_RETURN, restores_copy=False)
         if found.action and not entry.awaited and (problem := secret_problem(declared, entry, observation.secrets)):
             row = replace(row, failure=f"will fail: {problem.message}")
+        if _is_hopeless(found, record) or _lacks_class(declared, entry, observation):
+            row = replace(row, failure=row.note)
         diffs = _text_diffs(entry, observation) if action in ("set", "skip") else {}
         yield replace(row, diffs=diffs or UNSET)
+
+
+def _is_hopeless(found: Assessment, record: Record) -> bool:
+    """Return whether no attempt can make a resource match. A halted step has a plan and a verdict of its own."""
+    if found.state == "invalid":
+        return True
+    return found.obstacle is not None and found.obstacle.is_failure and not record.halted
 
 
 def _is_set_anew(declared: DeclaredClass, entry: Entry, record: Record) -> bool:
