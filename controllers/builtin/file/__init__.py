@@ -539,7 +539,8 @@ class File(Controller, Restorable, Previewable):
         if (spec := entry.spec) is None:
             return None
         if (spec.kind == "absent" or entry.is_left_absent) and not os.path.lexists(path):
-            return {**dict.fromkeys(_PERMISSIONS), "Type": "absent"}
+            # An attribute that is not reported would keep its last value.
+            return dict.fromkeys((*BODY_ATTRIBUTES, *_TEMPLATE_INPUTS, *_PERMISSIONS, "Validate")) | {"Type": "absent"}
         try:
             with locate(path, self._state) as location:
                 if (found := location.read(with_content=bool(spec.body))) is None:

@@ -53,3 +53,5 @@ class Assignment(NamedTuple):
     """The values of the references whose sources are on other nodes."""
     reported: frozenset[Reference] = frozenset()
     """The references for which other nodes need this node's readings."""
+    referring: Mapping[str, Mapping[str, str]] = {}
+    """For each resolved declaration, the `text` of a reference in each attribute that had one."""

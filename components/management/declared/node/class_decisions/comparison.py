@@ -9,7 +9,8 @@ A discovery shows an attribute of `type: content` as a content reference, or as 
   attribute to that same name protects the content without changing it.
 """
 
-from collections.abc import Mapping
+import shlex
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -39,7 +40,6 @@ from .known_values import has_other_values
 MAX_WHOLE_TEXT_CHARACTERS = 75
 """Of a longer text, a message quotes only the part that differs."""
 
-NOT_WRITABLE = Obstacle("only a new resource can get that value", is_failure=True)
 KEY_CHANGES = Obstacle("defining it again would create another copy", is_failure=True)
 AMBIGUOUS = Obstacle("covey cannot tell which one is meant; remove the others in the backend", is_failure=True)
 MAY_BE_NAMESAKE = Obstacle(
@@ -122,7 +122,7 @@ def _assess_values(
     """Assess a resource that exists and has the attributes `actual`."""
     assert entry.target is not None
     # A discovery shows the `visible` differences. It never shows secrets, so those count as different until sent.
-    visible = _find_differences(declared, entry, actual)
+    visible = find_differences(declared, entry, actual)
     for name, reason in observation.discarded(entry.id).items():
         if name in entry.target.values:
             visible[name] = f"{name} is unknown ({reason})"
@@ -140,7 +140,7 @@ def _assess_values(
 
     writable = tuple(filter(declared.is_writable, differences))
     if not writable:
-        return replace(_as_different(differences), obstacle=NOT_WRITABLE)
+        return replace(_as_different(differences), obstacle=_explain_unwritable(declared, entry, differences))
     # A new run sends the secrets again. That is no change if the journal shows that their files are the same.
     is_first_sending = not visible and (entry.sent_secrets is None or bool(lost))
     is_resend = is_first_sending and declared.record_of(entry).secrets == entry.stamp(observation)
@@ -162,6 +162,19 @@ def _assess_values(
         return assessment
     repairable = {name: visible[name] for name in writable if name in visible}
     return _hold_secrets_back(assessment, entry.target, repairable, actual)
+
+
+def _explain_unwritable(declared: DeclaredClass, entry: Entry, attributes: Collection[str]) -> Obstacle:
+    """Return the obstacle to a difference in attributes that cannot be set, with its cause and the way out."""
+    assert declared.description is not None
+    parts = ["only a new resource can get that value"]
+    referring = declared.assignment.referring.get(declared.names_by_id[entry.id], {})
+    parts += [f"{name} follows {referring[name]}" for name in attributes if name in referring]
+    command = f"covey resource undefine {entry.declaration.cls} {shlex.quote(entry.key)}"
+    if not declared.description.cluster_scoped:
+        command += f" --node {declared.node_name}"
+    parts.append(f"`{command}` deletes this one with its data, and covey then creates it anew")
+    return Obstacle("; ".join(parts), is_failure=True)
 
 
 def _hold_secrets_back(
@@ -190,7 +203,7 @@ def _as_different(differences: Mapping[str, str]) -> Assessment:
     return Assessment("different", f"differs: {text}", tuple(differences), differences=text)
 
 
-def _find_differences(declared: DeclaredClass, entry: Entry, actual: Mapping[str, Any]) -> dict[str, str]:
+def find_differences(declared: DeclaredClass, entry: Entry, actual: Mapping[str, Any]) -> dict[str, str]:
     """Describe each attribute that differs, or whose last change has not succeeded.
 
     A value does not differ if it is the controller's known normal form of the declared one. An attribute that a

@@ -3,6 +3,8 @@
 While a value is unknown, as during a change of its source or after a restart, the declarations that refer to it are
 left alone. They keep the last known value meanwhile, so that an unchanged value makes no new version of them.
 `model/references.py` defines the terms.
+
+A dependant gets only *accepted* values: those of a resource that matches its declaration, or that may differ from it.
 """
 
 import math
@@ -13,11 +15,13 @@ import msgspec
 from covey.components.management.declared.model.assignment import Assignment
 from covey.components.management.declared.model.declaration import Declaration, has_secret_file
 from covey.components.management.declared.model.order import list_successors
-from covey.components.management.declared.model.references import Collected, Reading, Reference
-from covey.components.management.declared.node.state.entries import CLOCK_TICK_SECONDS, Wait
-from covey.components.management.declared.node.state.states import Changing
+from covey.components.management.declared.model.references import Collected, Reading, Reference, find_references
+from covey.components.management.declared.node.class_decisions.comparison import find_differences
+from covey.components.management.declared.node.state.entries import CLOCK_TICK_SECONDS, Observation, Wait
+from covey.components.management.declared.node.state.states import Changing, SetBack
 from covey.components.management.declared.node.state.workload import Workload
 from covey.components.management.declared.rollouts.readings import find_reading
+from covey.controllers.schema.file_declarations import is_absence
 from msgspec.structs import replace
 
 MAX_STORED_VALUE_BYTES = 4096
@@ -70,7 +74,8 @@ class Sources:
         """Return the assignment with the last known values."""
         declarations = self.assignment.declarations
         resolved = {name: declarations[name].resolve(values) for name, values in self._values.items()}
-        return self.assignment._replace(declarations=declarations | resolved)
+        referring = {name: _list_referring(declarations[name]) for name in resolved}
+        return self.assignment._replace(declarations=declarations | resolved, referring=referring)
 
     def awaiting_turn(self) -> set[str]:
         """Return the declarations that need a turn to get a new value."""
@@ -94,6 +99,19 @@ class Sources:
         if entry.standing == "unknown":  # After a mere restart, the resource may well have its values.
             return name in self._changed and not entry.awaited
         return entry.standing == "failed"
+
+    def list_following(self) -> set[str]:
+        """Return the declarations that have yet to succeed with the newest values of their references."""
+        return self.awaiting_turn() | set(filter(self._is_following, self._references))
+
+    def _is_following(self, name: str) -> bool:
+        entry = self._workload.entries[name]
+        if entry.awaited:
+            return not entry.awaited.is_stuck
+        if entry.standing == "unknown":
+            return self._is_failing(name)
+        # A new value makes a new entry. Once a discovery has shown it, a difference is only drift.
+        return not entry.was_seen and (entry.is_busy or entry.standing in ("ok", "failed"))
 
     def update_values(self, now: float) -> bool:
         """Read all values again, and return whether one has changed."""
@@ -199,17 +217,25 @@ class Sources:
             return None if entry.is_busy else Reading()
         record = self._workload.record_of(name)
         observation = self._workload.observe(entry.declaration.cls)
-        description = observation.description
-        if description is None or observation.problem:
+        if observation.description is None or observation.problem:
             return Reading()  # The class cannot be discovered.
         if entry.invalid:
             return Reading()  # The declaration does not say which resource is meant.
         if entry.standing == "unknown":
             return Reading()  # The resource cannot be compared with it, or keeps changing.
+        if entry.standing in ("failed", "skipped") and observation.is_gone(entry.id):
+            return Reading(is_null=True)  # It is missing, and no repair is about to bring it back.
         if record.error or isinstance(record.state, Changing):
             return Reading()  # Its change is unfinished.
         if self._is_acting(name) or observation.listed_at < self.readable_from(name):
             return None
+        return self._read_discovered(reference, observation)
+
+    def _read_discovered(self, reference: Reference, observation: Observation) -> Reading:
+        """Return what a discovery after the last change of a source has found."""
+        entry = self._workload.entries[reference.resource]
+        description = observation.description
+        assert description is not None
         # This node may have another version of the class than the plan has seen.
         attribute = description.attribute(description.current_name(reference.attribute))
         if attribute is None or attribute.kind != "persistent" or attribute.has_secrets:
@@ -217,10 +243,31 @@ class Sources:
         attributes = observation.attributes(entry.id)
         if attributes is None or entry.target is None:
             return Reading()
+        if not self._is_accepted(reference.resource, attribute.name, attributes):
+            return Reading()
+        if is_absence(description.name, attributes):
+            return Reading(is_null=True)
         values = {**attributes, **entry.target.key}  # A listing has the key separately.
         if attribute.name not in values:
             return Reading()  # The reported value does not match the class.
         return Reading(values[attribute.name], is_null=values[attribute.name] is None)
+
+    def _is_accepted(self, name: str, attribute: str, actual: Mapping[str, Any]) -> bool:
+        """Return whether dependants may get an attribute of a source whose resource has the attributes `actual`.
+
+        This compares for itself, because a discovery can be read before the source's own plan has judged it.
+        """
+        entry = self._workload.entries[name]
+        record = self._workload.record_of(name)
+        if entry.standing == "skipped":
+            return True  # It is meant to keep its differences, as with `drift: report`.
+        differences = find_differences(self._workload.class_of(name), entry, actual)
+        if record.has_failed:
+            # An undo may change other attributes too, such as a port that a server picks. Dependants must follow those.
+            previous = record.undo.values if isinstance(record.undo, SetBack) else {}
+            is_undone = all(each in previous and actual.get(each) == previous[each] for each in differences)
+            return is_undone and attribute not in differences
+        return not (differences or record.missed or entry.standing == "failed")
 
     def _read_passed(self, reference: Reference, on_trial: Collection[str]) -> Reading | None:
         """Like `read`, but without the value of a change that may yet be undone, or of a creation that has failed."""
@@ -251,6 +298,10 @@ class Sources:
             if reading:
                 readings[reference.text] = reading
         return readings
+
+
+def _list_referring(declaration: Declaration) -> dict[str, str]:
+    return {str(path[0]): reference.text for path, reference in find_references(declaration.values)}
 
 
 def _has_pace(declaration: Declaration) -> bool:
