@@ -137,6 +137,11 @@ class DeclaredHandlers:
         return self._declared.as_actor(actor).read_sources(references)
 
     @verb(Role.COMPONENT)
+    async def declared_following(self) -> list[str]:
+        """Return the declarations that have yet to succeed here with the newest values of their references."""
+        return await self._declared.list_following()
+
+    @verb(Role.COMPONENT)
     async def declared_diffs(self, *, after: dict[str, Declaration], contents: list[bytes]) -> list[DeclaredChange]:
         """Return the controllers' diffs for these declarations, or why they would fail. They may use `contents`."""
         self._contents.stage(contents)

@@ -5,10 +5,11 @@ A version's *ending* is the final state of its rollout, such as "complete", "ski
 The cluster has only one rollout, which takes over the unfinished declarations of earlier versions. At first, a
 version's state is therefore derived from the status of that rollout. A later apply stores the version's ending, once
 it finds the version's declarations finished or changes an unfinished one. A source is unfinished while one of
-its dependants is.
+its dependants is, or is still following it on some node.
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 from covey.components.interfaces.cluster_file import VersionSummary
@@ -25,6 +26,27 @@ MAX_SKIPPING_VERSIONS = 5
 
 Sources = Mapping[str, Collection[str]]
 """The sources of each declaration that has references."""
+
+
+class PresentRollout(NamedTuple):
+    """The status of the cluster's rollout, and the dependants that are `following` their `sources` outside of it."""
+
+    status: RolloutStatus
+    sources: Sources
+    following: Collection[str]
+
+    @property
+    def open_names(self) -> set[str]:
+        """The declarations that the rollout itself has not finished."""
+        return {*(self.status.unfinished or ()), *(self.status.unchecked or ())}
+
+    def find_unfinished(self, names: set[str]) -> set[str]:
+        """Return the unfinished ones among some declarations and their dependants."""
+        affected = list_successors(self.sources, names)
+        found = affected & self.open_names.union(self.following)
+        while new := affected.intersection(source for name in found for source in self.sources.get(name, ())) - found:
+            found |= new
+        return found
 
 
 class Endings(msgspec.Struct, frozen=True):
@@ -53,20 +75,15 @@ class Endings(msgspec.Struct, frozen=True):
         latest = sorted(skipped, key=int)[-MAX_SKIPPING_VERSIONS:]
         return Endings(self.since, states, {version: skipped[version] for version in latest})
 
-    def describe(self, summaries: Sequence[VersionSummary], status: RolloutStatus, sources: Sources) -> dict[int, str]:
+    def describe(self, summaries: Sequence[VersionSummary], present: PresentRollout) -> dict[int, str]:
         """Return the ending or the present state of each version for which that is known."""
         return {
-            version: self.states.get(str(version)) or self._present_state(version, names, status, sources)
+            version: self.states.get(str(version)) or self._present_state(version, names, present)
             for version, names in self._changed_names_by_version(summaries).items()
         }
 
     def after_apply(
-        self,
-        summaries: Sequence[VersionSummary],
-        status: RolloutStatus,
-        changed: Collection[str],
-        is_rollback: bool,
-        sources: Sources,
+        self, summaries: Sequence[VersionSummary], present: PresentRollout, changed: Collection[str], is_rollback: bool
     ) -> Endings:
         """Return the endings to store with an apply. `changed` names the declarations that the apply changes.
 
@@ -76,8 +93,8 @@ class Endings(msgspec.Struct, frozen=True):
         known = self._changed_names_by_version(summaries)
         states = {}
         for version, names in known.items():
-            state = self._present_state(version, names, status, sources)
-            unfinished = _unfinished(names, status, sources)
+            state = self._present_state(version, names, present)
+            unfinished = present.find_unfinished(names)
             if str(version) in self.states:
                 states[str(version)] = self.states[str(version)]
             elif unfinished and unfinished.isdisjoint(changed):
@@ -88,10 +105,12 @@ class Endings(msgspec.Struct, frozen=True):
                 states[str(version)] = state
         return Endings(since=min(known, default=0), states=states, skipped=self.skipped)
 
-    def _present_state(self, version: int, names: set[str], status: RolloutStatus, sources: Sources) -> str:
+    def _present_state(self, version: int, names: set[str], present: PresentRollout) -> str:
         """Derive the state of a version from the rollout's status. `names` are the version's changed declarations."""
-        if _unfinished(names, status, sources):
-            return status.state
+        status = present.status
+        if unfinished := present.find_unfinished(names):
+            is_only_following = unfinished.isdisjoint(present.open_names)
+            return "running" if is_only_following else status.state
         return "skipped" if str(version) in self.skipped or status.find_skipped_removals(names) else "complete"
 
     def _changed_names_by_version(self, summaries: Sequence[VersionSummary]) -> dict[int, set[str]]:
@@ -105,12 +124,3 @@ class Endings(msgspec.Struct, frozen=True):
                 changed[summary.version] = names
         since = max(changed, default=0) if self.since is None else self.since
         return {version: names for version, names in changed.items() if version >= since}
-
-
-def _unfinished(names: set[str], status: RolloutStatus, sources: Sources) -> set[str]:
-    """Return the unfinished ones among some declarations and their dependants."""
-    affected = list_successors(sources, names)
-    found = affected & {*(status.unfinished or ()), *(status.unchecked or ())}
-    while new := affected.intersection(source for name in found for source in sources.get(name, ())) - found:
-        found |= new
-    return found

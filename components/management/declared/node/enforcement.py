@@ -110,6 +110,11 @@ class Enforcement:
         corrected = [correction for part in parts for correction in part.corrected]
         return DeclaredStatus(sum(part.count for part in parts), items, corrected)
 
+    async def list_following(self) -> list[str]:
+        """Return the declarations that are following their sources here. Raises CoveyError."""
+        parts = await asyncio.gather(*(each.list_following() for each in self._all))
+        return sorted(name for part in parts for name in part)
+
     async def _list_without_actor(self) -> list[DeclaredDifference]:
         """Return an item for each declaration that cannot be checked, because no node is the actor for its class.
 

@@ -27,6 +27,7 @@ from covey.components.management.declared.model.halts import HaltedStep
 from covey.components.management.declared.model.references import Reading, Reference
 from covey.components.management.declared.model.removals import Removal
 from covey.components.management.declared.rollouts.driver import RolloutDriver
+from covey.components.management.declared.rollouts.followers import RESPONSE_TIMEOUT_SECONDS
 from covey.components.management.declared.rollouts.mirror import MAX_EXPLAINED, MAX_MESSAGE_LENGTH, DeclarationMirror
 from covey.components.management.declared.rollouts.stored import Applied
 from covey.components.management.declared.store.content_store import ContentStore
@@ -234,6 +235,11 @@ class DeclaredResources:
     def read_sources(self, references: Iterable[Reference]) -> dict[str, Reading]:
         """Return the readings that a plan can rely on, by the `text` of their references."""
         return {each.text: reading for each in references if (reading := self._convergence.sources.read(each))}
+
+    async def list_following(self) -> set[str]:
+        """Return the declarations that have yet to succeed with their sources' newest values. Raises CoveyError."""
+        await self.mirror.catch_up_within(RESPONSE_TIMEOUT_SECONDS, "the current values of the references")
+        return self._convergence.sources.list_following()
 
     def start_over(self) -> None:
         """Compare all declarations with a new discovery, and retry failed changes now."""
