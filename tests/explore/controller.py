@@ -8,7 +8,7 @@ from typing import Any
 import covey
 import pydantic
 
-from .host import BROKEN, DATABASE_PREFIX, UNITS, Host
+from .host import BROKEN, DATABASE_PREFIX, GOT_WRONG_VALUE, UNITS, WRONG_VALUE, Host
 
 SLOW_CHANGE_SECONDS = 12.0
 SLOW_SET_UP_SECONDS = 12.0
@@ -137,7 +137,10 @@ class SimulatedHost(covey.Controller):
         stored["Groups"] = sorted(stored.get("Groups", ()))
         event = "define" if found is None else "set"
         self._host.record(f"{event}-{BROKEN}" if BROKEN in values.get("Groups", ()) else event, name, "changes")
-        self._host.write_setting(name, stored)
+        if name == "follower" and values.get("Value") == WRONG_VALUE:
+            self._host.set_flag(GOT_WRONG_VALUE, True)
+        is_wrong = self._host.has(f"writes-wrong.{name}")
+        self._host.write_setting(name, stored | {"Value": WRONG_VALUE} if is_wrong else stored)
         needs_load = stored != found or self._host.has(f"not-loaded.{name}")
         self._host.set_flag(f"not-loaded.{name}", needs_load and self._host.has("reload-fails"))
         if self._host.has("reload-fails"):

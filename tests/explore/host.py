@@ -19,6 +19,12 @@ DATABASE_PREFIX = "database-"
 BROKEN = "broken"
 """A setting or a file with this word makes the server fail."""
 
+WRONG_VALUE = 987654
+"""What a host with the flag `writes-wrong.NAME` stores as the `Value` of that setting."""
+
+GOT_WRONG_VALUE = "got-wrong-value"
+"""The flag of a host whose controller was asked to give `WRONG_VALUE` to the setting `follower`."""
+
 CHECK_SCRIPT = f"""\
 cd "$COVEY_STATE.host" || exit
 ! test -e check-fails && test -e "loaded/$1" && ! grep -q {BROKEN} "loaded/$1"

@@ -51,6 +51,7 @@ from .slow_stops import SlowStops
 from .streams import Streams
 from .successes import Successes
 from .waiting import Waiting
+from .wrong_values import WrongValues
 
 AREAS = (
     Faults,
@@ -78,6 +79,7 @@ AREAS = (
     Databases,
     Successes,
     Files,
+    WrongValues,
     Actors,
     Keys,
     Events,
