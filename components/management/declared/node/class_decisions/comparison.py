@@ -27,18 +27,12 @@ from covey.components.management.declared.node.state.entries import (
 from covey.components.management.declared.node.state.record import HALTED
 from covey.components.management.declared.node.state.states import Changing
 from covey.components.resources.rpc.failover_rules import ManagedResource, is_unit_class, unit_conflict
-from covey.config.utilities.known_secrets import scrub
-from covey.config.utilities.secret_text import hide_private_keys
-from covey.config.utilities.text_diff import differing_excerpts
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.content import EXPOSED_PREFIX, FOUND_PREFIX, OUTDATED_PREFIX, is_content_reference
 from covey.controllers.schema.key_notation import names_resource
-from covey.controllers.schema.values import format_value
+from covey.controllers.schema.value_changes import MAX_WHOLE_TEXT_CHARACTERS, describe_change, format_visible
 
 from .known_values import has_other_values
-
-MAX_WHOLE_TEXT_CHARACTERS = 75
-"""Of a longer text, a message quotes only the part that differs."""
 
 KEY_CHANGES = Obstacle("defining it again would create another copy", is_failure=True)
 AMBIGUOUS = Obstacle("covey cannot tell which one is meant; remove the others in the backend", is_failure=True)
@@ -219,7 +213,7 @@ def find_differences(declared: DeclaredClass, entry: Entry, actual: Mapping[str,
             differences[name] = _describe_difference(name, actual[name], wanted)
     for name, earlier in declared.values_to_give_back(entry).items():
         if name not in actual or actual[name] != earlier:
-            differences[name] = _describe_giving_back(name, earlier)
+            differences[name] = _describe_giving_back(name, actual.get(name), earlier)
     if isinstance(record.state, Changing):
         for name in record.state.attributes:
             if name in entry.target.values or name in entry.target.files:
@@ -300,25 +294,22 @@ def _can_define_anywhere(description: ClassDescription, target: Target, resource
     return effects.isdisjoint(target.values)
 
 
-def _describe_giving_back(name: str, earlier: Any) -> str:
+def _describe_giving_back(name: str, actual: Any, earlier: Any) -> str:
     """Say that a rollback gives an attribute its earlier value, and quote that, without secrets, if it is short."""
-    text = scrub(format_value(hide_private_keys(earlier)))
+    if isinstance(actual, list | dict) and isinstance(earlier, list | dict):
+        return f"{name} goes back to what covey has found: {describe_change(name, actual, earlier)}"
+    text = format_visible(earlier)
     if str(earlier).startswith(FOUND_PREFIX) or len(text) > MAX_WHOLE_TEXT_CHARACTERS:
         return f"{name} goes back to what covey has found"
     return f"{name} goes back to {text}"
 
 
 def _describe_difference(name: str, actual: Any, wanted: Any) -> str:
-    """Say how an attribute differs, without quoting a structure, a content or a private key."""
+    """Say how an attribute differs, without quoting a content or a private key."""
     if str(actual).startswith(OUTDATED_PREFIX):
         return f"{name} now gives another result"
     if str(actual).startswith(EXPOSED_PREFIX):
         return f"{name} has a secret that all users can read"
-    if isinstance(wanted, list | dict) or is_content_reference(wanted) or str(actual).startswith(FOUND_PREFIX):
+    if is_content_reference(wanted) or str(actual).startswith(FOUND_PREFIX):
         return f"{name} is not as declared"
-    actual = hide_private_keys(actual)
-    wanted = hide_private_keys(wanted)
-    are_texts = isinstance(actual, str) and isinstance(wanted, str)
-    if are_texts and max(len(actual), len(wanted)) > MAX_WHOLE_TEXT_CHARACTERS:
-        return "{} has {!r}, not {!r}".format(name, *differing_excerpts(scrub(actual), wanted))
-    return f"{name} is {format_value(actual)}, not {format_value(wanted)}"
+    return describe_change(name, actual, wanted)

@@ -30,7 +30,7 @@ from covey.config.utilities.text_diff import is_long_text, unified_diff
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.key_notation import key_text
 from covey.controllers.schema.queries import Row
-from covey.controllers.schema.values import format_value
+from covey.controllers.schema.value_changes import format_visible, is_abridged, list_entries
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -188,7 +188,7 @@ def _describe_adjustments(entry: Entry, record: Record) -> Iterator[str]:
     """
     for attribute, (wanted, normal) in record.normal.items():
         if entry.target and entry.target.values.get(attribute) == wanted:
-            text = f"{attribute} is {format_value(normal)}, not the declared {format_value(wanted)}"
+            text = f"{attribute} is {format_visible(normal)}, not the declared {format_visible(wanted)}"
             yield f"was adjusted by its controller: {text}"
 
 
@@ -342,9 +342,10 @@ def _may_exist(declared: DeclaredClass, resource_id: str, observation: Observati
 
 
 def _text_diffs(entry: Entry, observation: Observation) -> dict[str, list[str]]:
-    """Return a diff for each long string attribute that differs, without private keys or known secrets.
+    """Return a diff for each long string that differs, and each structure with too many differences for a note.
 
-    An attribute of the type `content` has none, because its value here is only a reference to the bytes.
+    It has no private keys or known secrets. An attribute of the type `content` has none, because its value here is only
+    a reference to the bytes.
     """
     if entry.target is None or observation.description is None:
         return {}
@@ -352,6 +353,9 @@ def _text_diffs(entry: Entry, observation: Observation) -> dict[str, list[str]]:
     diffs = {}
     for name, wanted in entry.target.values.items():
         found = actual.get(name)
+        if is_abridged(found, wanted):
+            before, after = ("".join(f"{line}\n" for line in list_entries(name, each)) for each in (found, wanted))
+            diffs[name] = unified_diff(before, after, MAX_NODE_DIFF_LINES)
         attribute = observation.description.attribute(name)
         if attribute is None or attribute.type != "string" or not isinstance(found, str) or not isinstance(wanted, str):
             continue
