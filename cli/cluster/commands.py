@@ -12,7 +12,7 @@ from covey.cli.core.imports import permanent_imports
 from covey.cli.core.options import Converter
 from covey.cli.core.output import Block, Fields, Table
 from covey.cli.core.session import Session, run_query
-from covey.cli.core.waiting import confirm_subject, ignored_wait_option, should_wait, wait_option, yes_option
+from covey.cli.core.waiting import confirm_subject, ignored_wait_option, wait_option, yes_option
 from covey.cli.registry.commands import render_registry_status
 from covey.components.client.operations.hazards import IfSafe, check_safety, guarding
 from covey.components.client.operations.operation import NOT_IN_CLUSTER_HINT
@@ -120,7 +120,7 @@ def render_status(status: ClusterStatus) -> list[Block]:
 @click.argument("name")
 @click.option("--if-absent", is_flag=True, help="Succeed without changes if this node is defined in a cluster NAME.")
 @wait_option
-def define(name: str, if_absent: bool, wait: bool | None) -> int:
+def define(name: str, if_absent: bool, wait: bool) -> int:
     """Create a cluster with this node as its first node and registry server.
 
     Run this as a local administrator on a running node that is not in a cluster. Each cluster gets a new id, so reusing
@@ -129,7 +129,7 @@ def define(name: str, if_absent: bool, wait: bool | None) -> int:
 
     async def request(session: Session) -> DefinedCluster:
         defined = await session.dcm().cluster_define(name=name, if_absent=if_absent)
-        if should_wait(wait) and defined.created is not False:
+        if wait and defined.created is not False:
             await _wait_for_own_state(session, "online")
         return defined
 
@@ -218,7 +218,7 @@ def modify(name: str) -> int:
 
 @command.subcommand("online", examples=["covey cluster online --wait"])
 @wait_option
-def online(wait: bool | None) -> int:
+def online(wait: bool) -> int:
     """Bring all defined nodes online.
 
     Prints each node's result. A node that is in another cluster stays there. Exits with code 1 if the request failed
@@ -231,7 +231,7 @@ def online(wait: bool | None) -> int:
 
     async def request(session: Session) -> list[NodeOutcome]:
         results = await session.dcm().cluster_online()
-        if not should_wait(wait):
+        if not wait:
             return results
         requested = {result.number for result in results if not (result.error or result.other_cluster)}
 
@@ -247,7 +247,7 @@ def online(wait: bool | None) -> int:
 @command.subcommand("offline", examples=["covey cluster offline --wait"])
 @if_safe_option
 @wait_option
-def offline(if_safe: IfSafe, wait: bool | None) -> int:
+def offline(if_safe: IfSafe, wait: bool) -> int:
     """Stop the failover services where they run, and then take all nodes offline.
 
     The services start again about 10 s after the quorum has returned. Paused services and the daemons keep running.
@@ -266,7 +266,7 @@ def offline(if_safe: IfSafe, wait: bool | None) -> int:
             results = await session.dcm().cluster_offline()
             session.warnings += [warning for result in results for warning in result.warnings or ()]
             results = [replace(result, warnings=UNSET) for result in results]
-            if should_wait(wait):
+            if wait:
                 await _wait_for_own_state(session, "offline")
                 results[-1] = replace(results[-1], state="offline")
         return results

@@ -19,15 +19,8 @@ ignored_wait_option = click.option(
 )
 """Lets scripts pass `--wait` to short operations too."""
 
-wait_option = click.option(
-    "--wait/--no-wait", default=None, help="Wait for the operation to finish (default: only on a terminal)."
-)
+wait_option = click.option("--wait/--no-wait", default=True, help="Wait for the operation to finish (default: wait).")
 yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
-
-
-def should_wait(requested: bool | None) -> bool:
-    """Return whether to wait: as requested, or else only on a terminal."""
-    return sys.stdout.isatty() if requested is None else requested
 
 
 def confirm(prompt: str, yes: bool) -> None:

@@ -15,7 +15,7 @@ from covey.cli.core.node_names import NODE
 from covey.cli.core.options import DURATION, settings
 from covey.cli.core.output import Block, Fields, Table, fields_of, format_cell, print_note
 from covey.cli.core.session import Session, print_local_result, run_query
-from covey.cli.core.waiting import confirm, confirm_subject, ignored_wait_option, should_wait, wait_option, yes_option
+from covey.cli.core.waiting import confirm, confirm_subject, ignored_wait_option, wait_option, yes_option
 from covey.components.client.operations.hazards import IfSafe, Loss, guarding, let_force_accept
 from covey.components.client.operations.node_numbers import node_number
 from covey.components.client.operations.waiting import poll_until
@@ -313,7 +313,7 @@ def define(
     number: int | None,
     node_id: str | None,
     token: str | None,
-    wait: bool | None,
+    wait: bool,
     if_absent: bool,
     yes: bool,
 ) -> int:
@@ -323,7 +323,7 @@ def define(
     fails if the number, name or address is in use. It replaces an offline node that has the same id; on a terminal it
     asks first, because that node may be the original of a cloned host.
 
-    The node then joins automatically; --wait returns when it is online. A node that is in another cluster stays there
+    The node then joins automatically, and the command waits for that. A node that is in another cluster stays there
     until `covey node move`, and is not waited for.
 
     With --if-absent, a node that is already defined at this address needs no token, but must match --name, --number and
@@ -349,7 +349,7 @@ def define(
             which, local_cluster = ("another", local.cluster_id) if namesake else ("the", local.cluster_name)
             message = f"{node.name} remains in {which} cluster {location.cluster}"
             session.warnings.append(f"{message}; to move it here, run `covey node move --to {local_cluster}` on it")
-        elif should_wait(wait):
+        elif wait:
             await wait_for_state(session, node, "online")
         return msgspec.structs.replace(node, findings=msgspec.UNSET)
 
@@ -499,14 +499,14 @@ def forget(name: str, yes: bool) -> int:
 @command.subcommand("online", examples=["covey node online n3 --wait"])
 @click.argument("node", type=NODE, required=False)
 @wait_option
-def online(node: str | None, wait: bool | None) -> int:
+def online(node: str | None, wait: bool) -> int:
     """Bring a node online.
 
     The node joins now and whenever its daemon starts. NODE defaults to the local node.
     """
     from covey.components.client.operations.node_states import TIMEOUT_SECONDS, bring_online
 
-    request = partial(bring_online, node=node, wait=should_wait(wait))
+    request = partial(bring_online, node=node, wait=wait)
     return run_query(request, _render_fields, timeout=TIMEOUT_SECONDS)
 
 

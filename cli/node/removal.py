@@ -9,7 +9,7 @@ from covey.cli.core.hazards import if_safe_option
 from covey.cli.core.node_names import NODE, identify_node
 from covey.cli.core.output import Block, Fields, fields_of
 from covey.cli.core.session import Session, run_query
-from covey.cli.core.waiting import confirm_subject, ignored_wait_option, should_wait, wait_option, yes_option
+from covey.cli.core.waiting import confirm_subject, ignored_wait_option, wait_option, yes_option
 from covey.components.client.operations.hazards import IfSafe
 from covey.components.client.operations.node_numbers import node_number
 from covey.components.client.operations.waiting import poll_until
@@ -67,7 +67,7 @@ def readmit(name: str) -> int:
 @click.option("--token", help="Join token of a host that does not enrol; - for stdin.")
 @yes_option
 @wait_option
-def replace(node: str, address: str | None, token: str | None, yes: bool, wait: bool | None) -> int:
+def replace(node: str, address: str | None, token: str | None, yes: bool, wait: bool) -> int:
     """Give a dead node's name, and so its settings, to the host that is waiting for it.
 
     A new host waits if it has the address or the id of a node, or the name of an offline one that settings name. It
@@ -90,7 +90,7 @@ def replace(node: str, address: str | None, token: str | None, yes: bool, wait: 
         number = await node_number(session, node)
         replaced = await session.dcm().node_replace(number=number, address=address, token=token)
         session.warnings += _warn_of_replacement(replaced)
-        if should_wait(wait):
+        if wait:
             await poll_until(
                 session,
                 lambda: session.dcm().node_show(number=number),

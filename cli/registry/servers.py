@@ -10,7 +10,7 @@ from covey.cli.core.hazards import if_safe_option
 from covey.cli.core.node_names import NODE
 from covey.cli.core.output import Table
 from covey.cli.core.session import Session, run_query
-from covey.cli.core.waiting import ignored_wait_option, should_wait, wait_option
+from covey.cli.core.waiting import ignored_wait_option, wait_option
 from covey.components.client.operations.hazards import IfSafe, guarding, let_force_accept, warn_of_pending_fencings
 from covey.components.client.operations.node_numbers import node_number
 from covey.components.client.operations.waiting import poll_until
@@ -63,18 +63,18 @@ def _format_state(server: ServerStatus) -> str:
 @standalone_command("define-server", examples=["covey registry define-server 2 3", "covey registry define-server n2"])
 @click.argument("nodes", type=NODE, metavar="N…", nargs=-1, required=True)
 @wait_option
-def define_server(nodes: tuple[str, ...], wait: bool | None) -> int:
+def define_server(nodes: tuple[str, ...], wait: bool) -> int:
     """Add registry servers, one at a time.
 
-    N is a node number or name. A new server starts as a learner and becomes a voter once it has caught up; --wait
-    returns when all are voters.
+    N is a node number or name. A new server starts as a learner and becomes a voter once it has caught up. The
+    command returns when all are voters.
 
     Use 3 or 5 servers. Writes need a majority, so 3 servers tolerate one failure and 2 tolerate none.
     """
     return _change_servers(
         nodes,
         lambda dcm, number: dcm.registry_define_server(number=number),
-        VOTING if should_wait(wait) else None,
+        VOTING if wait else None,
         starts_server=True,
     )
 
@@ -110,15 +110,15 @@ def _warn_if_no_failure_is_tolerated(session: Session, status: RegistryStatus) -
 @standalone_command("online", examples=["covey registry online 3 --wait"])
 @click.argument("node", type=NODE, metavar="N")
 @wait_option
-def online(node: str, wait: bool | None) -> int:
+def online(node: str, wait: bool) -> int:
     """Start a registry server that was stopped with `covey registry offline`.
 
-    N is a node number or name. --wait returns when the server has caught up and is voting.
+    N is a node number or name. The command returns when the server has caught up and is voting.
     """
     return _change_servers(
         (node,),
         lambda dcm, number: dcm.registry_online(number=number),
-        VOTING if should_wait(wait) else None,
+        VOTING if wait else None,
         starts_server=True,
     )
 

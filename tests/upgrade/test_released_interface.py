@@ -16,7 +16,15 @@ REMOVED = {
 }
 """What was removed on purpose. The changelog lists what users could have relied on."""
 
-RESTRICTED: set[str] = set()
+WAITING_BY_DEFAULT = (
+    *(f"cluster {name}" for name in ("define", "offline", "online")),
+    *(f"node {name}" for name in ("define", "online", "replace")),
+    *(f"registry {name}" for name in ("define-server", "online")),
+)
+
+RESTRICTED = {
+    *(f"covey {name}: lost {option}" for name in WAITING_BY_DEFAULT for option in ("--wait", "--no-wait")),
+}
 """What needs a higher role, or has a safer default. The changelog lists it."""
 
 

@@ -156,7 +156,7 @@ class Procedures(Area):
             await asyncio.gather(*map(faults.turn_off, NODES))
             first_entry, early = len(services.entries()), [name for name in NODES if name != late]
             await asyncio.gather(*map(faults.boot, early))
-            await world.covey("cluster online", early[0])
+            await world.covey("cluster online --no-wait", early[0])
             await asyncio.sleep(60)
             fenced = {entry.host for entry in services.entries()[first_entry:] if entry.event == "fence"}
             if is_clean and late in fenced:

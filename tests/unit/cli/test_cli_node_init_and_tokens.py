@@ -138,7 +138,7 @@ def test_prepare_lists_and_revokes_tokens(covey: Any, bus: Any) -> None:
 def test_define_forwards_the_token(words: list[str], typed: str | None, covey: Any, bus: Any) -> None:
     bus.responses["dcm", "node_define"] = node_definition(2)
     bus.responses["dcm", "cluster_places"] = [{"number": 2, "name": "n2", "cluster": None, "cluster_id": None}]
-    assert covey("node", "define", "10.0.0.2:7400", *words, input=typed).exit_code == 0
+    assert covey("node", "define", "10.0.0.2:7400", "--no-wait", *words, input=typed).exit_code == 0
     assert bus.calls[0][2]["token"].strip() == TOKEN
 
 

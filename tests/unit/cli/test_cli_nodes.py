@@ -78,13 +78,13 @@ def test_define_with_wait_checks_that_the_node_is_online(covey, nodes) -> None:
     assert [verb for _, verb, _ in nodes.calls] == ["node_define", "cluster_places", "node_show"]
 
 
-def test_online_waits_only_with_the_wait_option(covey, nodes, monkeypatch) -> None:
+def test_online_waits_by_default_also_without_a_terminal(covey, nodes, monkeypatch) -> None:
     nodes.responses["dcm", "node_online"] = {"number": 2, "name": "db", "state": "checking", "reason": ""}
-    assert covey("node", "online", "2").exit_code == 0
+    assert covey("node", "online", "2", "--no-wait").exit_code == 0
     assert nodes.calls[-1][1] == "node_online"
     # No second poll fits the timeout.
     monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 3600.0)
-    result = covey("node", "online", "2", "--wait")
+    result = covey("node", "online", "2")
     assert (result.exit_code, "node db is offline" in result.stderr) == (7, True)
 
 

@@ -317,7 +317,7 @@ def test_cluster_views_ls_and_define_print_their_responses(covey, bus) -> None:
     bus.responses["dcm", "cluster_ls"] = [{"name": "lab", "id": "x", "current": True, "target": True}]
     assert covey("cluster", "ls").stdout.splitlines()[1].split() == ["lab", "x", "yes", "yes"]
     bus.responses["dcm", "cluster_define"] = {"name": "lab", "id": "x", "node": None}
-    assert covey("cluster", "define", "lab").stdout == "name  lab\nid    x\n"
+    assert covey("cluster", "define", "lab", "--no-wait").stdout == "name  lab\nid    x\n"
 
 
 def test_cluster_define_waits_until_the_node_is_online(covey, bus, monkeypatch) -> None:

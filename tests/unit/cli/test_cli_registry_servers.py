@@ -40,7 +40,7 @@ def test_servers_are_defined_one_after_the_other_and_waited_for(covey, bus) -> N
         registry_status("primary", "follower"),
         registry_status("primary", "follower", "follower"),
     )
-    result = covey("registry", "define-server", "n2", "3", "--wait", "-o", "json")
+    result = covey("registry", "define-server", "n2", "3", "-o", "json")
     assert result.exit_code == 0, result.output
     numbers = [arguments["number"] for service, verb, arguments in bus.calls if verb == "registry_define_server"]
     assert numbers == [2, 3]
@@ -52,9 +52,9 @@ def test_servers_are_defined_one_after_the_other_and_waited_for(covey, bus) -> N
 @pytest.mark.parametrize(
     ("words", "verb", "arguments"),
     [
-        (["define-server", "2"], "registry_define_server", {"number": 2}),
+        (["define-server", "2", "--no-wait"], "registry_define_server", {"number": 2}),
         (["undefine-server", "2"], "registry_undefine_server", {"number": 2}),
-        (["online", "2"], "registry_online", {"number": 2}),
+        (["online", "2", "--no-wait"], "registry_online", {"number": 2}),
         (["offline", "2", "--no-wait"], "registry_offline", {"number": 2}),
         (["offline", "2", "--no-wait", "--force"], "registry_offline", {"number": 2, "forced": True}),
         (["offline", "2", "--no-wait", "--allow-outage"], "registry_offline", {"number": 2, "forced": True}),
