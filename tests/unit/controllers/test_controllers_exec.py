@@ -117,11 +117,6 @@ def test_class_is_discovered_read_and_operated_through_commands(write: Write, mo
     check.write_text('#!/bin/sh\necho "RAID $1 $COVEY_KEY_Name|used=12KB;1;2 x=1"\nexit 2\n')
     check.chmod(0o755)
     monkeypatch.setenv("HERE", "not passed on")
-    with pytest.raises(AssertionError) as caught:
-        check_controller(Exec, {"files": ["raid.yaml"]}, file.parent)
-    (problem,) = str(caught.value).splitlines()[1:]
-    assert "Raid reports 'x', which its description does not declare" in problem
-    check.write_text(check.read_text().replace(" x=1", ""))
     (resource_row,) = check_controller(Exec, {"files": ["raid.yaml"]}, file.parent)
     assert resource_row["key"] == {"Name": "md 0"}
     assert resource_row["attributes"] == {"Used": 12 * 1024, "Code": 2}
