@@ -46,6 +46,8 @@ class RegistryModel(RuleBasedStateMachine):
         self.live_leases: set[str] = set()
         self.history: list[set[Change]] = []
         self.readers: list[Reader] = []
+        self.first_revisions: dict[tuple[str, str], int] = {}
+        """The result of the first put with each request id and key."""
         self.numbers = itertools.count()
 
     def _record(self, changes: set[Change], revision: int = 0, lease: str | None = None) -> None:
@@ -69,6 +71,17 @@ class RegistryModel(RuleBasedStateMachine):
         else:
             with pytest.raises(covey.CompareFailed):
                 self.node.run(self.registry.put(key, value, if_revision=revision + 1))
+
+    @rule(name=NAMES, request_id=st.sampled_from(["x", "y"]))
+    def put_with_request_id(self, name: str, request_id: str) -> None:
+        """INV-14: an id that was used for this key repeats its result, and any other makes a new write."""
+        key, value = self.prefix + name, next(self.numbers)
+        revision = self.node.run(self.registry.put(key, value, request_id=request_id))
+        if (request_id, key) in self.first_revisions:
+            assert revision == self.first_revisions[request_id, key]
+        else:
+            self.first_revisions[request_id, key] = revision
+            self._record({Change(key, value)}, revision)
 
     @rule(source=NAMES, target_name=NAMES)
     def rename(self, source: str, target_name: str) -> None:
