@@ -168,7 +168,7 @@ def test_each_node_defines_and_sets_what_concerns_it(world: Any, cluster: Start)
     nodes[1].clock.advance("1s")
     assert sorted(world.calls) == ["n1 define ann", "n2 define bob", "n2 set ann"]
     assert world.accounts["n2"]["ann"]["Quota"] == 1024
-    assert [states(node) for node in nodes] == [{}, {}, {"bob": "unknown"}]
+    assert [states(node) for node in nodes] == [{}, {}, {"bob": "failed"}]
 
     before = revision(nodes[1])
     assert not apply(nodes[1], entries)["changed"]
