@@ -27,7 +27,7 @@ from support.failover.flags import Flags
 from support.waiting import block_until
 from upgrade.mixed_cluster import CURRENT, PYTHONS, form_with_three_servers, nodes_of, run_released, working_in
 from upgrade.recording import check_anonymous, without_owner
-from upgrade.releases import FIXTURES, V0_1, V0_2, V0_3, V0_4, V0_7, since
+from upgrade.releases import FIXTURES, V0_1, V0_2, V0_3, V0_4, V0_7, V0_10, since
 
 ARCHIVE_NAME = "stopped-cluster.tar.xz"
 NAMES = ("n1", "n2", "n3")
@@ -84,8 +84,9 @@ def apply(release: str, node: Node, sections: dict[str, Any], *options: str) -> 
 def start_services(release: str, node: Node, flags: Flags) -> None:
     """`web` still runs when the daemons stop. `batch` is stopped first, as the upgrade guide recommends."""
     services = {"web": "ab", "batch": ["link"]} if release in since(V0_3) else {"web": "ab"}
+    fence = {"fence": "none"} if release in since(V0_10) else {}
     definitions = {
-        name: {"resources": [{"class": "Flag", "key": key} for key in keys], "lease": "10s"}
+        name: {"resources": [{"class": "Flag", "key": key} for key in keys], "lease": "10s", **fence}
         for name, keys in services.items()
     }
     apply(release, node, {"failover": definitions})
@@ -114,7 +115,7 @@ def halt_rollout(release: str, node: Node) -> None:
         apply(release, node, {"resources": {"site": site}}, *options)
 
     declare("old", "--wait")
-    declare("new")
+    declare("new", *(["--no-wait"] if release in since(V0_10) else []))
     halted = node.wait("the halt", lambda status: status["state"] == "halted", ask=ROLLOUT)
     Path("rollout.json").write_text(json.dumps(halted["id"]))
     block_until(lambda: read_sites() == {"old"}, "the previous content")

@@ -19,7 +19,7 @@ from covey.testing import Node
 from support.failover.flags import Flags, failover, handed, has_guard, move
 from support.waiting import block_until
 from upgrade.mixed_cluster import CURRENT, bootstrap, join, nodes_of, run_released
-from upgrade.releases import V0_2, since
+from upgrade.releases import V0_2, V0_10, since
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
@@ -79,7 +79,8 @@ def released_service(release: str, directory: Path, *, watchdog: Path | None) ->
             node.python = installation.python
         bootstrap(cluster[1])  # `Cluster.up` waits for a readiness that the first releases do not report.
         join(cluster[1], cluster[2])
-        file = flags.file(fence=[], nodes=["n1", "n2"], lease="5m", monitor="500ms")
+        no_fence = "none" if release in since(V0_10) else []
+        file = flags.file(fence=no_fence, nodes=["n1", "n2"], lease="5m", monitor="500ms")
         define = partial(run_released, release, cluster[1], "failover", "define", file)
         block_until(lambda: define().returncode == 0, "the nodes to know the class")
         flags.wait(cluster[1], "running", "n1")

@@ -13,6 +13,7 @@ import covey
 import msgspec
 import pytest
 from covey.bus.server.interface import call_broker
+from covey.bus.server.read_methods import changes_nothing
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.groups import call_groups
 from covey.components.interfaces.liveness import call_liveness
@@ -80,7 +81,7 @@ async def check_queries(bus: covey.Client, interface: covey.Interface[Any]) -> A
         arguments = ARGUMENTS.get((interface.service, verb), {})
         is_callable = set(method["arguments"].get("required", ())) <= set(arguments)
         if (
-            method["role"] != "look"
+            not changes_nothing(interface.service, verb)
             or not is_callable
             or not inspect.isfunction(getattr(interface.methods, name, None))
         ):

@@ -37,16 +37,6 @@ def plan(cluster: Cluster, file: str) -> tuple[Any, ...]:
     return summary
 
 
-def require_refusal_of_references(cluster: Cluster, path: Path) -> None:
-    """The node of the previous release would take the reference for a value."""
-    source = {"class": "Account", "values": {"Name": "source", "Content": "text"}}
-    dependant = {"class": "Account", "values": {"Name": "copy", "Content": {"resource": "a", "attribute": "Content"}}}
-    path.write_text(yaml.safe_dump({"covey": 1, "resources": {"a": source, "b": dependant}}))
-    result = cluster[1].covey("cluster", "apply", str(path), "--yes")
-    assert result.code != 0 and "needs all nodes upgraded" in str(result) and "n2" in str(result), result
-    assert not cluster[1].call("dcm", "cluster_dump").get("resources")
-
-
 def test_both_releases_mark_the_same_steps_as_irreversible(tmp_path: Path) -> None:
     put_package(tmp_path, "covey-stores", {"stores/__init__.py": PLUGIN}, {"accounts": "stores:Accounts"})
     with nodes_of(CURRENT, PREVIOUS, isolation="inline") as cluster:
@@ -62,7 +52,6 @@ def test_both_releases_mark_the_same_steps_as_irreversible(tmp_path: Path) -> No
             options = ("--prune", "--undefine", "--yes", "--allow-irreversible")
             assert (result := cluster[1].covey("cluster", "apply", file, *options)).code == 0, result
 
-        require_refusal_of_references(cluster, tmp_path / "reference.yaml")
         assert plan(cluster, first) == ("define", False, "")
         apply(first)
         assert plan(cluster, empty)[:2] == ("undefine", False)

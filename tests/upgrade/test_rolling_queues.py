@@ -39,13 +39,6 @@ with covey.connect_sync(state) as bus, covey.headers({"tenant": name}):
 """
 """Adds a job that nobody runs yet, and gets a result from the worker of each of the queues."""
 
-TYPO_PUBLISHER = """
-import covey
-
-with covey.connect_sync() as bus:
-    bus.publish("order.plaecd", 1, durable=True)
-"""
-
 
 @contextmanager
 def running_worker(version: str, node: Node) -> Iterator[None]:
@@ -73,8 +66,6 @@ def test_a_rolling_upgrade_keeps_every_job_with_its_headers_and_its_place() -> N
         with running_worker(PREVIOUS, first), running_worker(CURRENT, third):
             add_jobs(PREVIOUS, first)
             for upgraded in (second, first, third):
-                with covey.connect_sync(second.state) as bus, pytest.raises(covey.Refused, match="priority"):
-                    bus.queue("urgent").put(priority=9)
                 upgrade(upgraded)
                 cluster.wait_voting(1, 2, 3)
                 for primary in nodes:
@@ -111,25 +102,18 @@ async def check_app_under_each_dispatcher(old: Node, new: Node) -> None:
     handled: asyncio.Queue[int] = asyncio.Queue()
     await asyncio.to_thread(make_primary, old)
     async with make_app("billing", handled).running(new.state) as bus:
-        await bus.queue("ended").subscribe("order.paid")
         for number, primary in enumerate((old, new, old, new)):
             await asyncio.to_thread(make_primary, primary)
             await bus.publish("order.placed", number, durable=True)
             assert await asyncio.wait_for(handled.get(), PATIENCE) == number
-            await bus.publish("order.paid", number, durable=True)
-            for node in (old, new):
-                command = [PYTHONS[PREVIOUS], "-Pc", TYPO_PUBLISHER]
-                await asyncio.to_thread(subprocess.run, command, env=node.environment, check=True)
-            if primary is new:
-                await bus.queue("ended").unsubscribe("order.paid")
-                with pytest.raises(covey.NoSubscriber):
-                    await bus.publish("order.plaecd", number, durable=True)
-                with pytest.raises(covey.Refused, match="belongs to 'billing'"):
-                    async with make_app("shipping", handled).running(new.state):
-                        pass
+            with pytest.raises(covey.NoSubscriber):
+                await bus.publish("order.plaecd", number, durable=True)
+            with pytest.raises(covey.Refused, match="belongs to 'billing'"):
+                async with make_app("shipping", handled).running(new.state):
+                    pass
 
 
-def test_an_app_works_under_both_dispatchers_and_only_the_new_one_reports_mistakes() -> None:
+def test_an_app_works_under_both_dispatchers_and_each_reports_mistakes() -> None:
     with nodes_of(PREVIOUS, CURRENT, CURRENT, isolation="inline") as cluster:
         old, new, _ = form_with_three_servers(cluster)
         asyncio.run(check_app_under_each_dispatcher(old, new))

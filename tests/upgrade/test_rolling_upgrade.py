@@ -247,9 +247,7 @@ def test_a_service_and_a_lock_have_one_owner_throughout_a_rolling_upgrade(engine
         nodes = form_with_three_servers(cluster)
         assert cluster[1].call(*STATUS)["engine"] == engine
         writers = Writers(nodes, stack)
-        assert (
-            run_released(PREVIOUS, cluster[1], "failover", "define", flags.file(fence=[], lease="30s")).returncode == 0
-        )
+        assert run_released(PREVIOUS, cluster[1], "failover", "define", flags.file(lease="30s")).returncode == 0
         holder = stack.enter_context(holding_lock(cluster[1], "job"))
         (held,) = cluster[1].covey("registry", "locks", "job", "-o", "json").data
 
@@ -342,7 +340,7 @@ def released_service(*versions: str) -> Iterator[Flags]:
     """Yield a cluster whose only registry server is n1, with the service `web` running on n2."""
     with nodes_of(*versions, isolation="inline", hardware=True) as cluster, closing(Flags(cluster)) as flags:
         cluster.up()
-        file = flags.file(fence=[], nodes=["n2", "n1"], lease="2m", monitor="500ms")
+        file = flags.file(nodes=["n2", "n1"], lease="2m", monitor="500ms")
         assert run_released(versions[1], cluster[2], "failover", "define", file).returncode == 0
         flags.wait(cluster[2], "running", "n2")
         assert flags.journal()[-2:] == ["start n2.a", "start n2.b"]

@@ -122,7 +122,7 @@ class Files:
 
     def declare_and_halt(self, node: Node) -> None:
         apply(node, self._declarations("old\n"), "--wait")
-        apply(node, self._declarations("new\n"))
+        apply(node, self._declarations("new\n"), "--no-wait")
         self._halted = node.wait("the halt", lambda status: status["state"] == "halted", ask=ROLLOUT)
         self._wait_for_contents("old\n")
 
