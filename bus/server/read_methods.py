@@ -18,7 +18,7 @@ READ_METHODS = {
         *("daemon_id", "doctor", "features", "local", "log_audit", "log_show", "network_explain", "network_ls"),
         *("network_traffic", "node_assess", "node_boot_log", "node_ls", "node_moving", "node_show", "node_tokens"),
         *("node_uses", "node_verdict", "plugin_why", "plugins", "readiness", "settings_status", "stop_extensions"),
-        *("subnet_ls", "support_report", "version"),
+        *("failover_readiness", "subnet_ls", "support_report", "version"),
     ),
     "failover": (
         *("dependents", "findings", "history", "last_known", "ls", "predict", "predict_labels", "start_outcomes"),

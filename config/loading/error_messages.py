@@ -14,7 +14,6 @@ from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticCustomError
 from pydantic_core.core_schema import ErrorType
 
-from .expected_types import TIMEDELTA
 from .findings import quoted
 from .fixes import DROP, Repair
 from .yaml_tree import Scalar, Section, Sequence, Tree
@@ -109,8 +108,6 @@ def expected_type(error: ErrorDetails) -> str:
     """Return the kind of value that a type mismatch asks for, or ""."""
     if error["type"] == "literal_error" and str(error.get("ctx", {}).get("expected"))[0].isdigit():
         return _EXPECTED_TYPES["int_type"]
-    if error["type"] == "time_delta_parsing":
-        return TIMEDELTA
     return _EXPECTED_TYPES.get(error["type"], "")
 
 

@@ -8,14 +8,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
-from covey.config.fields.quantity_text import parse_seconds
-
 from .yaml_scalars import BOOLEANS, resolve
 from .yaml_tree import Scalar, Section, Sequence, Tree, replace_subtree, subtree
 
 BOOLEAN, WHOLE, NUMBER, MAPPING, LIST = "true or false", "a whole number", "a number", "a mapping", "a list"
-TIMEDELTA = "a timedelta"
-"""A field of pydantic's own type for durations, which reads only some of covey's spellings."""
 
 
 class Expected(NamedTuple):
@@ -44,8 +40,6 @@ def _convert(node: Scalar, kind: str) -> Tree | None:
         return None
     if kind == BOOLEAN and node.value.lower() in BOOLEANS:
         return replace(node, value=BOOLEANS[node.value.lower()])
-    if kind == TIMEDELTA and (seconds := parse_seconds(node.value)) is not None:
-        return replace(node, value=f"PT{seconds:f}S")
     number = resolve(node.value)
     if kind in (WHOLE, NUMBER) and type(number) is int:
         return replace(node, value=number)

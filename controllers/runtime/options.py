@@ -3,12 +3,13 @@
 import inspect
 import json
 from collections.abc import Mapping
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 from covey.bus.annotations import evaluate_annotation
 from covey.config.fields.field_types import resolve_path
+from covey.config.fields.quantity_text import parse_seconds
 from covey.config.loading.findings import Finding
 from covey.config.loading.loader import read_bytes
 from covey.config.node import AnyOptions, OptionsOf
@@ -17,7 +18,7 @@ from covey.controllers.schema.description import description_files
 from covey.errors import PluginError, UsageError
 from covey.plugins.discovery import Candidate
 from covey.plugins.manager import PluginManager
-from pydantic import BaseModel
+from pydantic import BaseModel, ValidationError
 
 
 def options_model(controller: type[Controller]) -> type[BaseModel] | None:
@@ -95,15 +96,44 @@ def format_findings_inline(findings: list[Finding]) -> str:
 
 def validate_options(model: type[BaseModel], options: Mapping[str, Any], directory: str | Path) -> BaseModel:
     """Return options as an instance of their model. Paths are relative to `directory`. Raises PluginError."""
-    text = json.dumps(options, ensure_ascii=False).encode()  # JSON is YAML, so the file loader can validate it.
     folder = Path(directory).absolute()
-    instance, findings = read_bytes(text, model, file="options", context={"folder": folder}, literal=True)
+    read = partial(read_bytes, model=model, file="options", context={"folder": folder}, literal=True)
+    text = json.dumps(options, ensure_ascii=False).encode()  # JSON is YAML, so the file loader can validate it.
+    instance, findings = read(text)
+    if instance is None:
+        instance, findings = read(_with_iso_durations(text, model, folder))
     if instance is None:
         raise PluginError(
             f"invalid options: {format_findings_inline(findings)}", "correct them in the node file or the cluster file"
         )
     _resolve_paths(instance, folder)
     return instance
+
+
+def _with_iso_durations(text: bytes, model: type[BaseModel], directory: Path) -> bytes:
+    """Rewrite each duration such as `30s` that a `timedelta` field refuses in the ISO 8601 form that it takes."""
+    options = json.loads(text)
+    try:
+        model.model_validate_json(text, strict=True, context={"folder": directory})
+    except ValidationError as invalid:
+        for error in invalid.errors():
+            if error["type"] == "time_delta_parsing":
+                options = _convert_duration(options, error["loc"])
+    return json.dumps(options, ensure_ascii=False).encode()
+
+
+def _convert_duration(value: Any, location: tuple[Any, ...]) -> Any:
+    """Convert the text at an error's location, whose other steps name the members of unions."""
+    if isinstance(value, str):
+        seconds = parse_seconds(value)
+        return value if seconds is None else f"PT{seconds:f}S"
+    if not isinstance(value, dict | list):
+        return value
+    for index, step in enumerate(location):
+        if step in (value if isinstance(value, dict) else range(len(value))):
+            value[step] = _convert_duration(value[step], location[index + 1 :])
+            break
+    return value
 
 
 def _resolve_paths(value: Any, directory: Path) -> Any:
