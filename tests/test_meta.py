@@ -156,6 +156,13 @@ def test_connecting_loads_no_code_of_a_server() -> None:
     assert not [name for name in loaded if name.startswith("covey.bus.server")]
 
 
+def test_a_starting_node_loads_no_code_that_plans() -> None:
+    code = "import sys, covey.components.daemon.process.supervisor as s; s.import_components(); print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
+    package = "covey.components.management.declared.apply."
+    assert [name for name in loaded if name.startswith(package)] == [f"{package}section"]
+
+
 def test_only_the_registry_knows_its_engines() -> None:
     inside = re.compile(r"covey\.components\.registry\.(admin|etcd|machine|raft|requests|runtime|state|storage)\b")
     violations = [

@@ -70,12 +70,12 @@ class Middleware:
 
         Both methods are optional, so a misspelling would otherwise let every message pass unnoticed.
         """
-        from difflib import get_close_matches  # Only a program that has middleware pays for this import.
-
         super().__init_subclass__(**keywords)
         methods = [name for name, member in vars(cls).items() if callable(member) and not name.startswith("_")]
         for direction in ("outgoing", "incoming"):
             if getattr(cls, direction) is getattr(Middleware, direction):
+                from difflib import get_close_matches  # Few programs need this module.
+
                 for name in get_close_matches(direction, methods, cutoff=0.85):
                     warnings.warn(f"covey never calls {cls.__name__}.{name}; did you mean {direction}?", stacklevel=2)
 

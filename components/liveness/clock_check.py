@@ -9,7 +9,6 @@ peer comes or goes. Until a comparison is conclusive, the last verdict stands.
 
 import math
 from collections.abc import Collection, Sequence
-from statistics import median_low
 from typing import NamedTuple
 
 from covey.components.interfaces.liveness import ClockVerdict, clocks_agree
@@ -96,6 +95,8 @@ class ClockCheck:
         if has_majority(own, clocks, len(clocks)):
             is_unchanged = trusted is not None and abs(own - trusted) <= STEP_SECONDS
             return ClockVerdict(trusted if is_unchanged else own)
+        from statistics import median_low  # Only a node that has a wrong clock pays for this import.
+
         # The first candidate wins a tie. So if two clocks disagree, a node does not follow its own across a step.
         candidates = clocks if trusted is None else [trusted, *clocks]
         best = max(candidates, key=lambda offset: _count_agreeing(offset, clocks))

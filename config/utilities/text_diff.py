@@ -1,6 +1,5 @@
 """Shows how two texts differ, in a form that is safe on a terminal. Pure: no I/O."""
 
-import difflib
 import io
 from itertools import islice
 from typing import Any, TypeGuard
@@ -23,6 +22,8 @@ def unified_diff(before: str, after: str, limit: int = MAX_DIFF_LINES) -> list[s
 
     A line is never shortened. Those beyond the `limit` are only counted.
     """
+    import difflib  # Only a node that shows a plan pays for this import.
+
     old, new = (io.StringIO(text, newline="\n").readlines() for text in (before, after))
     lines = []
     for line in islice(difflib.unified_diff(old, new), 2, None):  # The first two lines name the files.

@@ -8,7 +8,7 @@ import os
 from functools import partial
 
 import pytest
-from covey.components.management.declared.apply import halted_plan, node_preview, section
+from covey.components.management.declared.apply import halted_plan, node_preview, planner
 from covey.components.management.declared.node.class_decisions import reports
 from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
 from covey.components.management.declared.node.execution import change_sender
@@ -227,7 +227,7 @@ FAULTS = {
     "no copy is saved": ((PlannedChange, "_needs_removal_copy", returning(False)), DELETED, "lost"),
     "incomplete data count as restored": ((Record, "is_restoring", False), HALF_RESTORED, "adopted"),
     "the drift omits a halted step": ((reports, "list_halted", returning([])), LEFT_UNDECLARED, "visible"),
-    "a plan omits a halted step": ((section, "read_halts", responding([])), LEFT_UNDECLARED, "visible"),
+    "a plan omits a halted step": ((planner, "read_halts", responding([])), LEFT_UNDECLARED, "visible"),
     "a call that never ran is an attempt": (
         (change_sender, "was_unavailable", returning(False)),
         [BOTH, fault("break_deletion", Fault.UNAVAILABLE), step("drop")],

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 from covey.components.interfaces.fates import Fate
 from covey.components.interfaces.resources import Origin
-from covey.components.management.declared.apply import fates, section
+from covey.components.management.declared.apply import fates, planner
 from covey.components.management.declared.node.class_decisions import due_changes, undo
 from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
 from covey.components.management.declared.node.execution import change_sender
@@ -418,12 +418,12 @@ FAULTS = {
         "marked",
     ),
     "a typo is an order": (
-        (section, "find_unmatched", returning(set())),
+        (planner, "find_unmatched", returning(set())),
         (EMPTY_HOST, steps("declare mistype", FILE)),
         "slip",
     ),
     "another owner's file is ignored": (
-        (section, "explain_slips", returning({})),
+        (planner, "explain_slips", returning({})),
         (EMPTY_HOST, steps("declare list_too drop", PAGE)),
         "slip",
     ),
@@ -488,7 +488,7 @@ FAULTS = {
         "as it was",
     ),
     "a rollback cannot be finished": (
-        (section, "plan_leftovers", store_nothing),
+        (planner, "plan_leftovers", store_nothing),
         (EMPTY_HOST, steps("declare", FILE) + steps("roll_back", IN_TWO_STEPS)),
         "as it was",
     ),

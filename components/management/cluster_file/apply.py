@@ -33,7 +33,6 @@ from covey.components.interfaces.cluster_file import (
 )
 from covey.components.interfaces.hold import HELD
 from covey.components.interfaces.resources import call_resources
-from covey.components.management.declared.apply.halted_plan import read_halts
 from covey.components.management.declared.store.leftovers import read_leftovers
 from covey.components.management.declared.store.removals import read_removals
 from covey.components.registry.settings import MAX_OPERATIONS
@@ -188,7 +187,7 @@ class ClusterFileHandlers:
         current = await self._history.current()
         rollback = Rollback(version, wanted, current, owner, summaries)
         is_repeated = version == finishable and not rollback.sections
-        if is_repeated or await self._has_later_removals(version, owner) or await read_halts(self._bus):
+        if is_repeated or await self._has_later_removals(version, owner) or await self.cluster_halted_steps():
             rollback.include("resources")  # Its planner deals with removals and halted steps, even without a change.
         if missing := sorted(rollback.sections.keys() - (await self._planners.read_settings(0)).keys()):
             message = f"version {version} changes the section '{missing[0]}', and no component of this node serves it"
@@ -225,6 +224,8 @@ class ClusterFileHandlers:
     @verb(Role.OPERATOR)
     async def cluster_halted_steps(self) -> list[NodeChange]:
         """Return a row, as in a plan, for each deletion or restore of a resource that awaits a decision."""
+        from covey.components.management.declared.apply.halted_plan import read_halts
+
         return [halt.as_row() for halt in await read_halts(self._bus)]
 
     @verb(Role.OPERATOR)

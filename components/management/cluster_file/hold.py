@@ -19,8 +19,6 @@ from covey.components.interfaces.failover import SERVICES, query_failover
 from covey.components.interfaces.hold import HOLD_KEY, WAITING, Hold, Resumed, ServiceStep
 from covey.components.interfaces.resources import call_resources
 from covey.components.interfaces.rollouts import FAILED_STATES
-from covey.components.management.declared.apply.fates import explain_row
-from covey.components.management.declared.apply.pending_plan import as_pending_row
 from covey.components.management.declared.store.removals import read_removals
 from covey.components.sections.versions import HEAD_KEY
 from covey.errors import ChangedMeanwhile, CoveyError, Denied, NoService
@@ -110,6 +108,9 @@ class HoldHandlers:
 
     async def _plan_removals(self) -> list[NodeChange]:
         """List the pending removals. One from a snapshot of etcd may hit a resource that has been created since."""
+        from covey.components.management.declared.apply.fates import explain_row
+        from covey.components.management.declared.apply.pending_plan import as_pending_row
+
         removals, _ = await read_removals(self._bus)
         nodes, rows = self._rpc.local_node.nodes, []
         for item in removals.items:

@@ -28,10 +28,8 @@ from covey.components.sections.plan import MAX_AUDITED_CHANGES, ClusterFile
 from covey.errors import Denied
 from msgspec.structs import replace
 
-from .apply.ansible_variables import without_key_order
-from .apply.resource_checks import describe_ignored_nodes
-from .apply.review import Review
 from .apply.section import DeclarationSection
+from .model.actors import describe_ignored_nodes
 from .model.declaration import SECTION, Declaration
 from .model.references import Reading, Reference
 from .model.removals import Removal
@@ -211,6 +209,9 @@ class DeclaredHandlers:
         `KeyOrder` is dropped.
         """
         # No file is being applied, so the review gets an empty one.
+        from .apply.ansible_variables import without_key_order
+        from .apply.review import Review
+
         review = await Review.load(self._bus, self._cluster.variants, ClusterFile(""), entries)
         return {name: without_key_order(review.spell_out_units(entry)) for name, entry in entries.items()}
 

@@ -1,11 +1,9 @@
 """Adds declared resources to the Resource Manager."""
 
-from functools import partial
-
 from covey.components.resources.host import Classes, ResourcesHost
+from covey.components.resources.messages import ChangeRequest
 from covey.plugins.management import hookimpl
 
-from .apply.manual_deletions import check_manual_deletion
 from .apply.section import DeclarationSection
 from .handlers import DeclaredHandlers
 from .model.declaration import SECTION
@@ -25,6 +23,11 @@ def extend_resources(host: ResourcesHost) -> None:
     async def find_misfits(classes: Classes) -> list[str]:
         return [message for cls in sorted(classes) for message in declared.own.find_misfits(cls, classes[cls])]
 
+    async def check_declarations(change: ChangeRequest) -> None:
+        from .apply.manual_deletions import check_manual_deletion
+
+        await check_manual_deletion(host, change)
+
     host.handlers.append(handlers)
     host.sections[SECTION] = section
     host.tasks.append(declared.own.run)
@@ -32,7 +35,7 @@ def extend_resources(host: ResourcesHost) -> None:
     host.duties.serve.append(declared.serve_term)
     host.finding_checks.append(handlers.rollout_findings)
     host.misfit_checks.insert(0, find_misfits)  # Only the first few are shown, and these matter most.
-    host.router.check_declarations = partial(check_manual_deletion, host)
+    host.router.check_declarations = check_declarations
     host.router.note_change = lambda change, result: declared.for_class(change.cls).note_manual_change(change, result)
     host.enforced_labels = lambda: declared.own.mirror.enforced_labels
     host.list_declared = lambda of_class, known: declared.for_class(of_class.name).view.listing(of_class, known)

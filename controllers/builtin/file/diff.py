@@ -1,6 +1,5 @@
 """Formats the difference between a host's content and the declared one."""
 
-import difflib
 import io
 import itertools
 
@@ -18,6 +17,8 @@ def format_diff(path: str, found: Snapshot | None, wanted: bytes, public: bytes 
 
     Any other line may have a secret that this process does not know: an old one, or one that a filter has changed.
     """
+    import difflib  # Only a node that shows a plan pays for this import.
+
     data = b"" if found is None else found.data
     if data == wanted:
         return ""

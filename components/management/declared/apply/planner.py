@@ -1,6 +1,6 @@
-"""The section `resources` of a cluster file.
+"""Plans the section `resources` of a cluster file.
 
-Planning it takes these steps, each of which has a module of its own:
+That takes these steps, each of which has a module of its own:
 
 1. Parse the entries, and replace their contents by references.
 2. Review them: their numbers and the role that they need.
@@ -18,20 +18,18 @@ Planning it takes these steps, each of which has a module of its own:
 
 import asyncio
 from collections.abc import Collection, Sequence
-from contextlib import suppress
-from typing import Any
+from dataclasses import dataclass
 
 import msgspec
 from covey.bus.messages import Role
 from covey.bus.rpc.client import Client
-from covey.bus.rpc.typed.interface import OneWay
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.cluster_file import Change, NodeChange
 from covey.components.interfaces.hold import REMOVALS_KEY
 from covey.components.interfaces.registry_keys import NODES_PREFIX
 from covey.components.interfaces.rollouts import FAILED_STATES
-from covey.components.management.declared.model.actors import assign_to_actors
-from covey.components.management.declared.model.declaration import GUARD_KEY, PREFIX, SECTION
+from covey.components.management.declared.model.actors import assign_to_actors, describe_ignored_nodes
+from covey.components.management.declared.model.declaration import GUARD_KEY, SECTION
 from covey.components.management.declared.model.order import with_dependants
 from covey.components.management.declared.rollouts.driver import RolloutDriver
 from covey.components.management.declared.rollouts.stored import (
@@ -46,10 +44,9 @@ from covey.components.management.declared.store.removals import read_removals
 from covey.components.resources.actors.directory import ActorDirectory
 from covey.components.resources.rpc.class_variants import ClassVariants
 from covey.components.sections.plan import ClusterFile, Plan
-from covey.components.sections.section import Section, SectionPlanner
+from covey.components.sections.section import SectionPlanner
 from covey.components.sections.service import read_stored
 from covey.config.loading.findings import Problem
-from covey.errors import CoveyError
 
 from .cluster_check import check_against_cluster
 from .context import Apply
@@ -59,42 +56,33 @@ from .fates import Fates, explain_row, find_failed_additions
 from .file_modes import find_private_sources
 from .halted_plan import Halt, HaltedSteps, read_halts
 from .leftover_plan import plan_leftovers, resume_rollback
-from .node_preview import NodePreview, call_peer
+from .node_preview import NodePreview
 from .parsing import parse_section, problem_at
 from .pending_plan import PendingRemovals
 from .protection import refuse_protected_dependants, refuse_protected_removals
 from .redeclarations import find_last_undeclared
 from .reference_checks import with_near_misses
 from .removal_plan import RemovalPlanner, RemovalUpdate, bind_to_appliers
-from .resource_checks import describe_ignored_nodes, warn_of_unmatched
-from .review import Review, as_written
+from .resource_checks import warn_of_unmatched
+from .review import Review
 from .rollout_plan import plan_rollout
 from .slips import explain_slips, find_unmatched, plan_claims, warn_of_slips
 
 
-class _Resources(Section):
-    """The section's name, its place in the registry, and the lowest role that may change it."""
-
-    name = SECTION
-    prefix = PREFIX
-    role = Role.OPERATOR
-    omit_if_empty = True
-
-
-class DeclarationSection(SectionPlanner):
+@dataclass
+class Planner:
     """Plans the declared resources, together with their contents, removals and rollout."""
 
-    def __init__(self, bus: Client, variants: ClassVariants, contents: ContentStore, rollouts: RolloutDriver) -> None:
-        super().__init__(_Resources(), bus)
-        self._contents = contents
-        self._rollouts = rollouts
-        self._variants = variants
-        self._directory = ActorDirectory(bus, variants.table)
+    _bus: Client
+    _variants: ClassVariants
+    _contents: ContentStore
+    _rollouts: RolloutDriver
+    _directory: ActorDirectory
 
-    async def plan(self, file: ClusterFile) -> Plan:
+    async def plan(self, file: ClusterFile, section: SectionPlanner) -> Plan:
         """Return what applying a file would change, by the steps that the module lists. Nothing is stored."""
         parsed, entries = await asyncio.to_thread(parse_section, file)
-        current = await self.read()
+        current = await section.read()
         stored = current.stored[SECTION]
         await self._variants.wait_for_reports()
         review = await Review.load(self._bus, self._variants, file, stored.values, entries)
@@ -209,38 +197,6 @@ class DeclarationSection(SectionPlanner):
         if status.state in FAILED_STATES:
             return omitted
         return {name for name in omitted if file.owner_of(SECTION, name) != file.owner}
-
-    async def applied(self, changes: list[Change]) -> list[str]:
-        """Follow up on a committed apply: have what has failed retried, and return the warnings for the user.
-
-        An apply with changes has stored the scopes and a new rollout in its own transaction. For one without changes,
-        both are done here.
-        """
-        # An apply without changes passes the names of `Plan.unfinished` as changes that have no values.
-        names = [change.name for change in changes if not (change.before or change.after)]
-        if len(names) == len(changes):
-            # Give the declarations of a class that has `scope: node` again back to the nodes. Only an apply does so,
-            # since one node with an outdated controller would otherwise be enough to cause it.
-            stored = await fetch_actors(self._bus)
-            if (actors := with_present_scopes(stored, self._variants.table)) != stored:
-                await self._rollouts.reassign(actors)
-        is_retried = bool(names) and await self._rollouts.retry("halted", "stuck", names=names)
-        await self.start_over()
-        return ["the rollout had failed, and is retried; see `covey cluster rollout status`"] if is_retried else []
-
-    async def start_over(self) -> None:
-        """Make every node compare all its declarations again, and retry the failed ones. No response is awaited.
-
-        The nodes learn of changed declarations by watching the registry, but that does not cover the unchanged ones.
-        """
-        for node in self._variants.table.nodes:
-            with suppress(CoveyError):
-                await call_peer(OneWay(self._bus), node=node).declared_start_over()
-
-    async def dump(self) -> dict[str, dict[str, Any]]:
-        """Return the section as a cluster file would have it, or nothing if it is empty."""
-        entries = (await super().dump()).get(SECTION)
-        return {SECTION: {name: as_written(entry) for name, entry in entries.items()}} if entries else {}
 
 
 async def _note_left_alone(apply: Apply) -> None:

@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from covey.components.interfaces.declarations import list_places
-from covey.components.management.declared.model.actors import Actors
 from covey.components.management.declared.model.declaration import Classes, Declaration, Trigger, split_by_node
 from covey.components.management.declared.model.order import find_cycle
 from covey.components.management.declared.model.selectors import LabelsByNode
@@ -243,13 +242,6 @@ def _check_scopes(name: str, declarations: Mapping[str, Declaration], classes: C
         if other in declarations and find_actor(declarations[other].cls, classes) != own_actor:
             message = f"{name} has `scope: cluster`, so it can come only after others of that scope and controller"
             yield problem_at((name, "after", index), message, f"apply {other} first, and remove it from `after`")
-
-
-def describe_ignored_nodes(declarations: Mapping[str, Declaration], actors: Actors) -> list[str]:
-    """Return a warning if some declarations name nodes although their classes are cluster-scoped."""
-    names = sorted(name for name, each in declarations.items() if each.cls in actors and (each.nodes or each.per_node))
-    message = "`nodes` and `per_node` are ignored for a class with `scope: cluster`; remove them from"
-    return [f"{message} {format_some(names)}"] if names else []
 
 
 def warn_about_octal_numbers(entries: Entries, classes: Classes) -> Iterator[Problem]:

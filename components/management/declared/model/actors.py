@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from covey.components.interfaces.declarations import ACTOR_NAME_PREFIX
+from covey.config.utilities.suggestions import format_some
 from msgspec.structs import replace
 
 from .declaration import Declaration
@@ -59,3 +60,10 @@ def assign_to_actors(declarations: Mapping[str, Declaration], actors: Actors) ->
         if each.cls in actors:
             assigned[name] = replace(each, nodes=(actor_name(actors[each.cls]),), selector={}, per_node={})
     return assigned
+
+
+def describe_ignored_nodes(declarations: Mapping[str, Declaration], actors: Actors) -> list[str]:
+    """Return a warning if some declarations name nodes although their classes are cluster-scoped."""
+    names = sorted(name for name, each in declarations.items() if each.cls in actors and (each.nodes or each.per_node))
+    message = "`nodes` and `per_node` are ignored for a class with `scope: cluster`; remove them from"
+    return [f"{message} {format_some(names)}"] if names else []

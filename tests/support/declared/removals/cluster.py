@@ -14,10 +14,10 @@ from covey.components.interfaces.rollouts import FAILED_STATES
 from covey.components.management.declared.apply import (
     halted_plan,
     node_preview,
+    planner,
     removal_plan,
     review,
     rollout_plan,
-    section,
 )
 from covey.components.management.declared.apply.context import Apply
 from covey.components.management.declared.apply.parsing import as_declarations
@@ -71,7 +71,7 @@ def connect_plans(monkeypatch):
         monkeypatch.setattr(module, "read_prefix", Cluster.read_prefix)
     monkeypatch.setattr(removal_plan, "find_in_flight", find_none)  # That only changes the wording of a warning.
     monkeypatch.setattr(node_preview, "call_peer", lambda cluster, node, **_: cluster.by_number[node])
-    monkeypatch.setattr(section, "plan_rollout", lambda apply, *arguments: apply.bus.plan_rollout(apply, *arguments))
+    monkeypatch.setattr(planner, "plan_rollout", lambda apply, *arguments: apply.bus.plan_rollout(apply, *arguments))
     monkeypatch.setattr(halted_plan, "fetch_actors", Cluster.fetch_actors)
     monkeypatch.setattr(removals, "find_in_flight", find_none)
     monkeypatch.setattr(removals, "note_skipped", do_nothing)
@@ -104,8 +104,7 @@ class Cluster:
         self._standstill = None
         """The last inputs with which the rollout did not move on. Remembering them saves time."""
         self._rollout_numbers = itertools.count(1)
-        self._section = section.DeclarationSection(self, self, None, self)
-        self._section._directory = self
+        self._planner = planner.Planner(self, self, None, self, self)
 
     @property
     def online(self):
@@ -210,7 +209,7 @@ class Cluster:
         nodes = [item.value for item in await self.read_prefix(NODES_PREFIX)]
         apply = Apply(self, self, file, plan, reviewer.classes, nodes, self._actors, self._actors, self.entries, after)
         apply.online = [host.number for host in self.online]
-        await self._section._plan_work(apply, listed)
+        await self._planner._plan_work(apply, listed)
         return plan
 
     async def plan_rollout(self, apply, update, halted):
