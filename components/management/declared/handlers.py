@@ -208,10 +208,12 @@ class DeclaredHandlers:
         A plain number gets its original unit written out if its class has another unit by now. The internal attribute
         `KeyOrder` is dropped.
         """
-        # No file is being applied, so the review gets an empty one.
+        if not entries:
+            return {}
         from .apply.ansible_variables import without_key_order
         from .apply.review import Review
 
+        # No file is being applied, so the review gets an empty one.
         review = await Review.load(self._bus, self._cluster.variants, ClusterFile(""), entries)
         return {name: without_key_order(review.spell_out_units(entry)) for name, entry in entries.items()}
 

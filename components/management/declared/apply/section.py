@@ -78,7 +78,9 @@ class DeclarationSection(SectionPlanner):
 
     async def dump(self) -> dict[str, dict[str, Any]]:
         """Return the section as a cluster file would have it, or nothing if it is empty."""
+        entries = (await super().dump()).get(SECTION)
+        if not entries:
+            return {}
         from .review import as_written
 
-        entries = (await super().dump()).get(SECTION)
-        return {SECTION: {name: as_written(entry) for name, entry in entries.items()}} if entries else {}
+        return {SECTION: {name: as_written(entry) for name, entry in entries.items()}}
