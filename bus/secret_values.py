@@ -7,10 +7,12 @@ job on in decoded form too, so that job also has the header `SECRET_HEADER`.
 
 import base64
 import re
+from collections.abc import Iterator
+from itertools import islice
 from typing import Any
 
 import msgspec
-from covey.config.utilities.known_secrets import REDACTED
+from covey.config.utilities.known_secrets import REDACTED, remember_secret
 
 from . import nesting
 
@@ -59,16 +61,29 @@ def decode_redacted(item: bytes | msgspec.Raw) -> Any:
     return msgspec.msgpack.decode(hide_marked(bytes(item)))
 
 
+def remember_marked(item: bytes) -> None:
+    """Have this process redact the secrets of an item from its error messages."""
+    if _STRING_MARK not in item and _BINARY_MARK not in item:
+        return
+    for part in islice(_split(item), MAX_SCANNED_VALUES):
+        if part[:3] in _PLACEHOLDERS:
+            remember_secret(part[5:], "caller")
+
+
 def hide_marked(item: bytes) -> bytes:
     """Return an item with a placeholder for each secret. One with too many values to search is hidden entirely."""
     if _STRING_MARK not in item and _BINARY_MARK not in item:
         return item
-    parts: list[bytes] = []
+    parts = list(islice(_split(item), MAX_SCANNED_VALUES + 1))
+    if len(parts) > MAX_SCANNED_VALUES:
+        return _PLACEHOLDERS[_STRING_MARK]
+    return b"".join(_PLACEHOLDERS.get(part[:3], part) for part in parts)
+
+
+def _split(item: bytes) -> Iterator[bytes]:
+    """Yield each scalar and the head of each container. Its elements follow it, so the nesting does not matter."""
     offset = 0
-    while offset < len(item):  # A container's elements follow its head, so the nesting does not matter.
-        if len(parts) == MAX_SCANNED_VALUES:
-            return _PLACEHOLDERS[_STRING_MARK]
+    while offset < len(item):
         size, _ = nesting.read_head(item, offset)
-        parts.append(_PLACEHOLDERS.get(item[offset : offset + 3]) or item[offset : offset + size])
+        yield item[offset : offset + size]
         offset += size
-    return b"".join(parts)

@@ -15,6 +15,7 @@ from covey.bus.rpc.services.exit_signal import is_from_signal
 from covey.bus.rpc.services.forked_children import await_ending_children
 from covey.bus.rpc.services.handler_threads import HandlerThreads, make_harmless
 from covey.bus.rpc.services.service import current_cause
+from covey.bus.secret_values import SECRET_HEADER, remember_marked
 from covey.components.interfaces.queue import Assignment, job_trace_id
 from covey.controllers.api import progress
 from covey.errors import Timeout
@@ -134,6 +135,8 @@ class Attempt:
         executions[task] = self._execution
         try:
             body = assignment.encoded_body or encode_item(assignment.body)
+            if SECRET_HEADER in job.headers:  # The attempt's error is stored, and may quote the body.
+                remember_marked(bytes(body))
             return await self._handler.call(job, body, self._execution)
         except asyncio.CancelledError as cancellation:
             self.interruption = cancellation.__cause__

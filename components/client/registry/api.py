@@ -97,7 +97,7 @@ class Registry:
         seconds = None if ttl is None else to_seconds(ttl)
         registry = call_registry(self._bus, request_id=request_id, timeout=timeout)
         written = await registry.put(key=key, value=value, if_revision=if_revision, ttl=seconds, lease=lease)
-        return _require_success(written, key, if_revision)
+        return _require_success(written, key, if_revision, request_id)
 
     async def delete(
         self,
@@ -165,9 +165,12 @@ class Registry:
         return RegistryWatch(self._bus, prefix, poll=to_seconds(poll), timeout=to_seconds(timeout), retry=retry)
 
 
-def _require_success(written: WriteResult, key: str, if_revision: int | None) -> int:
+def _require_success(written: WriteResult, key: str, if_revision: int | None, request_id: str | None = None) -> int:
     """Return the revision of a write, or raise CompareFailed."""
     if not written.succeeded:
         expected = f"is not at revision {if_revision}" if if_revision else "already exists"
-        raise CompareFailed(f"'{key}' {expected}, so nothing was written", "read it again before retrying")
+        hint = "read it again before retrying"
+        if request_id:
+            hint += " with a new request id; the same id gets the result of its first use"
+        raise CompareFailed(f"'{key}' {expected}, so nothing was written", hint)
     return written.revision

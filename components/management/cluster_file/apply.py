@@ -189,6 +189,8 @@ class ClusterFileHandlers:
         is_repeated = version == finishable and not rollback.sections
         if is_repeated or await self._has_later_removals(version, owner) or await self.cluster_halted_steps():
             rollback.include("resources")  # Its planner deals with removals and halted steps, even without a change.
+        if "controllers" in rollback.sections:
+            rollback.include("resources")  # Other options can make the nodes change what is declared.
         if missing := sorted(rollback.sections.keys() - (await self._planners.read_settings(0)).keys()):
             message = f"version {version} changes the section '{missing[0]}', and no component of this node serves it"
             raise Refused(message, "see `covey plugin ls`, or use another node")

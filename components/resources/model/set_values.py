@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from covey.controllers.schema.classes import Attribute, ClassDescription
 from covey.controllers.schema.conformance import apply_renames, check_reported, redact_attributes
-from covey.controllers.schema.values import format_value
+from covey.controllers.schema.value_changes import format_visible
 
 
 class CarriedValues(NamedTuple):
@@ -86,7 +86,7 @@ def update_set_values(
         if name in settable:
             entries[name] = {"value": value, "unit": settable[name].unit}
     warnings = [
-        f"discarded the earlier setting {name}={format_value(_as_mapping(entry).get('value'))}, "
+        f"discarded the earlier setting {name}={format_visible(_as_mapping(entry).get('value'))}, "
         "which is no longer writable"
         for name, entry in (before or {}).items()
         if name not in settable
@@ -98,7 +98,7 @@ def format_unapplied(cls: str, version: int, unapplied: Mapping[str, Any]) -> st
     """Return the warning about values that were set and do not fit the class any more, or ""."""
     if not unapplied:
         return ""
-    values = ", ".join(f"{name}={format_value(value)}" for name, value in unapplied.items())
+    values = ", ".join(f"{name}={format_visible(value)}" for name, value in unapplied.items())
     return f"the setting {values} does not fit version {version} of {cls} and is not applied; set a new value"
 
 

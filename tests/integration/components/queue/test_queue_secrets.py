@@ -10,6 +10,7 @@ from covey.cli.core.session import Session
 from covey.cli.queue.calls import fetch_job
 from covey.components.daemon.process.test_harness import HostedCluster
 from covey.components.interfaces.queue import call_queue
+from covey.errors import CoveyError
 from covey.testing import clock, cluster
 from pydantic import SecretStr
 
@@ -88,3 +89,22 @@ def test_queue_show_redacts_exactly_the_secrets(cluster: Callable[[int], HostedC
         assert (await fetch_job(Session(second.bus, Settings(), timeout=20), "results", job.id)).result == redacted
 
     first.run(main())
+
+
+def test_the_error_of_a_job_does_not_quote_its_secret(cluster: Callable[[int], HostedCluster]) -> None:
+    (node,) = cluster(1)
+
+    async def log_in(body: dict[str, str]) -> None:
+        raise RuntimeError(f"{body['user']} cannot log in with {body['password']}")
+
+    async def main() -> None:
+        queue = node.bus.queue("logins")
+        async with queue.work(log_in):
+            job = await queue.put({"user": "anna", "password": SecretStr("quoted-secret")}, attempts=1)
+            with pytest.raises(CoveyError):
+                await job.result(timeout=20)
+        error = (await call_queue(node.bus).job(queue="logins", id=job.id)).error
+        assert "anna cannot log in with <redacted>" in error.message
+        assert "quoted-secret" not in error.traceback
+
+    node.run(main())

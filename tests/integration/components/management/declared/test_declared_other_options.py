@@ -134,3 +134,12 @@ def test_a_created_resource_has_no_original_to_lose(site):
     change_token(site)
     assert column(site.apply(site.entries("new", "edited", ["Account"])), "new", "is_irreversible") == [None] * 3
     assert site.contents("new")[1] == "edited"
+
+
+def test_a_rollback_of_only_the_options_plans_the_resources_of_that_controller(site, second):
+    version = site.apply(site.entries("new", classes=["Account"]))["current_version"]
+    controllers = {"accounts": {"options": {"backend": "second"}}}
+    site.run("cluster_apply", text=json.dumps({"covey": 1, "controllers": controllers}), timeout=60)
+    planned = site.node.call("dcm", "cluster_rollback", version=version, plan=True, timeout=60)
+    assert [change["section"] for change in planned["changes"]] == ["controllers"]
+    assert [(row["class"], row["action"]) for row in planned["node_changes"]] == [("Account", "unknown")]
