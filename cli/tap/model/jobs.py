@@ -87,9 +87,13 @@ class _NewEvents(msgspec.Struct):
     events: list[_NewEvent]
 
 
+class _Outcome(Outcome, frozen=True):
+    result: Any = None  # The body is decoded already.
+
+
 class _Exchange(msgspec.Struct):
     queue: str
-    outcomes: list[Outcome] = []
+    outcomes: list[_Outcome] = []
 
 
 class Jobs:
@@ -138,7 +142,7 @@ class Jobs:
         self._running[queue, job.id, job.claim] = at, step
         return replace(step, data=job.body, has_lost_worker=bool(job.has_lost_worker))
 
-    def _end(self, queue: str, outcome: Outcome, at: float) -> JobStep:
+    def _end(self, queue: str, outcome: _Outcome, at: float) -> JobStep:
         unseen = JobStep(queue, outcome.id, "started")
         started_at, step = self._running.pop((queue, outcome.id, outcome.claim), (None, unseen))
         step = replace(step, seconds=None if started_at is None else at - started_at)

@@ -83,7 +83,7 @@ def _greeter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.slow
 def test_a_feature_is_available_only_while_every_node_declares_it(cluster: Start) -> None:
     first, second = cluster(2)
-    assert {"greeter.language", "backups", "quota"} <= set(second.call("dcm", "features"))
+    assert {"greeter.language", "resources.references"} <= set(second.call("dcm", "features"))
     assert first.call("dcm", "cluster_apply", text=FILE, plan=True)["changed"]
 
     path = Path(sys.modules.pop("covey_greeter").__file__)

@@ -120,6 +120,15 @@ def test_a_node_that_is_not_recorded_gets_no_summary(covey: Any, tmp_path: Path)
     assert (result.exit_code, result.stdout) == (4, "")
 
 
+def test_a_job_with_a_result_is_done(covey: Any, bus: Any) -> None:
+    bodies = [{"queue": "mail", "outcomes": [{"id": "a", "claim": 1, "result": 6}]}, {"jobs": [], "lost": []}]
+    asked, answered = map(msgspec.msgpack.encode, bodies)
+    request = record(topic="covey-queue.exchange", destination="covey-queue", body=asked)
+    reply = request | {"kind": "reply", "source": "covey-queue@1", "destination": "client-1@1", "body": answered}
+    FakeTap([request, reply]).put_on(bus)
+    assert re.search(r"client-1 > mail +job a +done ", covey("tap", "--brief").stdout)
+
+
 def test_a_failed_job_is_an_error_of_its_queue(covey: Any, bus: Any) -> None:
     outcome = {"id": "a", "claim": 1, "error": {"code": "core.internal", "message": "why"}}
     bodies = [{"queue": "mail", "outcomes": [outcome]}, {"jobs": [], "lost": []}]

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from covey.bus.rpc.client import connect
 from covey.cli.registry.bulk import _read_current
-from covey.components.client.cluster_readiness import _read_services
+from covey.components.client.failover_readiness import _read_services
 from covey.components.client.registry.api import Registry
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.node import applications
@@ -217,7 +217,8 @@ def test_an_application_imports_keys_whose_common_prefix_it_lacks(node: HostedNo
         async with covey.connect(node.state, name=AS_USER) as app:
             await app.registry.put("/app/flag", 1)
             session = Mock(registry=lambda: call_registry(app))
-            assert await _read_current(session, {"/app/flag": 2, "/app/shop/a": 2}) == {"/app/flag": 1}
+            current = await _read_current(session, {"/app/flag": 2, "/app/shop/a": 2})
+            assert {key: entry.value for key, entry in current.items()} == {"/app/flag": 1}
 
     node.run(main())
 
