@@ -99,7 +99,7 @@ def test_an_outdated_node_is_not_defined(release):
         bootstrap(member)
         old.start()
         old.wait_up()
-        with pytest.raises(Preflight, match=r"older than 0\.9\.0"):
+        with pytest.raises(Preflight, match=r"older than 0\.10\.0"):
             member.define(old)
         assert [node["name"] for node in status_of(member)["nodes"]] == [member.name]
         assert status_of(old)["node_state"] == "undefined"

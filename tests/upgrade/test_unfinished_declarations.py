@@ -1,5 +1,6 @@
 """A daemon takes up what a release left unfinished on declared resources. Part of `make long-test SUITE=upgrade`."""
 
+import json
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -10,14 +11,16 @@ from support.failover.flags import kill_guard
 from support.nodes.backup_package import put_backup
 from support.waiting import block_until
 from upgrade.mixed_cluster import working_in
-from upgrade.releases import FIXTURES, V0_2, V0_4, V0_5, since
+from upgrade.releases import FIXTURES, V0_2, V0_4, V0_5, V0_10, since
 from upgrade.test_released_declarations import read_json
-from upgrade.test_released_files import check_cluster_file, check_output, unpack
+from upgrade.test_released_files import check_cluster_file, check_output, contains, unpack
 
 pytestmark = [
     pytest.mark.long,
     pytest.mark.parametrize("release", [FIXTURES / name / "declared" for name in since(V0_4)], ids=since(V0_4)),
 ]
+
+FAILING_RETURN = "; the same error occurred during the return"
 
 
 @pytest.fixture
@@ -46,10 +49,13 @@ def test_a_node_finishes_what_was_pending_and_keeps_the_rollout_halted(release: 
     pages = (directory / "pages").read_text()
     node.start()
     node.wait_online()
-    wait_for_text(directory / "published", "headline\n")
+    # From 0.10.0 on, a failed action undoes its correction, and is then owed for the earlier value.
+    wait_for_text(directory / "published", "rumour\n" if release.parent.name in since(V0_10) else "headline\n")
     wait_for_text(directory / "host/upstreams.conf", "n1:8080 throwaway\n")
 
-    check_output(node, release / "rollout.json", "cluster", "rollout", "status")
+    # The owed action has succeeded by now.
+    halted = json.loads((release / "rollout.json").read_text().replace(FAILING_RETURN, ""))
+    node.wait("the recorded status", lambda status: contains(status, halted), ask=("resources", "rollout_status"))
     check_output(node, release / "class.json", "resource", "class", "Note")
     check_cluster_file(node, release)
     assert (directory / "notes/shopping").read_text() == "milk\n"

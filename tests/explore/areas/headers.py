@@ -16,11 +16,11 @@ from explore.sites import NODES
 from explore.steps import step
 from explore.world import Area, Unsettled, World
 
-from . import apps, queues
+from . import apps, ledgers, queues
 
 SERVICE = "tenants"
 TOPIC = "tenants.served"
-DURABLE_TOPICS = (apps.TOPIC, queues.TOPIC)
+DURABLE_TOPICS = (apps.TOPIC, queues.TOPIC, *(f"{app}.committed" for app in ledgers.PARTNERS))
 """The events of other areas that covey marks with a header of its own."""
 
 current_tenant: ContextVar[str | None] = ContextVar("current_tenant", default=None)
