@@ -109,15 +109,20 @@ async def test_events_before_the_confirmation_are_counted(
     async with covey.connect(brokers.folder / str(node)) as publisher, covey.connect(brokers.folder / "1") as other:
         await publish_each(publisher, range(-3, 0))
         if other_subscriber:
-            await (reader if other_subscriber == "same client" else other).subscribe("job.done", node=node).ready()
+            earlier = (reader if other_subscriber == "same client" else other).subscribe("job.done", node=node)
+            await earlier.ready()
         await reader.call("bus", "ping", node=node)
         delayed = []
         with monkeypatch.context() as patch:
             patch.setattr(reader._subscriptions, "_send_control", lambda *message: delayed.append(message))
             events = reader.subscribe("job.done", node=node)
         await publish_each(publisher, range(10))
+        while other_subscriber and (await anext(earlier)).body < 9:
+            pass  # Events that are still on their way to this node would reach the new subscription too.
         reader._send_control(*delayed[0])
         await events.ready()
+        # A broker confirms a shared subscription by itself, before the publishing node has sent its retained event.
+        await wait_until(lambda: events._queue)
         await publish_each(publisher, range(10, 12))
         received = await read_all(events, 12)
         assert received == list(range(0 if other_subscriber == "same client" else 9, 12))
