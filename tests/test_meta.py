@@ -35,7 +35,7 @@ LAYERS = {
     "testing": 4,
 }
 COMPONENT_PACKAGES = (
-    "interfaces", "client", "registry", "liveness", "groups", "sections", "resources", "dcm", "daemon",
+    "interfaces", "client", "registry", "liveness", "groups", "sections", "resources", "dcm", "daemon", "queue",
     "management/alerts", "management/declared", "management/cluster_file", "management/diagnostics",
     "management/backups", "management/failover",
 )  # fmt: skip
@@ -45,14 +45,7 @@ BUILTIN_PLUGINS = Path("plugins/builtin")
 """The plugins that a third party could have written. They are outside the layers."""
 APPS = Path("apps")
 """`covey.App`, which a third party could have written too."""
-WIRE_TYPES = {
-    "celery": ("covey.components.interfaces.queue",),
-    "queue": (
-        "covey.components.interfaces.queue",
-        "covey.components.interfaces.job_bodies",
-        "covey.components.interfaces.job_keys",
-    ),
-}
+WIRE_TYPES = {"celery": ("covey.components.interfaces.queue",)}
 """The private modules that a built-in plugin shares with its client."""
 IMPURE_MODULES = {
     "asyncio", "concurrent", "ctypes", "fcntl", "logging", "multiprocessing", "os", "psutil", "random", "secrets",
@@ -215,7 +208,7 @@ def test_built_in_plugins_and_apps_use_only_public_names_and_their_wire_types(pa
     ],
 )
 def test_a_private_use_by_a_plugin_is_detected(code: str) -> None:
-    assert list(find_private_uses(BUILTIN_PLUGINS / "queue" / "example.py", ast.parse(code)))
+    assert list(find_private_uses(BUILTIN_PLUGINS / "celery" / "example.py", ast.parse(code)))
 
 
 def find_importers(package: Path) -> set[Path]:

@@ -301,7 +301,7 @@ class Stats(Result, frozen=True):
 
 
 class QueueMethods(Protocol):
-    """The handlers are in `plugins/builtin/queue/service.py`. During a change of dispatcher, they raise NoQuorum."""
+    """The handlers are in `components/queue/service.py`. During a change of dispatcher, they raise NoQuorum."""
 
     async def put(
         self,

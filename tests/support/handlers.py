@@ -7,7 +7,7 @@ from importlib import import_module
 PACKAGES = {
     "bus": ["bus"],
     "controller": ["controllers.runtime"],
-    "covey-queue": ["plugins.builtin.queue"],
+    "covey-queue": ["components.queue"],
     "dcm": [
         "components.dcm",
         "components.daemon",

@@ -6,9 +6,9 @@ from pathlib import Path
 import covey
 import pytest
 from covey.components.interfaces.job_keys import FENCE_KEY, JOBS_PREFIX, format_key, parse_key
-from covey.plugins.builtin.queue.records import decode_record
-from covey.plugins.builtin.queue.storage import FENCE_VALUES
-from covey.plugins.builtin.queue.table import JobTable
+from covey.components.queue.records import decode_record
+from covey.components.queue.storage import FENCE_VALUES
+from covey.components.queue.table import JobTable
 from covey.testing import Node
 from upgrade.make_queue_fixtures import LARGE_BODY, OFFER_QUEUE, SHARED_BODY, SUBSCRIBERS, WORKER
 from upgrade.releases import FIXTURES, V0_7, V0_8, V0_9, V0_10, since

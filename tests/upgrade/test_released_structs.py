@@ -70,15 +70,13 @@ MOVED = {
         "components.sections",
     ),
     "components.resources": ("components.management.alerts", "components.management.declared"),
+    "plugins": ("components.queue",),
 }
 """The other packages that have structs of a released package."""
 
 MANAGEMENT = ("alerts", "backups", "cluster_file", "declared", "diagnostics", "failover")
 
-RENAMED = {
-    "components.queue": ("plugins.builtin.queue",),
-    **{f"components.{name}": (f"components.management.{name}", *SHARED_PACKAGES) for name in MANAGEMENT},
-}
+RENAMED = {f"components.{name}": (f"components.management.{name}", *SHARED_PACKAGES) for name in MANAGEMENT}
 """The successors of the released packages that no longer exist."""
 
 CONVERTED = {

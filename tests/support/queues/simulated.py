@@ -13,14 +13,14 @@ from covey.components.interfaces.job_keys import DONE_PREFIX, FENCE_KEY, NEWEST_
 from covey.components.interfaces.queue import NewJob
 from covey.components.interfaces.registry import Comparison, Operation
 from covey.components.interfaces.registry_keys import check_prefixes, unpack_value
+from covey.components.queue.dispatcher import Dispatcher
+from covey.components.queue.records import decode_job, decode_record
+from covey.components.queue.storage import Storage
 from covey.components.registry import job_writes, messages
 from covey.components.registry.requests import queries, quota, validation
 from covey.components.registry.requests.job_admission import JobAdmission
 from covey.components.registry.state.entries import Entry
 from covey.components.registry.state.store import Store
-from covey.plugins.builtin.queue.dispatcher import Dispatcher
-from covey.plugins.builtin.queue.records import decode_job, decode_record
-from covey.plugins.builtin.queue.storage import Storage
 
 MAX_RESPONSE_BYTES = 4 * 2**20
 

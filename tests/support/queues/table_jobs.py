@@ -3,7 +3,7 @@
 import msgspec
 from covey.components.interfaces.job_bodies import StoredJob, compress
 from covey.components.interfaces.queue import NewJob
-from covey.plugins.builtin.queue.records import OVERHEAD_BYTES, decode_job
+from covey.components.queue.records import OVERHEAD_BYTES, decode_job
 
 
 def put(machine, job_id="a", queue="q", **options):

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import pytest
 from covey.components.dcm.lifecycle.component_runs import ComponentRuns
-from covey.plugins.builtin.queue.local_workers import LocalWorkers
+from covey.components.queue.local_workers import LocalWorkers
 from covey.testing import HostedCluster, HostedNode, clock, cluster
 from support.nodes.in_process import retry_until
 

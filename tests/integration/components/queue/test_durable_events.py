@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import covey
 import pytest
 from covey.components.interfaces.queue import DURABLE_HEADER, MAX_VALUE_BYTES, call_queue
-from covey.plugins.builtin.queue import plain_events
+from covey.components.queue import plain_events
 from covey.testing import clock, cluster, node
 from support.queues.hosted import failing, on_node
 

@@ -280,7 +280,7 @@ def test_a_block_on_the_primary_is_explained_and_raises_an_alert(cluster: Callab
 @pytest.mark.parametrize("error", [RuntimeError("a crash"), Refused("a stall")], ids=str)
 def test_doctor_reports_a_dispatcher_that_cannot_start(node: HostedNode, monkeypatch: Any, error: Exception) -> None:
     node.run(node.bus.queue("mail").put())
-    monkeypatch.setattr("covey.plugins.builtin.queue.storage.Storage.take_over", AsyncMock(side_effect=error))
+    monkeypatch.setattr("covey.components.queue.storage.Storage.take_over", AsyncMock(side_effect=error))
     node.call("dcm", "plugin_restart", name=SERVICE)
     assert "doctor.queues_down" in [finding["code"] for finding in node.call("dcm", "doctor", timeout=60)]
 

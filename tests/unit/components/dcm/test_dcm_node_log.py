@@ -59,7 +59,7 @@ def test_a_line_records_the_component_time_cause_and_traceback(path: Path) -> No
     ("logger", "component"),
     [
         ("covey.components.groups.service", "groups"),
-        ("covey.plugins.builtin.queue.routing", "queue"),
+        ("covey.components.queue.routing", "queue"),
         ("covey.plugins.builtin.tracing.export", "tracing"),
         ("covey.bus.server.broker", "broker"),
         ("covey.controllers.runtime.runner", "controllers"),

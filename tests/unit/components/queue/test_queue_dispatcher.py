@@ -18,11 +18,11 @@ from covey.components.interfaces.job_keys import (
 )
 from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, Outcome
 from covey.components.interfaces.registry_keys import QUOTA_KEY
-from covey.plugins.builtin.queue import bodies, offers, storage
-from covey.plugins.builtin.queue.dispatcher import CONFIRMED_SECONDS, WITHHELD_SECONDS
-from covey.plugins.builtin.queue.machine import KEEP_SECONDS
-from covey.plugins.builtin.queue.offers import OFFER_SECONDS
-from covey.plugins.builtin.queue.records import LostClaim, Publication
+from covey.components.queue import bodies, offers, storage
+from covey.components.queue.dispatcher import CONFIRMED_SECONDS, WITHHELD_SECONDS
+from covey.components.queue.machine import KEEP_SECONDS
+from covey.components.queue.offers import OFFER_SECONDS
+from covey.components.queue.records import LostClaim, Publication
 from msgspec.structs import replace
 from support.queues.simulated import SimulatedRegistry, run_virtually
 

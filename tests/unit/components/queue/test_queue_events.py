@@ -6,12 +6,12 @@ from covey.bus import messages
 from covey.components.interfaces import registry_keys
 from covey.components.interfaces.job_keys import PLAIN_EVENT_SUFFIX
 from covey.components.interfaces.queue import NewEvent
-from covey.plugins.builtin.queue import machine as rules
-from covey.plugins.builtin.queue import notes, transactions
-from covey.plugins.builtin.queue.findings import check_queues
-from covey.plugins.builtin.queue.machine import QueueMachine
-from covey.plugins.builtin.queue.records import Publication
-from covey.plugins.builtin.queue.subscriptions import matching_patterns
+from covey.components.queue import machine as rules
+from covey.components.queue import notes, transactions
+from covey.components.queue.findings import check_queues
+from covey.components.queue.machine import QueueMachine
+from covey.components.queue.records import Publication
+from covey.components.queue.subscriptions import matching_patterns
 from support.queues.table_jobs import fill
 
 

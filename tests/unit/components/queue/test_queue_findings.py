@@ -3,7 +3,7 @@
 from covey.components.interfaces.health import Finding
 from covey.components.interfaces.queue import QueueStats, Stats
 from covey.components.management.alerts.health.listings import finding_listing
-from covey.plugins.builtin.queue.findings import check_queues
+from covey.components.queue.findings import check_queues
 
 
 def queue(name: str = "mail", **counts: int) -> QueueStats:

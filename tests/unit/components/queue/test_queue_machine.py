@@ -15,11 +15,11 @@ from covey.components.interfaces.queue import (
     JobError,
     Outcome,
 )
-from covey.plugins.builtin.queue import machine as rules
-from covey.plugins.builtin.queue.machine import QueueMachine
-from covey.plugins.builtin.queue.records import Data, decode_record
-from covey.plugins.builtin.queue.storage import MAX_ETCD_OPERATIONS
-from covey.plugins.builtin.queue.transactions import split_transactions
+from covey.components.queue import machine as rules
+from covey.components.queue.machine import QueueMachine
+from covey.components.queue.records import Data, decode_record
+from covey.components.queue.storage import MAX_ETCD_OPERATIONS
+from covey.components.queue.transactions import split_transactions
 from support.queues.table_jobs import fill, put
 
 ERROR = JobError("test", "it failed")

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import covey
 import pytest
 from covey.components.interfaces.queue import SERVICE
-from covey.plugins.builtin.queue import routing
+from covey.components.queue import routing
 
 CLIENT = Mock(service="client", budget=5.0, headers={})
 

@@ -1,4 +1,4 @@
-"""Queues of jobs that survive a crash. A plugin component that uses only what any plugin may use.
+"""Queues of jobs that survive a crash. An optional component of covey's own, started once a queue is used.
 
 Read `machine.py` for the rules, `dispatcher.py` for how they become durable, and `service.py` for the RPC methods. This
 module only declares the component, so that importing it is cheap.
