@@ -35,7 +35,7 @@ LAYERS = {
     "testing": 4,
 }
 COMPONENT_PACKAGES = (
-    "interfaces", "client", "registry", "liveness", "groups", "sections", "resources", "dcm", "daemon", "queue",
+    "interfaces", "client", "queue", "registry", "liveness", "groups", "sections", "resources", "dcm", "daemon",
     "management/alerts", "management/declared", "management/cluster_file", "management/diagnostics",
     "management/backups", "management/failover",
 )  # fmt: skip
@@ -45,6 +45,8 @@ BUILTIN_PLUGINS = Path("plugins/builtin")
 """The plugins that a third party could have written. They are outside the layers."""
 APPS = Path("apps")
 """`covey.App`, which a third party could have written too."""
+MODEL_COMPONENT = Path("examples/component-tally/src")
+"""The manual's model of a component."""
 WIRE_TYPES = {"celery": ("covey.components.interfaces.queue",)}
 """The private modules that a built-in plugin shares with its client."""
 IMPURE_MODULES = {
@@ -167,9 +169,19 @@ def test_only_the_registry_knows_its_engines() -> None:
     assert not violations, "\n".join(violations)
 
 
+def test_only_the_registry_imports_the_queue_and_only_for_its_puts() -> None:
+    queue = Path("components/queue")
+    importers = find_importers(queue)
+    assert {component_package(path) for path in importers} == {"registry"}
+    names = [name for path in importers for _, name in list_imports(path) if name.startswith("covey.components.queue.")]
+    modules = {queue / f"{name.split('.')[3]}.py" for name in names}
+    assert modules <= PURE
+
+
 def find_private_uses(path: Path, module: ast.Module) -> Iterator[str]:
-    """Yield what a module of a built-in plugin or of `APPS` uses of covey, but could not in another package."""
-    plugin, *subpath = path.parts if path.is_relative_to(APPS) else path.relative_to(BUILTIN_PLUGINS).parts
+    """Yield what a built-in plugin, `APPS` or `MODEL_COMPONENT` uses of covey, but a third party could not."""
+    parent = next((each for each in (BUILTIN_PLUGINS, MODEL_COMPONENT) if path.is_relative_to(each)), Path())
+    plugin, *subpath = path.relative_to(parent).parts
     public = {"covey", "covey.__version__", *(f"covey.{name}" for name in covey.__all__)}
     for node in ast.walk(module):
         names = imported_names(path, node)
@@ -191,6 +203,12 @@ def find_private_uses(path: Path, module: ast.Module) -> Iterator[str]:
 @pytest.mark.parametrize("package", [BUILTIN_PLUGINS, APPS], ids=str)
 def test_built_in_plugins_and_apps_use_only_public_names_and_their_wire_types(package: Path) -> None:
     paths = [path for path in SOURCES if path.is_relative_to(package)]
+    assert paths
+    assert not [use for path in paths for use in find_private_uses(path, parse_source(path))]
+
+
+def test_the_model_of_a_component_uses_only_public_names() -> None:
+    paths = [path.relative_to(ROOT) for path in (ROOT / MODEL_COMPONENT).rglob("*.py")]
     assert paths
     assert not [use for path in paths for use in find_private_uses(path, parse_source(path))]
 

@@ -13,6 +13,7 @@ from covey.bus.codec import encode_item
 from covey.bus.messages import topic_matches
 from covey.bus.rpc.header_context import explicit_headers
 from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.secret_values import SECRET_HEADER
 from covey.cli.core.node_names import COMPLETION_TIMEOUT_SECONDS
 from covey.cli.core.options import Settings
 from covey.cli.core.output import print_note
@@ -22,7 +23,6 @@ from covey.components.client.queues.events import EventProducer
 from covey.components.client.queues.producer import with_body
 from covey.components.interfaces.queue import (
     MAX_JOBS_PER_CALL,
-    SECRET_HEADER,
     SERVICE,
     Added,
     Changed,

@@ -12,9 +12,6 @@ import msgspec
 from covey.bus.messages import MAX_NAME_LENGTH
 from covey.bus.rpc.typed.interface import Interface
 from covey.bus.rpc.typed.results import Maybe, Result, one_of
-from covey.bus.secret_values import SECRET_HEADER as SECRET_HEADER  # noqa: PLC0414
-from covey.bus.secret_values import decode_redacted as decode_redacted  # noqa: PLC0414
-from covey.bus.secret_values import secret_headers as secret_headers  # noqa: PLC0414
 from covey.config.utilities.routine import JOB_TRACE_PREFIX
 from msgspec import Meta
 
@@ -22,8 +19,6 @@ from .health import Finding
 
 SERVICE = "covey-queue"
 PREFIX = "/queues/"
-FORMAT_FEATURE = "covey-queue.3"
-"""A node of 0.10.0 uses format 3 only if every node announces this."""
 
 LEASE_SECONDS = 15.0
 """A worker that makes no `exchange` for this long loses its jobs."""

@@ -10,7 +10,6 @@ from covey.bus.rpc.typed.results import Maybe, Number, Result, one_of
 from msgspec import UNSET
 
 from .hold import Hold
-from .job_keys import JobUsage
 
 Phase = Literal["offline", "stale", "reads", "writes"]
 Consistency = Literal["linear", "stale"]
@@ -406,7 +405,6 @@ class RegistryMethods(Protocol):
         priority: Maybe[int] = ...,
         compressed_body: Maybe[bytes] = ...,
     ) -> bool | None: ...
-    async def job_usage(self) -> JobUsage: ...
 
     # Leases
     async def lease_grant(self, *, ttl: float, single_use: bool = ...) -> LeaseResult: ...

@@ -5,7 +5,10 @@ module only declares the component, so that importing it is cheap.
 """
 
 import covey
-from covey.components.interfaces.queue import FORMAT_FEATURE, PREFIX, SERVICE
+from covey.components.interfaces.queue import PREFIX, SERVICE
+
+FORMAT_FEATURE = "covey-queue.3"
+"""A node of 0.10.0 uses format 3 only if every node announces this."""
 
 FINDINGS = {
     "doctor.events_not_durable": "In the last ten minutes, a queue may have missed plain events of a topic that it has "

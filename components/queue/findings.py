@@ -6,10 +6,10 @@ Each queue has findings of its own, so that an open alert about one does not hid
 from collections.abc import Mapping
 
 import covey
-from covey.components.interfaces.job_keys import MAX_QUEUES
 from covey.components.interfaces.queue import QueueStats, Stats
 from msgspec.structs import replace
 
+from .job_keys import MAX_QUEUES
 from .machine import MAX_SUBSCRIPTIONS, MAX_WORKERS
 
 MAX_NAMED_QUEUES = 50

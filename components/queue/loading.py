@@ -10,11 +10,11 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
 import covey
-from covey.components.interfaces.job_keys import JOBS_PREFIX, STATES_PREFIX
 from covey.components.interfaces.queue import JobKey
 from msgspec.structs import replace
 
 from .bodies import Bodies
+from .job_keys import JOBS_PREFIX, STATES_PREFIX
 from .offers import Offers
 from .records import NUMBERS_PER_REVISION, Record, decode_job, decode_record, is_record
 from .storage import Entry, Storage

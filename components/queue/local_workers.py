@@ -8,6 +8,7 @@ import asyncio
 from contextlib import suppress
 
 import covey
+from covey.components.interfaces.liveness import call_liveness
 from covey.components.interfaces.queue import LEASE_SECONDS
 
 DRAIN_SECONDS = 2.0
@@ -42,7 +43,7 @@ class LocalWorkers:
         with suppress(covey.CoveyError, TimeoutError):
             async with asyncio.timeout(DRAIN_SECONDS):
                 # A node without a quorum may have to rejoin, and has no time to lose then.
-                if self._expiries and (await self._bus.call("liveness", "status"))["quorate"]:
+                if self._expiries and (await call_liveness(self._bus).status()).quorate:
                     while self._expiries:
                         self._became_idle.clear()
                         await self._became_idle.wait()

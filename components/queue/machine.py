@@ -22,7 +22,6 @@ from hashlib import blake2b
 from random import Random
 
 import covey
-from covey.components.interfaces.job_keys import FOLLOW_UP_ALLOWANCE, MAX_QUEUES, PLAIN_EVENT_SUFFIX
 from covey.components.interfaces.queue import (
     DEFAULT_ATTEMPTS,
     LEASE_SECONDS,
@@ -49,6 +48,7 @@ from covey.components.interfaces.queue import (
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
+from .job_keys import FOLLOW_UP_ALLOWANCE, MAX_QUEUES, PLAIN_EVENT_SUFFIX
 from .records import (
     MAX_LOST_CLAIMS,
     NO_DATA,

@@ -14,10 +14,11 @@ from dataclasses import dataclass
 
 import covey
 import msgspec
-from covey.components.interfaces.job_keys import PLAIN_EVENT_SUFFIX
-from covey.components.interfaces.queue import DURABLE_HEADER, SECRET_HEADER, secret_headers
+from covey.bus.secret_values import SECRET_HEADER, secret_headers
+from covey.components.interfaces.queue import DURABLE_HEADER
 
 from .dispatcher import Dispatcher
+from .job_keys import PLAIN_EVENT_SUFFIX
 from .records import Data, Publication
 from .topics import ReservedNames, is_reserved
 

@@ -5,7 +5,8 @@ from typing import Any, Literal
 
 import covey
 import msgspec
-from covey.components.interfaces.job_bodies import StoredJob, check_size, check_value, compress, decompress
+from covey.bus.secret_values import decode_redacted, secret_headers
+from covey.components.client.queues.bodies import check_size, check_value, compress, decompress
 from covey.components.interfaces.queue import (
     DEFAULT_ATTEMPTS,
     MAX_VALUE_BYTES,
@@ -20,11 +21,11 @@ from covey.components.interfaces.queue import (
     JobSummary,
     NewEvent,
     State,
-    decode_redacted,
-    secret_headers,
 )
 from msgspec import UNSET
 from msgspec.structs import replace
+
+from .stored_job import StoredJob
 
 Subscription = tuple[str, str]
 """A queue's name, and a topic or a pattern."""

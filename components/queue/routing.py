@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 import covey
+from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.queue import MAX_WAIT_SECONDS, PREFIX, SERVICE, explain_plugin_fault
 
 from .dispatcher import Dispatcher
@@ -133,14 +134,14 @@ class Router:
         except covey.CoveyError as error:
             return error
         with suppress(covey.CoveyError):
-            plugins = await self._bus.call("dcm", "plugins", node=primary, timeout=EXPLAIN_SECONDS)
-            local = await self._bus.call("dcm", "local", node=primary, timeout=EXPLAIN_SECONDS)
-            states = [plugin["state"] for plugin in plugins if plugin["name"] == SERVICE]
-            if fault := explain_plugin_fault(states, local["node_name"]):
+            dcm = call_dcm(self._bus, node=primary, timeout=EXPLAIN_SECONDS)
+            states = [plugin.state for plugin in await dcm.plugins() if plugin.name == SERVICE]
+            name = (await dcm.local()).node_name
+            if fault := explain_plugin_fault(states, name):
                 cause, hint = fault
                 return covey.QueuesDown(f"all queues have stopped: {cause}, the registry's primary", hint)
-            if (await self._bus.call("dcm", "node_show", node=primary, timeout=EXPLAIN_SECONDS))["phase"] == "leaving":
-                message = f"all queues have stopped: {local['node_name']}, the registry's primary, is leaving"
+            if (await dcm.node_show()).phase == "leaving":
+                message = f"all queues have stopped: {name}, the registry's primary, is leaving"
                 return covey.QueuesDown(message, "they resume when another server is the primary")
         hint = f"if this lasts, run `covey plugin why {SERVICE}` there"
         return covey.NoQuorum(f"the queues' dispatcher has not started on node {primary}", hint)

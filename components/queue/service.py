@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 import covey
-from covey.components.interfaces.job_bodies import check_value
+from covey.components.client.queues.bodies import check_value
 from covey.components.interfaces.queue import (
     MAX_WAIT_SECONDS,
     SERVICE,
@@ -37,6 +37,7 @@ from covey.components.interfaces.queue import (
     Stats,
     Topic,
 )
+from covey.components.interfaces.registry import call_registry
 
 from .dispatcher import Dispatcher
 from .done_jobs import DoneJobs
@@ -101,7 +102,7 @@ class QueueService:
     async def _write_job(self, job: NewJob) -> Added | covey.CoveyError:
         """Make the write that a client can make itself."""
         try:
-            while (is_new := await self._bus.call("registry", "add_job", job.to_arguments())) is None:
+            while (is_new := await call_registry(self._bus).add_job(**job.to_arguments())) is None:
                 await enable_queues(self._bus)  # An upgrade or a restore has brought an older format.
         except covey.CoveyError as error:
             return error

@@ -16,12 +16,15 @@ import math
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from itertools import batched
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 from urllib.parse import quote, unquote
 
 import covey
 import msgspec
-from covey.components.interfaces.job_keys import (
+from covey.components.interfaces.queue import PREFIX, JobKey
+from covey.components.interfaces.registry import call_registry
+
+from .job_keys import (
     BODIES_PREFIX,
     DONE_PREFIX,
     FENCE_KEY,
@@ -32,8 +35,6 @@ from covey.components.interfaces.job_keys import (
     format_key,
     parse_key,
 )
-from covey.components.interfaces.queue import PREFIX, JobKey
-
 from .records import NUMBERS_PER_REVISION, Record, Subscription, decode_done, decode_job
 from .transactions import SUBSCRIPTIONS_PREFIX, Changes, Operation, put, split_transactions
 
@@ -49,6 +50,13 @@ MAX_ETCD_OPERATIONS = 110
 MAX_PREFIXES = 16
 PAGE_SIZE = 1000
 TIMEOUT_SECONDS = 30.0
+
+
+class _JobUsageMethod(Protocol):
+    async def job_usage(self) -> JobUsage: ...
+
+
+call_job_usage = covey.Interface("registry", _JobUsageMethod)
 
 
 class Entry(NamedTuple):
@@ -104,8 +112,8 @@ class Storage:
     @classmethod
     async def open(cls, bus: covey.Connection) -> Storage:
         """Return a storage whose transactions suit the registry's engine."""
-        status = await bus.call("registry", "status")
-        return cls(bus, NUMBERS_PER_REVISION if status.get("engine") == "embedded" else MAX_ETCD_OPERATIONS)
+        status = await call_registry(bus).status()
+        return cls(bus, NUMBERS_PER_REVISION if status.engine == "embedded" else MAX_ETCD_OPERATIONS)
 
     @property
     def is_held(self) -> bool:
@@ -123,7 +131,7 @@ class Storage:
 
     async def read_usage(self) -> JobUsage:
         """Return what the jobs take of the registry, and may take."""
-        return await self._bus.call_as(JobUsage, "registry", "job_usage", timeout=TIMEOUT_SECONDS)
+        return await call_job_usage(self._bus, timeout=TIMEOUT_SECONDS).job_usage()
 
     async def read_revision(self) -> int:
         """Return the registry's revision."""

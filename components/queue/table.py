@@ -9,10 +9,10 @@ import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
-from covey.components.interfaces.job_keys import JobUsage
 from covey.components.interfaces.queue import LEASE_SECONDS, STATES, TIMEOUT_GRACE_SECONDS, JobDefaults, JobKey, State
 from msgspec.structs import replace
 
+from .job_keys import JobUsage
 from .notes import KnownPatterns, Notes, Owners
 from .ranking import Ranking
 from .records import OVERHEAD_BYTES, Record

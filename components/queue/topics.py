@@ -5,6 +5,7 @@ import math
 from collections.abc import Collection
 
 import covey
+from covey.bus.server.interface import call_broker
 
 RESERVED_CACHE_SECONDS = 5.0
 """Names are reserved only when a node loads a plugin, so asking for each event would be a waste."""
@@ -23,7 +24,7 @@ class ReservedNames:
         now = asyncio.get_running_loop().time()
         if now >= self._expiry:
             with covey.polling(self._bus):  # It is no part of the trace that happens to find the names expired.
-                self._names = await self._bus.call_as(frozenset[str], "bus", "reserved")
+                self._names = frozenset(await call_broker(self._bus).reserved())
             self._expiry = now + RESERVED_CACHE_SECONDS
         return self._names
 

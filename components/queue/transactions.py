@@ -8,10 +8,10 @@ from urllib.parse import quote
 
 import covey
 import msgspec
-from covey.components.interfaces.job_keys import BODIES_PREFIX, DONE_PREFIX, JOBS_PREFIX, STATES_PREFIX, format_key
 from covey.components.interfaces.queue import PREFIX, JobKey
 from msgspec.structs import replace
 
+from .job_keys import BODIES_PREFIX, DONE_PREFIX, JOBS_PREFIX, STATES_PREFIX, format_key
 from .records import Record, Subscription, encode_shared
 
 Operation = dict[str, object]

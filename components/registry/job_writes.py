@@ -5,10 +5,11 @@ import time
 import msgspec
 from covey.bus import models
 from covey.bus.rpc.services.service import Request
-from covey.components.interfaces.job_bodies import StoredJob, compress
-from covey.components.interfaces.job_keys import DONE_PREFIX, FENCE_KEY, NEWEST_FORMAT, format_key
+from covey.components.client.queues.bodies import compress
 from covey.components.interfaces.queue import NewJob
 from covey.components.interfaces.registry import Comparison, GetResult, Operation, WriteResult
+from covey.components.queue.job_keys import DONE_PREFIX, FENCE_KEY, NEWEST_FORMAT, format_key
+from covey.components.queue.stored_job import StoredJob
 from covey.config.utilities.routine import JOB_TRACE_PREFIX
 from covey.errors import CoveyError, KeyNotFound, NoQuorum, RequestExpired
 

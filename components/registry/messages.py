@@ -8,7 +8,6 @@ from typing import ClassVar, Literal
 
 import msgspec
 from covey.bus.machine import Message
-from covey.components.interfaces.job_keys import JobUsage
 from covey.components.interfaces.registry import (
     AppendResult,
     Consistency,
@@ -29,6 +28,7 @@ from covey.components.interfaces.registry import (
 )
 from covey.components.interfaces.registry import Comparison as Comparison  # noqa: PLC0414
 from covey.components.interfaces.registry import Operation as Operation  # noqa: PLC0414
+from covey.components.queue.job_keys import JobUsage
 
 Change = Literal["define", "undefine", "start", "stop"]
 SERVICE = "registry"

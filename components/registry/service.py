@@ -19,7 +19,6 @@ from covey.bus.rpc.timing.deadlines import clamp_wait
 from covey.bus.rpc.typed.results import Maybe
 from covey.bus.wall_clock import current_timestamp
 from covey.components.interfaces.hold import Hold
-from covey.components.interfaces.job_keys import JobUsage
 from covey.components.interfaces.queue import NewJob
 from covey.components.interfaces.registry import (
     AppendResult,
@@ -43,6 +42,7 @@ from covey.components.interfaces.registry import (
     WriteResult,
 )
 from covey.components.interfaces.registry_keys import check_key, check_user_keys, pack_value
+from covey.components.queue.job_keys import JobUsage
 from covey.errors import BadArguments, CoveyError, Denied, QuotaExceeded, ReservedKey
 from msgspec import UNSET
 from msgspec.structs import replace

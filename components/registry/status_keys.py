@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 from covey.components.interfaces import failover
-from covey.components.interfaces.job_keys import QUEUES_PREFIX
 from covey.components.interfaces.registry import ListResult, RegistryEntry
+from covey.components.queue.job_keys import QUEUES_PREFIX
 from msgspec.structs import replace
 
 from . import messages

@@ -9,11 +9,11 @@ from itertools import count
 import covey
 import msgspec
 import pytest
-from covey.components.interfaces.job_keys import JOBS_PREFIX
 from covey.components.interfaces.queue import LEASE_SECONDS, Assignment, JobDefaults, JobError, NewEvent, Outcome
 from covey.components.queue import storage
 from covey.components.queue.dispatcher import Dispatcher
 from covey.components.queue.findings import check_queues
+from covey.components.queue.job_keys import JOBS_PREFIX
 from covey.components.queue.machine import MIN_SHARED_BYTES, QueueMachine
 from covey.components.queue.records import Publication
 from support.queues.simulated import SimulatedRegistry, run_virtually

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import covey
 import pytest
-from covey.components.interfaces.job_keys import FENCE_KEY, JOBS_PREFIX, format_key, parse_key
+from covey.components.queue.job_keys import FENCE_KEY, JOBS_PREFIX, format_key, parse_key
 from covey.components.queue.records import decode_record
 from covey.components.queue.storage import FENCE_VALUES
 from covey.components.queue.table import JobTable

@@ -70,6 +70,7 @@ MOVED = {
         "components.sections",
     ),
     "components.resources": ("components.management.alerts", "components.management.declared"),
+    "components.interfaces": ("components.queue",),
     "plugins": ("components.queue",),
 }
 """The other packages that have structs of a released package."""

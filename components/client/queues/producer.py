@@ -20,7 +20,6 @@ from covey.bus.rpc.services.execution import executions
 from covey.bus.rpc.services.service import current_cause
 from covey.bus.rpc.timing.retry_delay import OUTAGES
 from covey.bus.secret_values import secret_headers
-from covey.components.interfaces.job_bodies import MAX_BODY_BYTES, check_size, check_value, compress
 from covey.components.interfaces.queue import (
     MAX_SECONDS,
     MAX_VALUE_BYTES,
@@ -34,6 +33,7 @@ from covey.components.interfaces.registry import call_registry
 from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import CoveyError, UsageError, not_run
 
+from .bodies import MAX_BODY_BYTES, check_size, check_value, compress
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
 
 log = logging.getLogger(__name__)

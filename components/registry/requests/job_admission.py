@@ -5,7 +5,7 @@ The dispatcher applies the same rules to what it writes, and the registry never 
 
 from collections import deque
 
-from covey.components.interfaces.job_keys import (
+from covey.components.queue.job_keys import (
     DONE_ALLOWANCE,
     FOLLOW_UP_ALLOWANCE,
     MAX_QUEUES,

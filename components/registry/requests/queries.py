@@ -4,7 +4,6 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Any
 
-from covey.components.interfaces.job_keys import JobUsage
 from covey.components.interfaces.registry import (
     GetResult,
     ListResult,
@@ -16,6 +15,7 @@ from covey.components.interfaces.registry import (
     WatchResult,
 )
 from covey.components.interfaces.registry_keys import check_key, check_prefixes, unpack_value
+from covey.components.queue.job_keys import JobUsage
 from covey.components.registry.messages import Get, List, ListSystem, ReadJobUsage, StoreQuery
 from covey.components.registry.state.store import Store, WatchBatch
 from covey.components.registry.state.watch_history import EVENT_OVERHEAD_BYTES

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 from covey import CoveyError
-from covey.components.interfaces.job_bodies import decompress
+from covey.components.client.queues.bodies import decompress
 
 _MARKER = re.compile(rb"zq7([a-z]+)7")
 _BASE64 = re.compile(rb"[A-Za-z0-9+/]{12,}")

@@ -1,9 +1,10 @@
 """Adds a job to a machine's table directly, for tests that need no registry."""
 
 import msgspec
-from covey.components.interfaces.job_bodies import StoredJob, compress
+from covey.components.client.queues.bodies import compress
 from covey.components.interfaces.queue import NewJob
 from covey.components.queue.records import OVERHEAD_BYTES, decode_job
+from covey.components.queue.stored_job import StoredJob
 
 
 def put(machine, job_id="a", queue="q", **options):

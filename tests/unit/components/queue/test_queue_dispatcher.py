@@ -7,8 +7,12 @@ from functools import wraps
 import covey
 import msgspec
 import pytest
-from covey.components.interfaces.job_bodies import MAX_BODY_BYTES, StoredJob, compress
-from covey.components.interfaces.job_keys import (
+from covey.components.client.queues.bodies import MAX_BODY_BYTES, compress
+from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, Outcome
+from covey.components.interfaces.registry_keys import QUOTA_KEY
+from covey.components.queue import bodies, offers, storage
+from covey.components.queue.dispatcher import CONFIRMED_SECONDS, WITHHELD_SECONDS
+from covey.components.queue.job_keys import (
     BODIES_PREFIX,
     DONE_PREFIX,
     JOBS_PREFIX,
@@ -16,13 +20,10 @@ from covey.components.interfaces.job_keys import (
     STATES_PREFIX,
     format_key,
 )
-from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, Outcome
-from covey.components.interfaces.registry_keys import QUOTA_KEY
-from covey.components.queue import bodies, offers, storage
-from covey.components.queue.dispatcher import CONFIRMED_SECONDS, WITHHELD_SECONDS
 from covey.components.queue.machine import KEEP_SECONDS
 from covey.components.queue.offers import OFFER_SECONDS
 from covey.components.queue.records import LostClaim, Publication
+from covey.components.queue.stored_job import StoredJob
 from msgspec.structs import replace
 from support.queues.simulated import SimulatedRegistry, run_virtually
 

@@ -4,11 +4,11 @@ import covey
 import pytest
 from covey.bus import messages
 from covey.components.interfaces import registry_keys
-from covey.components.interfaces.job_keys import PLAIN_EVENT_SUFFIX
 from covey.components.interfaces.queue import NewEvent
 from covey.components.queue import machine as rules
 from covey.components.queue import notes, transactions
 from covey.components.queue.findings import check_queues
+from covey.components.queue.job_keys import PLAIN_EVENT_SUFFIX
 from covey.components.queue.machine import QueueMachine
 from covey.components.queue.records import Publication
 from covey.components.queue.subscriptions import matching_patterns

@@ -1,6 +1,7 @@
 """Requests to the queues while the registry's primary changes."""
 
 import asyncio
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import covey
@@ -36,13 +37,12 @@ async def test_a_waiting_request_goes_to_a_new_primary_without_a_back_off(monkey
 
 
 async def test_a_leaving_primary_that_has_stopped_its_queue_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    results = {
-        "plugins": [{"name": SERVICE, "state": "found"}],
-        "local": {"node_name": "n1"},
-        "node_show": {"phase": "leaving"},
-    }
+    dcm = AsyncMock()
+    dcm.plugins.return_value = [SimpleNamespace(name=SERVICE, state="found")]
+    dcm.local.return_value.node_name = "n1"
+    dcm.node_show.return_value.phase = "leaving"
     bus = Mock(call_as=AsyncMock(side_effect=covey.NoService("it has stopped")))
-    bus.call = AsyncMock(side_effect=lambda service, method, **arguments: results[method])
+    monkeypatch.setattr(routing, "call_dcm", Mock(return_value=dcm))
     monkeypatch.setattr(routing, "SEARCH_SECONDS", 0.0)
     monkeypatch.setattr(routing, "enable_queues", AsyncMock())
     with pytest.raises(covey.QueuesDown, match="n1, the registry's primary, is leaving"):

@@ -1,4 +1,4 @@
-"""What a put stores, and the limits of a job's body. Pure: no I/O."""
+"""How a job's body is compressed, and its limits. Pure: no I/O."""
 
 from itertools import chain
 from typing import Any
@@ -6,8 +6,6 @@ from typing import Any
 import lz4.block
 import msgspec
 from covey.errors import BadArguments, TooLarge
-
-from .queue import Attempts, Priority, Seconds, TimeoutSeconds
 
 MAX_BODY_BYTES = 8 * 2**20
 MAX_MARKED_BYTES = 7 * 2**20
@@ -18,18 +16,6 @@ MAX_DEPTH = 64
 """A value that only just decodes in the dispatcher could make a whole response undecodable for a worker."""
 
 _CONTAINERS = frozenset({dict, list, tuple})
-
-
-class StoredJob(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """The value that a put creates. `body` is compressed, and `at` is the time on the caller's node."""
-
-    body: bytes
-    job_headers: dict[str, str] = {}
-    at: float = 0.0
-    delay: Seconds = 0.0
-    attempts: Attempts | msgspec.UnsetType = msgspec.UNSET
-    timeout: TimeoutSeconds | msgspec.UnsetType | None = msgspec.UNSET
-    priority: Priority = 0
 
 
 def compress(encoded: bytes | msgspec.Raw) -> bytes:
