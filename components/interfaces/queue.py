@@ -84,13 +84,12 @@ class NewJob(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class JobDefaults(msgspec.Struct, frozen=True):
     """A worker's options for the jobs whose producer has omitted them. None leaves a job's option as it is.
 
-    `owner` names the worker's program, and `wait_ready` explains `starts_early`.
+    `owner` names the worker's program.
     """
 
     attempts: Attempts | None = None
     timeout: TimeoutSeconds | None = None
     owner: Maybe[Annotated[str, Meta(max_length=MAX_NAME_LENGTH)]] = msgspec.UNSET
-    starts_early: bool = False
 
 
 NewJobs = Annotated[list[NewJob], Meta(max_length=MAX_JOBS_PER_CALL)]
@@ -370,12 +369,10 @@ class QueueMethods(Protocol):
         `expiry` that changes while it is alive. An owner keeps the queue until its last worker leaves or falls silent.
         """
 
-    async def wait_ready(self, *, queue: str, wait: float, worker: str | None = ...) -> bool | Assignment:
+    async def wait_ready(self, *, queue: str, wait: float, worker: str | None = ...) -> bool:
         """Wait up to `wait` seconds for a job to be available, and return whether one is. This renews no lease.
 
-        A `worker` that names itself gets a new job sooner. If it `starts_early`, it may get the job instead of True.
-        It may start that job if the `claim` is its next `sequence`. Either way, it makes an exchange at once, whose
-        response repeats the job if it is `running`.
+        Only `exchange` hands the job out. `worker` is ignored: the workers of 0.10.0 send it.
         """
 
     async def job(self, *, queue: str, id: str, wait: float = ...) -> JobDetails:

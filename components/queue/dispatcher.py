@@ -14,14 +14,13 @@ from functools import partial
 from typing import Any
 
 import covey
-from covey.components.interfaces.queue import RENEW_SECONDS, Assignment, Exchanged, JobDetails, JobKey, Stats
+from covey.components.interfaces.queue import Exchanged, JobDetails, JobKey, Stats
 
 from .bodies import Bodies
 from .done_jobs import DoneJobs
 from .follower import Follower
 from .loading import Loader, load_table
 from .machine import Delivery, QueueMachine
-from .offers import Offers
 from .polls import Polls, Subject, wait_up_to
 from .records import NO_DATA, Publication, Record, add_body
 from .storage import Entry, Storage
@@ -46,9 +45,6 @@ Prepare = Callable[[], Awaitable[object]]
 WITHHELD_SECONDS = 0.25
 """The delay of a worker that gets none of the ready jobs. Its poll ends at once, so it would ask without a pause."""
 
-CONFIRMED_SECONDS = RENEW_SECONDS + 1.0
-"""How long after a commit an offer may be used. An idle worker's renewals keep confirming the fence."""
-
 
 class Dispatcher:
     """One term as the queues' writer. It ends with the first commit that fails."""
@@ -66,11 +62,9 @@ class Dispatcher:
         self._has_requests = asyncio.Event()
         self._uncommitted: list[asyncio.Future[None]] = []
         self._committing: list[asyncio.Future[None]] = []  # Those who wait for the commit in progress.
-        self._committing_queues: Collection[str] = ()
         self._lane_bytes: Counter[Lane] = Counter()
         self._lanes_emptied = asyncio.Event()
-        self._offers = Offers(machine.table)
-        self._polls = Polls(machine, self._offers)
+        self._polls = Polls(machine)
         self._bodies = Bodies(storage)
         self._loader = Loader(storage, machine.table, self._bodies, self._apply)
         self._follower = Follower(storage, self._receive)
@@ -111,33 +105,22 @@ class Dispatcher:
 
     async def exchange(self, report: dict[str, Any]) -> Exchanged:
         """Apply `QueueMachine.exchange` with these arguments, and add the jobs' bodies. Raises its errors."""
-        name, worker, take, outcomes = report["queue"], report["worker"], report["take"], report["outcomes"]
+        name = report["queue"]
         await self._loader.wait_for(name)
+        # A worker that reports on the last known jobs learns of the next from its poll, so that a burst shares commits.
+        has_emptied_queue = report["outcomes"] and not self._machine.can_hand_out(name)
+        take = 0 if has_emptied_queue else report["take"]
 
         async def prepare() -> None:
-            if take and not outcomes and self._may_have_missed_put(name, worker):
+            if take:  # A put that has returned may have added a job with a higher priority than all known ones.
                 await self._follower.catch_up()
-            await self.done_jobs.recall_keys((name, outcome.id) for outcome in outcomes)
-
-        await self._prepare(("exchange", name), prepare)
-        awaited = self._offers.list_awaited(name, worker)
-        listed = [claim.id for claim in report.get("running", ()) if claim.id in awaited]
+            await self.done_jobs.recall_keys((name, outcome.id) for outcome in report["outcomes"])
 
         def apply(machine: QueueMachine) -> tuple[Exchanged, list[Record], bool]:
-            response = machine.exchange(**report)
-            confirmed = [job_id for job_id in listed if all(job_id != claim.id for claim in response.lost)]
-            response.jobs.extend(self._table.jobs[name, job_id].assign(job_id) for job_id in confirmed)
-            self._offers.update(name, worker, has_new_claims=bool(response.jobs or awaited))
+            response = machine.exchange(**report | {"take": take})
             return response, [self._table.jobs[name, job.id] for job in response.jobs], machine.can_hand_out(name)
 
-        def only_confirms(result: tuple[Exchanged, list[Record], bool]) -> bool:
-            """Whether the worker only says that it has the offered job, which another dispatcher would believe too."""
-            response, _, _ = result
-            is_confirmed = bool(awaited) and awaited == listed == [job.id for job in response.jobs]
-            is_marked = any(getattr(claim, "is_unrepeatable", False) for claim in report.get("running", ()))
-            return is_confirmed and not (outcomes or response.lost or is_marked)
-
-        response, records, has_ready_jobs = await self._apply(apply, ("exchange", name), only_confirms)
+        response, records, has_ready_jobs = await self.execute(apply, ("exchange", name), prepare)
         if take and has_ready_jobs and not response.jobs:  # The jobs are withheld because one runs alone.
             await asyncio.sleep(WITHHELD_SECONDS)
         bodies = await self._read_bodies(name, [job.id for job in response.jobs], records)
@@ -174,21 +157,13 @@ class Dispatcher:
         await self._prepare(lane, prepare)
         return await self._apply(operation, lane)
 
-    async def wait_for(self, subject: Subject, seconds: float, worker: str = "") -> bool:
+    async def wait_for(self, subject: Subject, seconds: float) -> bool:
         """Make a long poll, as `Polls.wait` does. Its result may rest on uncommitted state."""
         await self._loader.wait_for(subject if isinstance(subject, str) else subject[0])
         must_be_current = seconds == 0 if isinstance(subject, str) else subject not in self._table.jobs
         if must_be_current:
             await _reading(self._follower.catch_up())
-        return await self._polls.wait(subject, 0.0 if self._has_ended else seconds, worker)
-
-    async def wait_for_job(self, name: str, seconds: float, worker: str) -> bool | Assignment:
-        """Make a worker's long poll. Return the job itself if the worker may start it under its offer."""
-        is_ready = await self.wait_for(name, seconds, worker)
-        self._table.now = self._now().timestamp()
-        key = self._offers.find_job(name, worker) if is_ready and self._can_use_offer(name) else None
-        data = key and self._bodies.peek(key, self._table.jobs[key])
-        return add_body(self._offers.use(key, worker), data) if key and data else is_ready
+        return await self._polls.wait(subject, 0.0 if self._has_ended else seconds)
 
     async def _prepare(self, lane: Lane, prepare: Prepare | None) -> None:
         """Wait until the lane has space, and the table what an operation needs."""
@@ -201,38 +176,18 @@ class Dispatcher:
                 self._table.now = self._now().timestamp()
                 return
 
-    async def _apply[T](
-        self,
-        operation: Callable[[QueueMachine], T],
-        lane: Lane = ("", ""),
-        is_stored: Callable[[T], bool] = lambda _: False,
-    ) -> T:
-        """Apply an operation now, and return its result after the next commit unless it `is_stored`."""
+    async def _apply[T](self, operation: Callable[[QueueMachine], T], lane: Lane = ("", "")) -> T:
+        """Apply an operation now, and return its result after the next commit."""
         if self._has_ended:
             raise _dispatcher_changed_error()
         changed_before = self._table.changed_bytes
-        must_wait = True  # An error such as "no such job" also reveals state.
         try:
-            result = operation(self._machine)
-            must_wait = not is_stored(result)
-            return result
-        finally:
+            return operation(self._machine)
+        finally:  # An error such as "no such job" also reveals state, so it waits for the commit too.
             self._lane_bytes[lane] += self._table.changed_bytes - changed_before
-            if must_wait:
-                self._has_requests.set()
-                self._uncommitted.append(asyncio.get_running_loop().create_future())
-                await self._uncommitted[-1]
-
-    def _may_have_missed_put(self, name: str, worker: str) -> bool:
-        """Whether an exchange could overtake a put that has returned. An idle worker's poll tells it of the next."""
-        lease = self._table.queues[name].workers.get(worker) if name in self._table.queues else None
-        is_idle = lease is not None and lease.has_free_slot
-        has_job = self._machine.can_hand_out(name) or self._offers.list_awaited(name, worker)
-        return not is_idle or (self._follower.is_pausing and not has_job)
-
-    def _can_use_offer(self, name: str) -> bool:
-        is_confirmed = not self._has_ended and self._clock() - self._storage.confirmed_at < CONFIRMED_SECONDS
-        return is_confirmed and name not in self._committing_queues and self._machine.can_hand_out(name)
+            self._has_requests.set()
+            self._uncommitted.append(asyncio.get_running_loop().create_future())
+            await self._uncommitted[-1]
 
     async def _read_bodies(self, name: str, ids: list[str], records: list[Record]) -> list[bytes | None]:
         """Return the data of jobs that were handed out. A job that was removed meanwhile has none."""
@@ -281,7 +236,6 @@ class Dispatcher:
                 last_tick += elapsed
                 self._table.now = self._now().timestamp()
                 self._machine.tick(min(elapsed, MAX_TICK_SECONDS))
-                self._offers.withdraw_stale()
             await self._commit()
 
     async def _commit(self) -> None:
@@ -289,8 +243,8 @@ class Dispatcher:
         self._empty_lanes()
         self._committing = self._uncommitted
         self._uncommitted = []
-        self._committing_queues = {queue for queue, _ in changes.jobs} | {name for _, name in changes.notes}
-        self._polls.wake([*changes.jobs, *self._committing_queues])
+        changed_queues = {queue for queue, _ in changes.jobs} | {name for _, name in changes.notes}
+        self._polls.wake([*changes.jobs, *changed_queues])
         self._loader.drop_bodies(changes.jobs)
         self.done_jobs.begin_commit(changes.jobs)
         if changes.subscriptions:
@@ -302,7 +256,6 @@ class Dispatcher:
             if not committed.cancelled():
                 committed.set_result(None)
         self._committing = []
-        self._committing_queues = ()
 
     async def _keep_up(self) -> None:
         """List the queues. Then follow the registry's count of bytes, and delete expired jobs."""

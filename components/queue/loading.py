@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from .bodies import Bodies
 from .job_keys import JOBS_PREFIX, STATES_PREFIX
-from .offers import Offers
 from .records import NUMBERS_PER_REVISION, Record, decode_job, decode_record, is_record
 from .storage import Entry, Storage
 from .table import JobTable
@@ -53,10 +52,9 @@ class Loader:
         self._table = table
         self._bodies = bodies
         self._commit = commit
-        self._offers = Offers(table)
         self._listed = {name: asyncio.Event() for name, queue in table.queues.items() if not queue.is_listed}
         for name in table.offers.texts.keys() - self._listed:
-            self._offers.inherit(name, None)
+            table.offers.discard(name)
 
     async def run(self) -> None:
         """List all queues."""
@@ -120,7 +118,16 @@ class Loader:
             if self._table.changes:  # So that they do not pile up.
                 await self._commit(lambda _: None)
         self._table.finish_listing(name)
-        self._offers.inherit(name, oldest_new[-1] if oldest_new else None)
+        if oldest_new:
+            self._inherit_offer(oldest_new[-1])
+        self._table.offers.discard(name)
+
+    def _inherit_offer(self, key: JobKey) -> None:
+        """Keep a queue's oldest new job for the worker that a dispatcher of 0.10.0 may have let start it unclaimed."""
+        sequence, _, worker = self._table.offers.texts.get(key[0], "").partition(" ")
+        if worker and sequence.isdecimal():
+            record = self._table.jobs[key].claimed(worker, int(sequence), None)
+            self._table.move(key, replace(record, is_offer=True), "running")
 
     def _add(self, key: JobKey, record: Record) -> None:
         if record.is_undecodable and record.error:

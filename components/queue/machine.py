@@ -249,7 +249,6 @@ class QueueMachine:
         lease.is_shared = len(assigned_ids) > 1
         can_take = self.can_hand_out(queue) and not leaving
         jobs = self._hand_out(queue, worker, sequence, take, defaults) if can_take else []
-        lease.has_free_slot = len(jobs) < take and not leaving and not self._runs_job_alone(queue, worker)
         lease.defaults = defaults
         return Exchanged(jobs, lost)
 
@@ -507,7 +506,6 @@ class QueueMachine:
         if is_paused:
             self._require_queue(queue)
             self.table.paused.set(queue, "")
-            self.table.offers.discard(queue)
         else:
             self.table.paused.discard(queue)
         return is_paused != was_paused

@@ -22,10 +22,6 @@ class Notes:
         self._changes = {}
         return changes
 
-    def has_changed(self, name: str) -> bool:
-        """Return whether a note has yet to be stored."""
-        return name in self._changes
-
     def discard(self, name: str) -> None:
         """Delete a note, if it exists."""
         if self.texts.pop(name, None) is not None:

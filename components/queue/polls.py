@@ -7,7 +7,9 @@ from contextlib import suppress
 from covey.components.interfaces.queue import JobKey
 
 from .machine import QueueMachine
-from .offers import OFFER_SECONDS, Offers
+
+HEAD_START_SECONDS = 0.025
+"""How long the other idle workers wait for the one that was woken for a single job. That one may have died."""
 
 Subject = str | JobKey
 """What a long poll waits for: a queue to have a ready job, or a job to finish."""
@@ -23,18 +25,15 @@ async def wait_up_to(event: asyncio.Event, seconds: float) -> None:
 class Polls:
     """The open polls of one dispatcher."""
 
-    def __init__(self, machine: QueueMachine, offers: Offers) -> None:
+    def __init__(self, machine: QueueMachine) -> None:
         self._machine = machine
-        self._offers = offers
-        self._open: dict[Subject, dict[asyncio.Event, str]] = {}  # With each poll's worker, if it has named itself.
+        self._open: dict[Subject, dict[asyncio.Event, None]] = {}  # The oldest poll comes first.
 
-    async def wait(self, subject: Subject, seconds: float, worker: str) -> bool:
+    async def wait(self, subject: Subject, seconds: float) -> bool:
         """Return whether, within `seconds`, the queue has a job to hand out, or the job is finished or gone."""
-        if isinstance(subject, str) and self._offers.list_awaited(subject, worker):
-            return True
         if seconds and not self._can_end(subject):
             event = asyncio.Event()
-            self._open.setdefault(subject, {})[event] = worker
+            self._open.setdefault(subject, {})[event] = None
             try:
                 await wait_up_to(event, seconds)
             finally:
@@ -44,14 +43,13 @@ class Polls:
         return self._can_end(subject)
 
     def wake(self, changed: Iterable[Subject]) -> None:
-        """End the polls that a change concerns. A single job first wakes only the worker that has the offer."""
+        """End the polls that a change concerns. A single job first wakes only the worker that has waited longest."""
         for subject in filter(self._can_end, self._open.keys() & changed):
             polls = self._open[subject]
             is_single = isinstance(subject, str) and len(polls) > 1 and self._machine.count_ready(subject) == 1
-            chosen = self._offers.worker_of(str(subject)) if is_single else ""
-            if chosen and chosen in polls.values():
-                next(event for event, worker in polls.items() if worker == chosen).set()
-                asyncio.get_running_loop().call_later(OFFER_SECONDS, self._wake_all, subject)
+            if is_single:
+                next(iter(polls)).set()
+                asyncio.get_running_loop().call_later(HEAD_START_SECONDS, self._wake_all, subject)
             else:
                 self._wake_all(subject)
 

@@ -12,7 +12,6 @@ The *hold* is the time after a restore in which no job is handed out. `HOLD_KEY`
 
 import asyncio
 import logging
-import math
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from itertools import batched
@@ -103,8 +102,6 @@ class Storage:
 
     def __init__(self, bus: covey.Connection, max_operations: int) -> None:
         self.takeover_revision = 0
-        self.confirmed_at = -math.inf
-        """The time of the event loop until which this is known to have been the only writer."""
         self._bus = bus
         self._max_operations = max_operations
         self._revisions: dict[str, int] = {}  # Those of the fence and the hold. A missing key has 0.
@@ -214,12 +211,10 @@ class Storage:
 
     async def commit(self, changes: Changes) -> None:
         """Store the changes. Even if there are none, raise CompareFailed unless this is still the only writer."""
-        started_at = asyncio.get_running_loop().time()
         if changes.is_empty and await self._read_revisions() != self._revisions:
             raise _superseded()
         for operations in split_transactions(changes, self._max_operations):
             await self._transact(operations)
-        self.confirmed_at = started_at
 
     async def _read_revisions(self) -> dict[str, int]:
         """Return the current revisions of the fence key and the hold key. A missing key has revision 0."""

@@ -36,8 +36,7 @@ class Worker:
     deadlines: dict[str, float] = field(default_factory=dict)
     is_shared: bool = False
     """Whether its process had several jobs after its last exchange, so that any of them may be why it is silent."""
-    has_free_slot: bool = False  # This and the following are as of its last exchange.
-    defaults: JobDefaults | None = None
+    defaults: JobDefaults | None = None  # This and the following are as of its last exchange.
     prefetched: frozenset[str] = frozenset()
 
 
@@ -105,7 +104,7 @@ class JobTable:
         self.known_patterns = KnownPatterns("patterns")
         self.owners = Owners()
         self.paused = Notes("paused")
-        self.offers = Notes("offers")
+        self.offers = Notes("offers")  # Only 0.10.0 adds these.
         self.notes = (self.known_patterns, self.owners, self.paused, self.offers)
         self.usage = JobUsage()
         """The registry's count as last read, and what the dispatcher has added since."""
@@ -113,7 +112,6 @@ class JobTable:
         self.changed_bytes = 0
         """The size of all records that were ever changed, as a measure of the work that they have caused."""
         self.changes: dict[JobKey, Record | None] = {}
-        self.changed_queues: set[str] = set()
         self.released_bodies: set[str] = set()
         """The shared bodies that may have lost their last job."""
         self._body_users: Counter[str] = Counter()
@@ -133,7 +131,6 @@ class JobTable:
         notes = {(each.kind, name): text for each in self.notes for name, text in each.take_changes().items()}
         changes = Changes(self.changes, notes, self.subscriptions.take_changes(), unused)
         self.changes = {}
-        self.changed_queues = set()
         return changes
 
     def add_queue(self, name: str) -> Queue:
@@ -278,5 +275,4 @@ class JobTable:
     def mark_changed(self, key: JobKey) -> None:
         """Have the next commit store a job as it is now."""
         record = self.changes[key] = self.jobs.get(key)
-        self.changed_queues.add(key[0])
         self.changed_bytes += record.count_bytes(key) if record else OVERHEAD_BYTES

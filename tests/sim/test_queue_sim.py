@@ -9,7 +9,7 @@ from itertools import count
 import covey
 import msgspec
 import pytest
-from covey.components.interfaces.queue import LEASE_SECONDS, Assignment, JobDefaults, JobError, NewEvent, Outcome
+from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, Outcome
 from covey.components.queue import storage
 from covey.components.queue.dispatcher import Dispatcher
 from covey.components.queue.findings import check_queues
@@ -89,29 +89,15 @@ def test_each_job_runs_once_while_its_worker_lives(seed, monkeypatch):
     assert world.list_statuses() == [("done", 1)] * len(JOBS)
 
 
-class Sequence:
-    last = 0
-
-    def __next__(self):
-        self.last += 1
-        return self.last
-
-
 class PollingWorld(World):
-    """Workers wait with long polls, and some die during one. Jobs come singly or in bursts.
-
-    A job with one attempt must have a stored claim when it starts. The others may start under an offer.
-    """
-
-    EARLY = JobDefaults(starts_early=True)
+    """Workers wait with long polls, and some die during one. Jobs come singly or in bursts."""
 
     def __init__(self, seed, loss=0.1):
         super().__init__(seed, loss)
         self.open_polls = set()
-        self.early_starts = 0
 
     async def dispatch(self, node):
-        """Take over rarely enough for offers to be made, and sometimes crash."""
+        """Take over rarely enough for workers to become idle, and sometimes crash."""
         while True:
             with suppress(covey.CoveyError, TimeoutError):
                 self.dispatchers[node] = await self.take_over()
@@ -128,31 +114,23 @@ class PollingWorld(World):
             await self.work_until_killed(f"{name}{number}")
 
     async def work_until_killed(self, name):
-        sequence = Sequence()
-        running = []
+        sequence = count(1)
         outcomes = []
         while True:
-            response = await self.exchange("q", name, sequence, outcomes, 2, 0.02, running=running, defaults=self.EARLY)
+            response = await self.exchange("q", name, sequence, outcomes, 2, 0.02)
             assert not response.lost
-            jobs = [job for job in response.jobs if job not in running]
+            jobs = response.jobs
             assert all(self.read_job("q", job.id).worker == name for job in jobs)
             self.runs.update(job.id for job in jobs)
-            outcomes = [Outcome(job.id, job.claim) for job in (*running, *jobs)]
-            running = []
+            outcomes = [Outcome(job.id, job.claim) for job in jobs]
             if outcomes:
                 await asyncio.sleep(self.random.choice([0, 0.3]))
                 continue
-            poll = asyncio.create_task(self.send(lambda dispatcher: dispatcher.wait_for_job("q", 1, name), delay=0.001))
+            poll = asyncio.create_task(self.send(lambda dispatcher: dispatcher.wait_for("q", 1), delay=0.001))
             self.open_polls.add(poll)
             if self.random.random() < self.loss / 2:
                 return await asyncio.sleep(1)
             await asyncio.wait([poll], timeout=self.random.uniform(0, 2))  # A renewal may overtake it.
-            job = poll.result() if poll.done() else None
-            if isinstance(job, Assignment) and job.claim == sequence.last + 1:
-                assert job.attempts > 1
-                self.runs[job.id] += 1
-                self.early_starts += 1
-                running = [job]
 
     async def run(self):
         async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
@@ -174,10 +152,36 @@ def test_each_job_runs_once_although_workers_die_during_their_polls(seed):
     assert world.list_statuses() == [("done", 1)] * len(JOBS)
 
 
-def test_some_jobs_of_that_simulation_start_under_an_offer():
-    world = PollingWorld(0)
-    run_virtually(world.run())
-    assert world.early_starts
+class UrgentWorld(World):
+    """A queue has a backlog. Each of its jobs puts one of priority 9, and returns at once."""
+
+    def draw_latency(self, verb):
+        """A watch is sometimes slow, so that an exchange can overtake it."""
+        return super().draw_latency(verb) + (self.random.choice([0, 0.1]) if verb == "watch" else 0)
+
+    async def run(self):
+        rivals = [asyncio.create_task(self.dispatch(node)) for node in range(2)]
+        for job_id in JOBS:
+            self.add_job("q", job_id)
+        sequence = count(1)
+        outcomes = []
+        started = []
+        while len(started) < 2 * len(JOBS):
+            jobs = (await self.exchange("q", "w", sequence, outcomes, 1, delay=0.001)).jobs
+            outcomes = [Outcome(job.id, job.claim) for job in jobs]
+            for job in jobs:
+                started.append(job.id)
+                if job.id in JOBS:
+                    self.add_job("q", f"after {job.id}", priority=9)
+        for rival in rivals:
+            rival.cancel()
+        return started
+
+
+@pytest.mark.parametrize("seed", random_seeds(4))
+def test_priority_holds_for_every_put_that_has_returned(seed):
+    started = run_virtually(UrgentWorld(seed, loss=0.02).run())
+    assert started == [each for job_id in JOBS for each in (job_id, f"after {job_id}")]
 
 
 class HostileWorld(World):

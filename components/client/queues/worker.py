@@ -43,7 +43,6 @@ from covey.components.interfaces.queue import (
     call_queue,
 )
 from covey.errors import CoveyError, Denied, Refused, Timeout
-from msgspec.structs import replace
 
 from .calls import CALL_TIMEOUT_SECONDS, RETRY_SECONDS, repeat_in_outage, start_component_if_missing
 from .claims import STOP_SECONDS, Claims
@@ -100,7 +99,7 @@ class Worker:
         self._bus = bus
         self._queue = handler.queue
         self._handler = handler
-        self._defaults = replace(defaults, starts_early=True)
+        self._defaults = defaults
         self._on_stuck = on_stuck
         self._on_overdue = on_overdue
         self._loop = asyncio.get_running_loop()
@@ -109,8 +108,6 @@ class Worker:
         self._renewed_at = lease_clock()
         self._last_usable_at = lease_clock()
         """When a slot was last seen to be free or to run a job."""
-        self._must_confirm = False
-        """Whether a poll has brought a job, and the dispatcher waits to hear whether it has started."""
         self._is_stuck = False
         self._is_lease_overdue = False
         self._backoff = RetryDelay(*BACKOFF_SECONDS)
@@ -257,7 +254,7 @@ class Worker:
             self._backoff.reset()
             linger_until = self._loop.time() + LINGER_SECONDS
             await self._changed.until(self._is_exchange_due, RENEW_SECONDS)
-            if self._claims.list_outcomes() and not self._must_confirm:
+            if self._claims.list_outcomes():
                 await self._changed.until(lambda: not self._claims.list_running(), linger_until - self._loop.time())
 
     def _update_is_stuck(self) -> None:
@@ -295,8 +292,8 @@ class Worker:
         self._claims.give_back(claim)
 
     def _is_exchange_due(self) -> bool:
-        """Return whether an exchange is worthwhile now, to take a job, or to report a start or an outcome."""
-        if self._must_confirm or self._claims.has_new_stage:  # The dispatcher has yet to learn of a start.
+        """Return whether an exchange is worthwhile now, to take a job, or to report a stage or an outcome."""
+        if self._claims.has_new_stage:  # The dispatcher has yet to learn of it.
             return True
         can_take = self._claims.may_get_more and self._free_slots() > 0
         return can_take or bool(self._claims.list_outcomes())
@@ -305,14 +302,9 @@ class Worker:
         """Once the queue seems empty, make one long poll for a ready job. If there is one, prompt an exchange."""
         await self._changed.until(lambda: not self._claims.may_get_more)
         methods = call_queue(self._bus, timeout=MAX_WAIT_SECONDS + CALL_TIMEOUT_SECONDS)
-        ready = await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS, worker=self._id)
-        if ready:
+        if await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS):
             self._claims.may_get_more = True
             self._changed.notify()
-        if isinstance(ready, Assignment):
-            self._must_confirm = True
-            if ready.claim == self._sequence + 1 and self._free_slots() > 0:  # A later exchange has given it back.
-                self._start_if_claimed(ready)
 
     def _start_if_claimed(self, assignment: Assignment) -> None:
         """After a late response or a suspension of this process, another worker may have done the job already."""
@@ -330,10 +322,10 @@ class Worker:
         postponed = len(unreported) - len(outcomes)
         take = 0 if only_renew else max(self._free_slots() - postponed, 0)
         self._sequence += 1
-        self._must_confirm = self._claims.has_new_stage = False
+        self._claims.has_new_stage = False
         sent_at = lease_clock()
         # A finished job whose outcome must wait for a later exchange is listed too, so that it stays claimed.
-        held = dict.fromkeys(claim for claim in self._claims.states if claim not in outcomes)
+        held = [claim for claim in self._claims.states if claim not in outcomes]
         call = partial(
             call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).exchange,
             queue=self._queue,
@@ -360,10 +352,9 @@ class Worker:
         for claim in response.lost:
             if not self._claims.may_report_late(claim):
                 self._drop_lost_job(claim)
-        new_jobs = [job for job in response.jobs if Claim(job.id, job.claim) not in held]
         if take:
-            self._claims.may_get_more = len(new_jobs) == take
+            self._claims.may_get_more = len(response.jobs) == take
         if self._drain_deadline is None:
-            for assignment in new_jobs:
+            for assignment in response.jobs:
                 self._start_if_claimed(assignment)
         self._changed.notify()

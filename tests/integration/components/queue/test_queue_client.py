@@ -621,17 +621,7 @@ async def test_a_worker_without_its_grant_cancels_its_job_when_the_lease_ends(no
 
 
 @on_node
-async def test_an_idle_worker_starts_a_job_at_once(node, queue, monkeypatch):
-    real_call = node.bus.call
-    named = []
-
-    async def call(service, method, *arguments, **keywords):
-        if method == "wait_ready" and "worker" in f"{arguments}{keywords}":
-            named.append(method)
-        return await real_call(service, method, *arguments, **keywords)
-
-    monkeypatch.setattr(node.bus, "call", call)
+async def test_an_idle_worker_starts_a_job_at_once(node, queue):
     async with queue.work(Sleeper()):
         await asyncio.sleep(1)
         assert await (await queue.put(0)).result(timeout=0.5) == 1
-    assert named

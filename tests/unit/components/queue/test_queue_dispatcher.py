@@ -8,10 +8,10 @@ import covey
 import msgspec
 import pytest
 from covey.components.client.queues.bodies import MAX_BODY_BYTES, compress
-from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, Outcome
+from covey.components.interfaces.queue import LEASE_SECONDS, Claim, JobDefaults, JobError, NewEvent, Outcome
 from covey.components.interfaces.registry_keys import QUOTA_KEY
-from covey.components.queue import bodies, offers, storage
-from covey.components.queue.dispatcher import CONFIRMED_SECONDS, WITHHELD_SECONDS
+from covey.components.queue import bodies, storage
+from covey.components.queue.dispatcher import WITHHELD_SECONDS
 from covey.components.queue.job_keys import (
     BODIES_PREFIX,
     DONE_PREFIX,
@@ -21,15 +21,15 @@ from covey.components.queue.job_keys import (
     format_key,
 )
 from covey.components.queue.machine import KEEP_SECONDS
-from covey.components.queue.offers import OFFER_SECONDS
+from covey.components.queue.polls import HEAD_START_SECONDS
 from covey.components.queue.records import LostClaim, Publication
 from covey.components.queue.stored_job import StoredJob
+from covey.components.queue.transactions import Changes
 from msgspec.structs import replace
 from support.queues.simulated import SimulatedRegistry, run_virtually
 
 COMMIT_SECONDS = 0.002
 MOMENT_SECONDS = 0.0001
-EARLY = JobDefaults(timeout=99, starts_early=True)
 
 
 class Site(SimulatedRegistry):
@@ -66,9 +66,9 @@ class Site(SimulatedRegistry):
         await self.exchange("finisher", 0, [Outcome(job.id, job.claim, result) for job in jobs], queue)
         return jobs
 
-    async def open_poll(self, worker, **options):
-        assert not await self.exchange(worker, **{"defaults": EARLY} | options)
-        poll = asyncio.create_task(self.dispatcher.wait_for_job("q", 20, worker))
+    async def open_poll(self, worker):
+        assert not await self.exchange(worker)
+        poll = asyncio.create_task(self.dispatcher.wait_for("q", 20))
         await asyncio.sleep(0.001)
         return poll
 
@@ -101,64 +101,55 @@ def site():
     """A placeholder. `on_site` makes the site, which needs a running loop."""
 
 
-# --- offers ---
+# --- polls and claims ---
 
 
 @on_site
-async def test_an_idle_workers_poll_brings_a_job_before_its_claim_is_stored(site):
-    chosen = await site.open_poll("a")
+async def test_a_single_job_wakes_one_worker_whose_claim_is_stored_first(site):
+    first = await site.open_poll("a")
     other = await site.open_poll("b")
-    await site.put("job", 7)
-    job = chosen.result()
-    assert (job.body, job.claim, job.timeout, site.status()) == (7, 2, 99, ("ready", 0))
-    confirming = asyncio.ensure_future(site.exchange("a", running=[job], defaults=EARLY))
-    assert (await site.time(confirming), confirming.result()) == (0, [job])
-    await asyncio.sleep(1)
-    assert not other.done()
-    assert site.status() == ("running", 1)
-
-
-@pytest.mark.parametrize("difference", [None, "old worker", "last attempt", "size", "age", "fence"])
-@on_site
-async def test_a_claim_is_stored_first_unless_the_offer_covers_it(site, monkeypatch, difference):
-    poll = await site.open_poll("a", **{"defaults": None} if difference == "old worker" else {})
-    await asyncio.sleep(CONFIRMED_SECONDS if difference == "fence" else 0)
-    site.add_job("q", "job", bytes(10**5 if difference == "size" else 1), attempts=1 + (difference != "last attempt"))
-    if difference == "age":
-        monkeypatch.setattr(offers, "MAX_AGE_SECONDS", 0)
-    assert (await poll is True) == bool(difference)
+    await site.put("job")
+    assert first.result() is True
     assert await site.time(site.exchange("a")) == pytest.approx(COMMIT_SECONDS)
     assert site.status() == ("running", 1)
+    await asyncio.sleep(1)
+    assert not other.done()
 
 
 @on_site
-async def test_a_job_that_needs_a_stored_claim_waits_only_briefly_for_a_dead_worker(site):
+async def test_a_job_waits_only_briefly_for_a_dead_workers_poll(site):
     await site.open_poll("dead")
     poll = await site.open_poll("alive")
-    await site.put("job", attempts=1)
-    assert await site.time(poll) == pytest.approx(OFFER_SECONDS - MOMENT_SECONDS)
+    await site.put("job")
+    assert await site.time(poll) == pytest.approx(HEAD_START_SECONDS - MOMENT_SECONDS)
+
+
+async def inherit_offer(site, **options):
+    """Start a dispatcher after one of 0.10.0, which has left an offer to the worker `old`, and two new jobs."""
+    site.running.cancel()
+    await site.dispatcher._storage.commit(Changes(notes={("offers", "q"): "3 old"}))
+    site.sequences["old"] = 7
+    site.add_job("q", "job", **options)
+    site.add_job("q", "next")
+    await site.start()
+    assert [job.id for job in await site.exchange("other", take=9)] == ["next"]
+    assert not site.list_keys("/queues/offers/")
 
 
 @pytest.mark.parametrize("has_job", [True, False])
 @on_site
-async def test_after_a_crash_the_worker_with_the_offer_says_whether_it_has_the_job(site, has_job):
-    poll = await site.open_poll("a")
-    await site.put("job")
+async def test_the_worker_with_an_inherited_offer_says_whether_it_has_the_job(site, has_job):
+    await inherit_offer(site)
     await site.start()
-    assert not await site.exchange("b")
-    assert await site.dispatcher.wait_for_job("q", 20, "a") is True
-    await site.exchange("a", take=0, running=[poll.result()] if has_job else [])
-    await asyncio.sleep(1)
-    assert site.status() == (("running", 1) if has_job else ("ready", 0))
+    await site.exchange("old", take=0, running=[Claim("job", 8)] if has_job else [], defaults=JobDefaults(timeout=99))
+    job = await site.dispatcher.describe(("q", "job"), 0)
+    assert (job.state, job.attempt, job.timeout) == (("running", 1, 99) if has_job else ("ready", 0, None))
 
 
-@pytest.mark.parametrize("has_crashed", [True, False])
+@pytest.mark.parametrize("attempts", [1, 2])
 @on_site
-async def test_a_dead_workers_open_poll_uses_no_attempt(site, has_crashed):
-    await site.open_poll("dead")
-    await site.put("job")
-    if has_crashed:
-        await site.start()
+async def test_an_inherited_offer_to_a_dead_worker_uses_no_attempt(site, attempts):
+    await inherit_offer(site, attempts=attempts)
     await asyncio.sleep(LEASE_SECONDS + 1)
     assert site.status() == ("ready", 0)
 
@@ -171,7 +162,7 @@ async def test_no_job_starts_after_a_pause_is_acknowledged_even_under_a_new_disp
     assert not await site.exchange("a")
     await site.start()
     assert not await site.exchange("a")
-    poll = asyncio.create_task(site.dispatcher.wait_for("q", 20, "a"))
+    poll = asyncio.create_task(site.dispatcher.wait_for("q", 20))
     await site.dispatcher.execute(lambda machine: machine.pause("q", False))
     assert await site.time(poll) < MOMENT_SECONDS
     assert await site.exchange("a")
@@ -190,7 +181,7 @@ async def test_the_jobs_of_a_burst_share_commits(site):
             jobs = await site.exchange("a", 100, [Outcome(job.id, job.claim) for job in jobs])
             waits.extend(site.clock() - job.body for job in jobs)
             if not jobs:
-                await site.dispatcher.wait_for("q", 20, "a")
+                await site.dispatcher.wait_for("q", 20)
 
     working = asyncio.create_task(work())
     for number in range(200):
@@ -208,7 +199,7 @@ async def test_jobs_that_each_wait_for_the_previous_one_are_hardly_delayed(site)
     async def run_chain():
         for number in range(100):
             await site.put(number)
-            await site.dispatcher.wait_for("q", 20, "a")
+            await site.dispatcher.wait_for("q", 20)
             await site.finish(count=1)
 
     assert await site.time(run_chain()) < 100 * 3 * COMMIT_SECONDS
