@@ -5,7 +5,7 @@ import time
 import msgspec
 from covey.bus import models
 from covey.bus.rpc.services.service import Request
-from covey.components.client.queues.bodies import compress
+from covey.components.client.queues.bodies import compress, read_size
 from covey.components.interfaces.queue import NewJob
 from covey.components.interfaces.registry import Comparison, GetResult, Operation, WriteResult
 from covey.components.queue.job_keys import DONE_PREFIX, FENCE_KEY, NEWEST_FORMAT, format_key
@@ -20,6 +20,7 @@ from .runtime.forwarding import RequestRouter
 def build_transaction(job: NewJob, request: Request) -> messages.AddJob:
     """Return the transaction that adds a job. Raises TooLarge."""
     body = job.compressed_body or compress(job.body)
+    read_size(body)  # This refuses a body that is too large. Only its worker looks inside.
     stored = StoredJob(body, job.job_headers, time.time(), job.delay, job.attempts, job.timeout, job.priority or 0)
     key = format_key((job.queue, job.id))
     compare = (Comparison(key, 0), Comparison(format_key((job.queue, job.id), DONE_PREFIX), 0))

@@ -13,11 +13,13 @@ import msgspec
 from covey.bus import models
 from covey.bus.counters import LinkLoad, TrafficCounters
 from covey.bus.messages import Role
+from covey.bus.rpc.calls.byte_semaphore import ByteSemaphore
 from covey.bus.rpc.component_context import ComponentContext
 from covey.bus.rpc.services.service import Request, Requests, Seconds, verb
 from covey.bus.rpc.timing.deadlines import clamp_wait
 from covey.bus.rpc.typed.results import Maybe
 from covey.bus.wall_clock import current_timestamp
+from covey.components.client.queues.bodies import MAX_STORING_BYTES, MAX_WAITING_BYTES, count_body_bytes
 from covey.components.interfaces.hold import Hold
 from covey.components.interfaces.queue import NewJob
 from covey.components.interfaces.registry import (
@@ -127,6 +129,7 @@ class RegistryService:
         self._node = node
         self._backup_download = BackupDownload()
         self._takes_jobs = False
+        self._storing_jobs = ByteSemaphore(MAX_STORING_BYTES, MAX_WAITING_BYTES)
 
     @verb(Role.LOOK)
     def get(self, request: Request, *, key: str, consistency: Consistency = "linear") -> Awaitable[GetResult]:
@@ -341,7 +344,12 @@ class RegistryService:
     @verb(Role.OPERATOR, together=NewJob)
     async def add_job(self, requests: Requests[NewJob]) -> list[bool | CoveyError | None]:
         """Create a job's key, and return whether its id was free. After None, call `covey-queue.put` instead."""
-        first = requests.request(0)  # A batch has only one caller.
+        caller = requests.request(0).source  # A batch has only one.
+        async with self._storing_jobs.hold(caller, count_body_bytes(requests.arguments)):
+            return await self._add_permitted_jobs(requests)
+
+    async def _add_permitted_jobs(self, requests: Requests[NewJob]) -> list[bool | CoveyError | None]:
+        first = requests.request(0)
         grant = await self._permissions.fetch_write_grant(first)
         if not self._takes_jobs:
             self._takes_jobs = await job_writes.has_newest_format(self._engine, first)

@@ -1,10 +1,12 @@
 """How a job's body is compressed, and its limits. Pure: no I/O."""
 
+from collections.abc import Iterable
 from itertools import chain
 from typing import Any
 
 import lz4.block
 import msgspec
+from covey.components.interfaces.queue import NewEvent, NewJob
 from covey.errors import BadArguments, TooLarge
 
 MAX_BODY_BYTES = 8 * 2**20
@@ -13,7 +15,11 @@ MAX_MARKED_BYTES = 7 * 2**20
 MAX_COMPRESSED_BYTES = 750 * 1024
 """In base64, and with the job's headers and options, this fits into a registry value."""
 MAX_DEPTH = 64
-"""A value that only just decodes in the dispatcher could make a whole response undecodable for a worker."""
+"""A value that only just decodes in one program could make a whole response undecodable for another."""
+MAX_STORING_BYTES = 2**20
+"""While a connection has this much of its new jobs in flight, its further ones wait."""
+MAX_WAITING_BYTES = 32 * 2**20
+"""How much of them may wait on the node. covey's client lets them wait in the program instead."""
 
 _CONTAINERS = frozenset({dict, list, tuple})
 
@@ -26,14 +32,26 @@ def compress(encoded: bytes | msgspec.Raw) -> bytes:
     return compressed
 
 
+def read_size(compressed: bytes) -> int:
+    """Return the size that a compressed body claims to have; raises TooLarge."""
+    size = int.from_bytes(compressed[:4], "little")
+    check_size("a job's body has", size, MAX_BODY_BYTES)
+    return size
+
+
 def decompress(compressed: bytes) -> bytes:
     """Reverse `compress`; raises TooLarge or BadArguments."""
-    check_size("a job's body has", int.from_bytes(compressed[:4], "little"), MAX_BODY_BYTES)
+    read_size(compressed)
     try:
         encoded: bytes = lz4.block.decompress(compressed)
     except (lz4.block.LZ4BlockError, ValueError) as error:
         raise BadArguments(f"a job's body cannot be decompressed: {error}") from None
     return encoded
+
+
+def count_body_bytes(messages: Iterable[NewJob | NewEvent]) -> int:
+    """Return the size of the bodies of new jobs or events, as they are sent."""
+    return sum(len(each.body) + len(getattr(each, "compressed_body", None) or b"") for each in messages)
 
 
 def check_size(subject: str, size: int, limit: int) -> None:

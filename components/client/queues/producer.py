@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 from covey.bus.lease_clock import lease_clock
+from covey.bus.rpc.calls.byte_semaphore import ByteSemaphore
 from covey.bus.rpc.client import Client, encode_body
 from covey.bus.rpc.header_context import housekeeping, skips_middleware
 from covey.bus.rpc.middleware import Message, Wrapping, select_middleware
@@ -33,13 +34,19 @@ from covey.components.interfaces.registry import call_registry
 from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import CoveyError, UsageError, not_run
 
-from .bodies import MAX_BODY_BYTES, check_size, check_value, compress
+from .bodies import MAX_BODY_BYTES, MAX_STORING_BYTES, check_size, check_value, compress, count_body_bytes
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
 
 log = logging.getLogger(__name__)
 
 PUT_SECONDS = 20.0
 """How long `put` tries by default. A job that is done is kept much longer, so a repeated call cannot add it again."""
+
+SHORTEST_TRY_SECONDS = 0.001
+"""The timeout of a put whose turn has come only at its deadline."""
+
+_storing = ByteSemaphore(MAX_STORING_BYTES)
+"""The puts in flight, by connection. A flood that waits here cannot fill the broker's queue to the registry."""
 
 Store = Callable[[dict[str, str], msgspec.Raw, float], Awaitable[None]]
 """Stores a job or an event, given its headers, its encoded body, and the seconds for which to try."""
@@ -124,6 +131,14 @@ class Producer:
     async def put(self, job: NewJob | NewEvent, seconds: float) -> bool | None:
         """Return whether the job is new, once it is durable. None means that a lost response has hidden that."""
         deadline = lease_clock() + seconds
+        if self._bus._is_direct:  # A blocking caller's thread has no event loop, and only this put in flight.
+            return await self._put_until(job, deadline)
+        async with _storing.hold(self._bus, count_body_bytes([job]), timeout=seconds):
+            return await self._put_until(job, deadline)
+
+    async def _put_until(self, job: NewJob | NewEvent, deadline: float) -> bool | None:
+        """Make the first try, and further ones if that meets an outage."""
+        seconds = max(deadline - lease_clock(), SHORTEST_TRY_SECONDS)
         try:
             with housekeeping():
                 return await self._add(job, min(seconds, CALL_TIMEOUT_SECONDS))
