@@ -196,6 +196,16 @@ def test_exceptions_arrive_whole(queue):
     assert (type(recorder.error), recorder.error.details["after"]) == (covey.Retry, 7)
 
 
+def test_the_shared_memory_of_a_killed_attempt_is_freed(queue):
+    memory = Path("/dev/shm", f"covey-test-{os.getpid()}")
+    try:
+        with pytest.raises(covey.JobFailed, match="killed by SIGKILL"):
+            run(queue, "crash_with_shared_memory", memory.name)
+        block_until(lambda: not memory.exists(), "the removal of the shared memory")
+    finally:
+        memory.unlink(missing_ok=True)
+
+
 def test_the_handler_can_fork_use_a_pool_and_leave_a_thread(queue):
     assert run(queue, "use_processes") == [1, 2, *ALL_TERMINATED, 5]
 

@@ -11,6 +11,7 @@ import threading
 import time
 from contextlib import suppress
 from contextvars import ContextVar
+from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
 
 import covey
@@ -92,6 +93,12 @@ def use_processes() -> list[int]:
         sys.exit(5)
     threading.Thread(target=time.sleep, args=(600,)).start()
     return [*results, *terminate_children(), os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])]
+
+
+def crash_with_shared_memory(name: str) -> None:
+    with multiprocessing.Pool(1):
+        SharedMemory(name, create=True, size=1)
+        crash(9)
 
 
 def start_daemon(path: str, then_hang: bool) -> None:

@@ -11,6 +11,7 @@ import io
 import os
 import stat
 import threading
+import warnings
 from collections.abc import Iterable
 from contextlib import suppress
 from logging.handlers import SysLogHandler
@@ -27,6 +28,15 @@ _HARMLESS_THREADS = ("ZMQbg/", "jemalloc_bg_thd")
 
 THREAD_EXIT_SECONDS = 1.0
 """How long the kernel may go on listing a thread that has been joined."""
+
+
+def fork_despite_threads() -> int:
+    """Fork without Python's warning about threads, which the program's filters may turn into an error.
+
+    A child needs none of a fork server's own threads, and `Baseline` finds those of the import.
+    """
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        return os.fork()
 
 
 class Baseline:
@@ -65,7 +75,7 @@ class Baseline:
     def _find_lasting_threads(self) -> list[str]:
         """Name the import's native threads that outlast a fork. A fork-safe pool, like OpenBLAS's, ends first."""
         if self._name_new_threads():
-            os.waitpid(os.fork() or os._exit(0), 0)
+            os.waitpid(fork_despite_threads() or os._exit(0), 0)
         for _ in Poll(0.01, timeout=THREAD_EXIT_SECONDS):
             if not (names := self._name_new_threads()):
                 break

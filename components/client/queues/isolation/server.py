@@ -20,12 +20,13 @@ from typing import NoReturn
 import psutil
 from covey.components.client.queues.job_function import JobFunction
 from covey.config.host.prctl import adopt_orphans
+from covey.controllers.commands.orphans import is_resource_tracker
 from covey.controllers.commands.pidfd import pidfd_open
 
 from .attempt import run_attempt
 from .context import find_variables
 from .exceptions import PackedError
-from .import_state import Baseline, find_files, flush_files
+from .import_state import Baseline, find_files, flush_files, fork_despite_threads
 from .log_records import reset_loggers
 from .runner import INTERRUPT_SIGNAL, STOP_SIGNALS, ImportReport, Setup
 
@@ -33,7 +34,10 @@ GRACE_SECONDS = 0.5
 """How long an attempt's process may take to end by itself, before it is interrupted."""
 
 UNWIND_SECONDS = 0.75
-"""How long it may then clean up, before it is killed. `claims.STOP_SECONDS` must exceed the sum of both."""
+"""How long it may then clean up, before it is killed."""
+
+TRACKER_SECONDS = 0.2
+"""How long a keeper then waits for a resource tracker. `claims.STOP_SECONDS` must exceed the sum of all three."""
 
 REAP_SECONDS = 1.0
 """Seconds between a keeper's checks for orphans that have exited while the attempt goes on."""
@@ -164,10 +168,14 @@ def _supervise(keeper: _Keeper, count: int) -> None:
 
 
 def _kill_descendants(spared: Iterable[int] = ()) -> None:
-    """Kill and reap the children that are not `spared`. Their children are then adopted, and are killed in turn."""
+    """Kill and reap the children that are not `spared`. Their children are then adopted, and are killed in turn.
+
+    A resource tracker is left to free what the others have left, after which it exits by itself.
+    """
     skipped = set(spared)
     while children := {child.pid for child in psutil.Process().children()} - skipped:
-        for pid in children:
+        skipped.update(filter(is_resource_tracker, children))
+        for pid in children - skipped:
             try:
                 os.kill(pid, signal.SIGKILL)
             except PermissionError, ProcessLookupError:  # It runs as another user, or another thread has reaped it.
@@ -205,7 +213,7 @@ class _Keeper:
     def fork(self) -> int:
         """Start a keeper's process, and return its id."""
         sys.stdout.flush()  # Each copy of the buffer would be written.
-        return os.fork() or self._main()
+        return fork_despite_threads() or self._main()
 
     def _main(self) -> NoReturn:
         try:
@@ -240,6 +248,8 @@ class _Keeper:
         process.close()
         if _has_children():
             _kill_descendants()
+            # The next attempt may create shared memory under a name that the tracker is about to remove.
+            psutil.wait_procs(psutil.Process().children(), TRACKER_SECONDS)
         return exit_code
 
     def _enter_attempt(self, channel: socket.socket, leash: socket.socket) -> None:
