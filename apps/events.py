@@ -66,7 +66,7 @@ class EventReader:
         if count > 0:
             self._logged_losses += count
             estimate = "" if self.subscription.missed_is_exact else " (estimated)"
-            topic = self.subscription.spec.topic
+            topic = self.subscription.topic
             log.warning("%s has missed %d events of '%s'%s", self._handler.name, count, topic, estimate)
 
     async def catch_up(self, running: asyncio.Task[object], seconds: float) -> None:

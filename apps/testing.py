@@ -59,7 +59,7 @@ async def _look(bus: covey.Connection, copies: list[Copy]) -> tuple[list[str], i
             elif not is_planned:
                 pending.append(text)
     for reader in (reader for copy in copies for reader in copy.readers):
-        topic = reader.subscription.spec.topic
+        topic = reader.subscription.topic
         if error := reader.last_error:
             reader.last_error = None
             raise AssertionError(f"a handler of '{topic}' has failed: {error!r}") from error

@@ -215,6 +215,8 @@ class Client:
         self._subscriptions = Subscriptions(self._send_control, self._send_ack)
         _open_clients.add(self)
         try:
+            if self._shortage:
+                raise self._shortage
             async with asyncio.timeout(HELLO_TIMEOUT_SECONDS):
                 if isinstance(self._outbox.connection, IpcConnection):
                     await self._outbox.connection.connected.wait()
@@ -235,7 +237,7 @@ class Client:
             await self.close()
             hint = "it may be stopped, overloaded or short of open files: run `covey doctor`"
             message = f"the broker at {self._endpoint} did not respond within {HELLO_TIMEOUT_SECONDS:g} s"
-            raise not_run(NoDaemon(message, hint)) from None
+            raise self._shortage or not_run(NoDaemon(message, hint)) from None
         except BaseException:
             await self.close()
             raise
@@ -244,6 +246,12 @@ class Client:
     def closed(self) -> bool:
         """Whether `close` has been called."""
         return self._closed
+
+    @property
+    def _shortage(self) -> NoDaemon | None:
+        """The error of the last attempt to connect, if this process had too few descriptors for it."""
+        connection = self._outbox.connection
+        return connection.shortage if isinstance(connection, IpcConnection) else None
 
     def _open_transport(self) -> IpcConnection | Pipe:
         if self._endpoint.startswith("inproc:"):
@@ -680,6 +688,8 @@ class Client:
     def _encode(self, topic: str, value: Any) -> bytes:
         if self._disconnected or self._closed:
             self._check_process()
+            if shortage := self._shortage:
+                raise ConnectionLost(shortage.message, shortage.hint)
             raise ConnectionLost(
                 "not connected to the local broker",
                 "retry when the daemon is running; the client reconnects automatically",

@@ -4,6 +4,7 @@ import os
 import socket as sockets
 from pathlib import Path
 
+from covey.bus.transport.free_descriptors import require_descriptors
 from covey.errors import NoDaemon, not_run
 
 DEFAULT_STATE = "/var/lib/covey"
@@ -32,6 +33,7 @@ def find_endpoint(state: str | os.PathLike[str] | None) -> str:
         "start it with `covey node start FILE`, a lab with `covey lab up`; or name another state directory: --state or "
         "COVEY_STATE, such as covey-lab/n1 for a lab"
     )
+    require_descriptors(1)
     with sockets.socket(sockets.AF_UNIX) as probe:
         probe.setblocking(False)
         try:

@@ -9,15 +9,15 @@ sends their responses back on it. Each message says how far the client's own con
   then never is, so it cannot follow the thread's later messages.
 """
 
-import math
+import select
 import struct
-from typing import Any
+from typing import Any, cast
 
 import zmq
 from covey.bus import codec
 from covey.bus.messages import Envelope, Kind
 
-from .sockets import ZERO_COPY_SEND_BYTES
+from .sockets import ZERO_COPY_SEND_BYTES, can_share_frames
 
 MAX_SOCKETS = 4
 """Sockets for one client. Further threads call through the event loop, which combines their requests."""
@@ -31,7 +31,9 @@ REQUEST_PREFIX = struct.Struct(">QQ")
 POSITION_BYTES = 8
 """The size of the position that precedes a response's envelope."""
 
-_MORE = int(zmq.SNDMORE)  # Operations on pyzmq's flag enums cost more than the calls that take them.
+# Plain integers: operations on pyzmq's flag enums cost more than the calls that take them.
+_MORE, _NOBLOCK, _POLLIN = int(zmq.SNDMORE), int(zmq.NOBLOCK), int(zmq.POLLIN)
+_EVENTS = zmq.EVENTS
 
 
 class CallSocket:
@@ -41,7 +43,8 @@ class CallSocket:
         self.name = b""
         """What the broker calls this socket, once it has confirmed that it is attached."""
         self._dealer = dealer
-        self._timeout_ms = -1
+        self._poller = select.poll()
+        self._poller.register(dealer.fileno(), select.POLLIN)
         dealer.send_multipart([ATTACH_ENVELOPE, channel])
 
     def is_attached(self) -> bool:
@@ -54,16 +57,19 @@ class CallSocket:
         """Send a request, which follows the first `sent_bytes` of the client's own connection."""
         send = self._dealer.send
         send(REQUEST_PREFIX.pack(sent_bytes, call_id) + envelope, _MORE)
-        send(body, 0, len(body) < ZERO_COPY_SEND_BYTES)
+        send(body, 0, len(body) < ZERO_COPY_SEND_BYTES or not can_share_frames())
 
     def receive(self, seconds: float) -> tuple[bytes, Any, int] | None:
-        """Return the envelope, body and position of the response, or None if it has not come within `seconds`."""
-        timeout_ms = math.ceil(seconds * 1000)
-        if timeout_ms != self._timeout_ms:
-            self._dealer.rcvtimeo = self._timeout_ms = timeout_ms
+        """Return the envelope, body and position of the response, or None if it has not come. Wait at most `seconds`.
+
+        pyzmq's own timeouts start again after each signal, so frequent signals would keep them from ending.
+        """
+        # The descriptor is edge-triggered: it reports a message only after a check has found none.
+        if not cast(int, self._dealer.get(_EVENTS)) & _POLLIN:
+            self._poller.poll(seconds * 1000)
         receive = self._dealer.recv
         try:
-            head = receive()
+            head = receive(_NOBLOCK)
         except zmq.Again:
             return None
         return head[POSITION_BYTES:], receive(), int.from_bytes(head[:POSITION_BYTES], "big")

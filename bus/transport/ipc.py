@@ -18,8 +18,10 @@ import zmq
 from covey.bus import codec
 from covey.bus.messages import SYNC, Envelope, Kind
 from covey.bus.threads import thread_policy
+from covey.errors import NoDaemon
 
 from .dealer import NEVER_RECONNECT_MS, Dealer, Failure
+from .free_descriptors import CONNECTION_DESCRIPTORS, CONTEXT_DESCRIPTORS, require_descriptors
 from .sockets import Context, LoopSocket, ipc_endpoint, new_context
 
 log = logging.getLogger(__name__)
@@ -46,7 +48,8 @@ SYNC_ENVELOPE = codec.encode_envelope(Envelope(Kind.CONTROL, topic=SYNC))
 
 @functools.cache
 def _context(pid: int) -> Context:
-    """Return the context for all clients of a process. A forked child cannot use its parent's."""
+    """Return the context for all clients of a process; raises NoDaemon. A forked child cannot use its parent's."""
+    require_descriptors(CONTEXT_DESCRIPTORS + CONNECTION_DESCRIPTORS)
     return new_context()
 
 
@@ -67,6 +70,8 @@ class IpcConnection:
     ) -> None:
         self.connected = asyncio.Event()
         """Set once the first connection is established."""
+        self.shortage: NoDaemon | None = None
+        """The error of the last attempt to connect, if this process had too few descriptors for it."""
         self.draining = False
         """Whether messages are being handled, so that `on_drained` is about to be called."""
         self.on_confirmed: Callable[[int], None] = lambda sent_bytes: None
@@ -183,7 +188,9 @@ class IpcConnection:
         if self._closing:
             return
         self._resources.enter_context(thread_policy.get().connected())
+        self.shortage = None
         try:
+            require_descriptors(CONNECTION_DESCRIPTORS)
             self._endpoint = self._resources.enter_context(ipc_endpoint(self._path))
             self._dealer = Dealer(
                 _context(self._pid),
@@ -196,6 +203,9 @@ class IpcConnection:
             )
             self._dealer.socket.wakes_tasks = True
             self._resources.callback(self._dealer.close)
+        except NoDaemon as error:
+            self.shortage = error
+            self._on_failure(Failure.CONNECT)
         except OSError, zmq.ZMQError:
             self._on_failure(Failure.CONNECT)
 

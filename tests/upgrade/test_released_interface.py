@@ -12,6 +12,8 @@ SHOWING_SERVERS = (
 REMOVED = {
     "covey: lost LeasesUnavailable",
     "covey.LeasesUnavailable: removed",
+    # Only `bus.subscribe` can create one.
+    *(f"covey.Subscription: {change}" for change in ("lost $1 owner", "lost $2 spec", "requires receiver")),
     *(f"covey/{result}.servers[]: lost outdated boolean" for result in SHOWING_SERVERS),
 }
 """What was removed on purpose. The changelog lists what users could have relied on."""

@@ -8,8 +8,10 @@ and delivered after the rest. Losses are counted when a message arrives, and eve
 import asyncio
 import logging
 import time
+import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import chain, repeat
@@ -170,17 +172,90 @@ class _Position(msgspec.Struct, gc=False):
 
 
 class Subscription:
-    """An async iterator over events. Close it with `aclose`, or use it as an async context manager.
+    """An async iterator over events. It ends with `aclose`, the end of an `async with` block, or garbage collection.
 
     Each event that is published after the subscription began is delivered, or counted in `missed`. It begins with the
     call of `subscribe`, or, in `async with`, at the latest when the block is entered.
     """
 
+    def __init__(self, receiver: Receiver) -> None:
+        self.topic = receiver.spec.topic
+        self._receiver = receiver
+        weakref.finalize(self, receiver.close_soon, asyncio.get_running_loop()).atexit = False
+
+    @property
+    def middleware(self) -> tuple[Middleware, ...]:
+        """The middleware that sees each event as it is read."""
+        return self._receiver.middleware
+
+    @middleware.setter
+    def middleware(self, middleware: tuple[Middleware, ...]) -> None:
+        self._receiver.middleware = middleware
+
+    @property
+    def keeps_encoding(self) -> bool:
+        """Set this for every event to have its `encoded_body`, which alone tells what was sent as a secret."""
+        return self._receiver.keeps_encoding
+
+    @keeps_encoding.setter
+    def keeps_encoding(self, value: bool) -> None:
+        self._receiver.keeps_encoding = value
+
+    @property
+    def missed(self) -> int:
+        """The number of events that this subscription has lost so far, on any topic."""
+        return self._receiver.missed
+
+    @property
+    def backlog(self) -> int:
+        """The number of events that have arrived and wait to be read."""
+        return self._receiver.backlog
+
+    @property
+    def missed_is_exact(self) -> bool:
+        """False once `missed` is only an estimate, as after a restart of the publishers' broker."""
+        return self._receiver.missed_is_exact
+
+    async def ready(self) -> None:
+        """Wait until the broker confirms the subscription; raises Timeout or the broker's error."""
+        await self._receiver.ready()
+
+    async def aclose(self) -> None:
+        """Unsubscribe and end the iteration."""
+        self._receiver.close()
+
+    async def __aenter__(self) -> Subscription:
+        await self._receiver.enter()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    def __aiter__(self) -> Subscription:
+        return self
+
+    async def __anext__(self) -> Event:
+        for event in self._receiver._events:
+            return event
+        return await self._receiver.read_next_message()
+
+    async def get(self, timeout: DurationLike | None = None) -> Event:
+        """Return the next event; raises Timeout after `timeout` seconds, and StopAsyncIteration at the end."""
+        timeout = None if timeout is None else to_seconds(timeout)
+        try:
+            async with asyncio.timeout(timeout):
+                return await anext(self)
+        except TimeoutError:
+            raise Timeout(f"no event within {timeout:g} s") from None
+
+
+class Receiver:
+    """The queue and the state of a subscription. The client refers only to this, so a `Subscription` can be dropped."""
+
     def __init__(self, owner: Subscriptions, spec: Subscribe) -> None:
         self.spec = spec
         self.middleware: tuple[Middleware, ...] = ()
         self.keeps_encoding = False
-        """Set this for every event to have its `encoded_body`, which alone tells what was sent as a secret."""
         self.peers: set[int] | None = None
         """For a subscription to all nodes, the nodes that it covers besides the local one."""
         self._unconfirmed_peers: set[int] = set()
@@ -241,31 +316,30 @@ class Subscription:
         if self._error and self.peers is not None:
             raise self._error
 
-    async def aclose(self) -> None:
+    def close(self) -> None:
         """Unsubscribe and end the iteration."""
         if not self._closed:
             self._end()
             self._owner.remove(self)
 
-    async def __aenter__(self) -> Subscription:
+    def close_soon(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Have the loop call `close`. The garbage collector calls this, on any thread and at any point."""
+        if not self._closed:
+            with suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(self.close)
+
+    async def enter(self) -> None:
+        """Wait like `ready`, and close if that fails."""
         self._is_entering = True
         try:
             await self.ready()
         except BaseException:
-            await self.aclose()
+            self.close()
             raise
         self._is_entering = False
-        return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.aclose()
-
-    def __aiter__(self) -> Subscription:
-        return self
-
-    async def __anext__(self) -> Event:
-        for event in self._events:
-            return event
+    async def read_next_message(self) -> Event:
+        """Return the next event, once those of the current message have been read."""
         if not self._confirmed.done() and not self._closed:
             await self.ready()
         while True:
@@ -283,15 +357,6 @@ class Subscription:
                 raise StopAsyncIteration
             self._readable.clear()
             await self._readable.wait()
-
-    async def get(self, timeout: DurationLike | None = None) -> Event:
-        """Return the next event; raises Timeout after `timeout` seconds, and StopAsyncIteration at the end."""
-        timeout = None if timeout is None else to_seconds(timeout)
-        try:
-            async with asyncio.timeout(timeout):
-                return await anext(self)
-        except TimeoutError:
-            raise Timeout(f"no event within {timeout:g} s") from None
 
     def _add_peer(self, node: int) -> None:
         """Cover one more node."""
@@ -517,14 +582,15 @@ class Subscription:
 
 def take_arrived(subscription: Subscription) -> list[Event]:
     """Return some of the next events without waiting. With middleware there are none: it sees each as it is read."""
-    events = list(subscription._events)
-    bytes_to_leave = subscription._queued_bytes - READ_AHEAD_BYTES
-    while subscription._queue and not subscription.middleware:
-        has_enough = len(events) >= READ_AHEAD_EVENTS or subscription._queued_bytes <= bytes_to_leave
-        if has_enough or subscription._queue[0].envelope.compressed:  # A small compressed message may decode to a lot.
+    receiver = subscription._receiver
+    events = list(receiver._events)
+    bytes_to_leave = receiver._queued_bytes - READ_AHEAD_BYTES
+    while receiver._queue and not receiver.middleware:
+        has_enough = len(events) >= READ_AHEAD_EVENTS or receiver._queued_bytes <= bytes_to_leave
+        if has_enough or receiver._queue[0].envelope.compressed:  # A small compressed message may decode to a lot.
             break
-        subscription._decode_next_message()
-        events += subscription._events
+        receiver._decode_next_message()
+        events += receiver._events
     return events
 
 
@@ -546,14 +612,14 @@ class Subscriptions:
     def __init__(self, send_control: Callable[[str, bytes], None], on_loss: Callable[[], None] = lambda: None) -> None:
         self._send_control = send_control
         self._on_loss = on_loss
-        self._by_spec: dict[Subscribe, list[Subscription]] = {}
-        self._unresolved: dict[Subscription, str] = {}  # The name of the node that each is waiting for.
+        self._by_spec: dict[Subscribe, list[Receiver]] = {}
+        self._unresolved: dict[Receiver, str] = {}  # The name of the node that each is waiting for.
         self._local_node = 0
         self._cluster_id = ""
         self._peers_retry: asyncio.TimerHandle | None = None
         self.loss_totals = (0, 0, 0)
         """Totals of events dropped on overflow, events reported as missed, and undecodable events or responses."""
-        self._subscriber_cache: dict[tuple[str, str], tuple[Subscription, ...]] = {}  # By topic and source.
+        self._subscriber_cache: dict[tuple[str, str], tuple[Receiver, ...]] = {}  # By topic and source.
 
     def count_losses(self, dropped: int = 0, missed: int = 0, undecodable: int = 0) -> None:
         """Count events that a subscriber did not get."""
@@ -564,7 +630,7 @@ class Subscriptions:
 
     def add(self, topic: str, node: int | str = 0) -> Subscription:
         """Return a subscription to `name` exactly, or with `name.*` to all topics that begin with `name.`."""
-        subscription = Subscription(self, Subscribe(topic))
+        subscription = Receiver(self, Subscribe(topic))
         if len(topic) > MAX_NAME_LENGTH:
             # The broker's rejection would shorten the pattern, and so match no subscription here.
             hint = f"a topic has at most {MAX_NAME_LENGTH} characters"
@@ -574,7 +640,7 @@ class Subscriptions:
         else:
             self._send_control(RESOLVE, codec.encode_item(Resolve(node)))
             self._unresolved[subscription] = node
-        return subscription
+        return Subscription(subscription)
 
     def handle_control(self, topic: str, body: bytes | memoryview) -> None:
         """Handle the broker's control message, if it is about subscriptions."""
@@ -604,11 +670,11 @@ class Subscriptions:
             for subscription in self._iterate():
                 self._set_peers(subscription, set(node.peers))
 
-    def _start(self, subscription: Subscription, node: int) -> None:
+    def _start(self, subscription: Receiver, node: int) -> None:
         subscription.spec = Subscribe(subscription.spec.topic, node)
         self._attach(subscription, subscription.spec)
 
-    def _set_peers(self, subscription: Subscription, peers: set[int]) -> None:
+    def _set_peers(self, subscription: Receiver, peers: set[int]) -> None:
         """Make a subscription to all nodes cover these."""
         if subscription.peers is None:
             return
@@ -618,7 +684,7 @@ class Subscriptions:
             subscription._add_peer(node)
             self._attach(subscription, Subscribe(subscription.spec.topic, node))
 
-    def _remove_peer(self, subscription: Subscription, node: int) -> None:
+    def _remove_peer(self, subscription: Receiver, node: int) -> None:
         assert subscription.peers is not None
         subscription.peers.remove(node)
         subscription._stop_waiting_for(node)
@@ -634,13 +700,13 @@ class Subscriptions:
         if any(subscription.peers is not None for subscription in self._iterate()):
             self._send_control(RESOLVE, codec.encode_item(Resolve(ALL_NODES)))
 
-    def _attach(self, subscription: Subscription, spec: Subscribe) -> None:
+    def _attach(self, subscription: Receiver, spec: Subscribe) -> None:
         body = codec.encode_item(_with_gap(spec, subscription.started_at))
         self._by_spec.setdefault(spec, []).append(subscription)
         self._subscriber_cache.clear()
         self._send_control(SUBSCRIBE, body)
 
-    def _detach(self, subscription: Subscription, spec: Subscribe) -> None:
+    def _detach(self, subscription: Receiver, spec: Subscribe) -> None:
         """Stop delivering one node's events to a subscription, and unsubscribe if it was the last of its kind."""
         siblings = self._by_spec.get(spec, [])
         if subscription not in siblings:
@@ -653,7 +719,7 @@ class Subscriptions:
             if not (spec.node in local and any(Subscribe(spec.topic, node) in self._by_spec for node in local)):
                 self._send_control(UNSUBSCRIBE, msgspec.msgpack.encode(spec))
 
-    def remove(self, subscription: Subscription) -> None:
+    def remove(self, subscription: Receiver) -> None:
         """Remove a subscription."""
         self._unresolved.pop(subscription, None)
         self._set_peers(subscription, set())
@@ -761,7 +827,7 @@ class Subscriptions:
         for subscription in subscribers:
             subscription._deliver(envelope, body)
 
-    def _iterate(self) -> Iterator[Subscription]:
+    def _iterate(self) -> Iterator[Receiver]:
         return iter(dict.fromkeys(chain.from_iterable(self._by_spec.values())))
 
     def canonical_source(self, source: str) -> str:
@@ -769,7 +835,7 @@ class Subscriptions:
         name, _, number = source.rpartition("@")
         return name if number in ("0", str(self._local_node)) else source
 
-    def _find_subscribers(self, topic: str, source: str) -> tuple[Subscription, ...]:
+    def _find_subscribers(self, topic: str, source: str) -> tuple[Receiver, ...]:
         number = source.rpartition("@")[2]
         # Events published before the node had a number are local too.
         is_local = number in ("0", str(self._local_node))

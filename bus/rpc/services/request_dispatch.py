@@ -389,6 +389,8 @@ class RequestDispatcher:
 
         Failures are logged here, because only the handler's own task has the context variables that it has set.
         """
+        if number not in self._running:  # The task has started eagerly. The handler needs its request to be tracked.
+            await asyncio.sleep(0)
         self._record_progress()
         try:
             result = await await_ending_children(awaitable)
@@ -441,7 +443,6 @@ class RequestDispatcher:
     ) -> None:
         """Respond with a future's result, now or when it completes. `awaited` is what a task is going to await."""
         if future.done():
-            executions.pop(future, None)  # A task can start eagerly.
             self._respond(envelope, position, result_or_error(envelope, future, self._is_component))
             return
         self._track(number, envelope, position, future, awaited, verb.is_long_poll)

@@ -55,7 +55,6 @@ class ProvidedStreams:
 
     async def run(self, offload: Offload | None, create_generator: Callable[..., Any], *arguments: Any) -> Any:
         """Handle a request that starts a stream, until the stream ends. A plain generator runs through `offload`."""
-        await asyncio.sleep(0)  # The request of a task that starts eagerly is not tracked yet.
         task = asyncio.current_task()
         found = self._dispatcher.find_request_of(task) if task else None
         if task is None or found is None:

@@ -396,6 +396,10 @@ class SyncConnection(SyncForm, BlockingCaller):
         """
         loop, bus = self._session.opened
         self._session.queue.close()
+        if loop.is_current and not loop.is_inherited:  # This thread cannot wait for itself: see `clean_up`.
+            self._session.is_closed = True
+            loop.clean_up(partial(_close_unattended, loop, bus))
+            return
         ignored = (ConnectionLost, Denied) if sys.exception() else (ConnectionLost,)
         try:
             with suppress(*ignored):
@@ -424,6 +428,11 @@ async def _close_dropped(loop: LoopThread, bus: Connection) -> None:
     """Close a client that the program can no longer reach. It may still rely on a lock that it has entered."""
     while bus.holds_leases:  # noqa: ASYNC110  # This is too rare for leases to signal their end.
         await asyncio.sleep(DROPPED_POLL_SECONDS)
+    await _close_unattended(loop, bus)
+
+
+async def _close_unattended(loop: LoopThread, bus: Connection) -> None:
+    """Close a client and stop its loop, while no thread waits for that."""
     try:
         with suppress(Denied):  # It has been logged, and nobody is left to catch it.
             await bus.close()

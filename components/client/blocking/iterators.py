@@ -1,7 +1,7 @@
 """The blocking forms of a subscription and a group."""
 
 from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any, Self
 
@@ -9,7 +9,6 @@ from covey.bus.rpc.events.subscription import Event, Subscription, take_arrived
 from covey.bus.rpc.services.handler_threads import HandlerThreads
 from covey.components.client.groups import Group, GroupEvent, GroupEvents, GroupProposal
 from covey.components.interfaces.groups import GroupMember
-from covey.errors import ConnectionLost
 
 from .loop_thread import LoopThread, SyncIterator
 from .methods import Forwarded, SyncForm, make_blocking
@@ -21,7 +20,7 @@ class _SyncEvents[T](SyncIterator[T], SyncForm):
 
 
 class SyncSubscription(_SyncEvents[Event]):
-    """The blocking form of `covey.Subscription`. As a context manager, it unsubscribes on exit."""
+    """The blocking form of `covey.Subscription`. It unsubscribes after a `with` block, or if it is dropped."""
 
     _events: Subscription
 
@@ -40,8 +39,7 @@ class SyncSubscription(_SyncEvents[Event]):
 
     def close(self) -> None:
         """Unsubscribe and end the iteration."""
-        with suppress(ConnectionLost):
-            self._loop.run(self._events.aclose)
+        self._loop.clean_up(self._events.aclose)
 
 
 class SyncGroupEvents(_SyncEvents[GroupEvent]):

@@ -11,7 +11,6 @@ from typing import Any, Self
 
 from covey.components.client.locks.client import Held, Lease, Lock
 from covey.config.fields.quantity_text import DurationLike, to_seconds
-from covey.errors import ConnectionLost
 
 from .loop_thread import LoopThread, threads_are_greenlets
 from .methods import Forwarded, SyncForm, make_blocking
@@ -96,8 +95,7 @@ class SyncHeld(SyncForm):
         try:
             self._loop.run(acquire)
         except BaseException:
-            with suppress(ConnectionLost):
-                self._loop.run(undo.aclose)
+            self._loop.clean_up(undo.aclose)
             raise
 
     def _on_loss(self) -> None:
@@ -108,8 +106,7 @@ class SyncHeld(SyncForm):
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         with suppress(ValueError):
             _interruptible.remove(self)
-        with suppress(ConnectionLost):
-            self.release()
+        self._loop.clean_up(self._held.release)
         if error_type is None and self.was_lost:
             self.check()
 

@@ -26,6 +26,7 @@ from typing import Any, Protocol, Self
 
 from covey.bus.rpc.client import inherited_error
 from covey.bus.rpc.services.execution import thread_execution, with_thread_deadline
+from covey.bus.transport.free_descriptors import require_descriptors
 from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import ConnectionLost, Timeout, UsageError, not_run
 
@@ -37,6 +38,9 @@ CLOSED_MESSAGE = "this connection is closed"
 
 LOOP_TURN_SECONDS = 0.1
 """The most that a busy event loop may add to the timeout of `SyncIterator.get`."""
+
+LOOP_DESCRIPTORS = 3
+"""What an event loop opens: a poller and a pair of sockets."""
 
 
 def _cancel_task_of(coroutine: Coroutine[Any, Any, Any]) -> None:
@@ -52,6 +56,7 @@ def threads_are_greenlets() -> bool:
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
+    require_descriptors(LOOP_DESCRIPTORS)
     if threads_are_greenlets():
         from .gevent_loop import GeventLoop
 
@@ -70,7 +75,7 @@ class LoopThread:
         self._pid = os.getpid()
         self._running: set[Job] = set()
         self._callbacks: set[object] = set()  # A token for each unfinished callback of `call_soon`.
-        self._finalizing: asyncio.Task[None] | None = None
+        self._cleanups: set[asyncio.Task[None]] = set()
         self._start()
 
     def _start(self) -> None:
@@ -163,6 +168,18 @@ class LoopThread:
         function = with_thread_deadline(partial(function, *arguments, **keywords))
         return self._run_job(TaskJob(function, self._running))
 
+    def clean_up(self, function: Callable[[], Any]) -> None:
+        """Run a function that ends something, unless the connection has ended.
+
+        The garbage collector can run a `__del__` or a generator's `finally` on the loop's own thread. That thread
+        cannot wait for itself, so there the function is only started.
+        """
+        if self.is_current:
+            self._start_cleanup(function)
+            return
+        with suppress(ConnectionLost):
+            self.run(function)
+
     def run_call[T](self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Like `run`, but faster, for a call that has neither middleware nor `wait_for_ready`."""
         is_in_handler = thread_execution.get() is not None
@@ -207,8 +224,7 @@ class LoopThread:
         try:
             yield self.run(stack.enter_async_context, context)
         finally:
-            with suppress(ConnectionLost):
-                self.run(stack.aclose)
+            self.clean_up(stack.aclose)
 
     def close(self) -> None:
         """Cancel everything on the loop and wait for the thread to end."""
@@ -234,14 +250,16 @@ class LoopThread:
         The thread refers to the original, which is therefore never collected.
         """
         handle = copy.copy(self)
-        weakref.finalize(handle, self._start_from_finalizer, on_dropped).atexit = False
+        weakref.finalize(handle, self._start_cleanup, on_dropped).atexit = False
         return handle
 
-    def _start_from_finalizer(self, function: Callable[[], Any]) -> None:
+    def _start_cleanup(self, function: Callable[[], Any]) -> None:
         """Start a function on the loop. This can run on any thread at any point, so it takes no lock."""
 
         def start() -> None:
-            self._finalizing = self._loop.create_task(resolve(function))
+            task = self._loop.create_task(resolve(function))
+            self._cleanups.add(task)
+            task.add_done_callback(self._cleanups.discard)
 
         if not self.is_closed:
             self.call_soon(start)
@@ -289,7 +307,8 @@ class _Fetcher[T]:
 
     def start(self) -> None:
         """Fetch the next event, unless it has arrived or is being fetched."""
-        if not self.arrived and self._task is None:
+        is_fetching = self._task is not None and not self._task.done()
+        if not (self.arrived or is_fetching):
             self._task = asyncio.create_task(self._fetch())
             self._task.add_done_callback(self._on_done)
 
@@ -303,11 +322,10 @@ class _Fetcher[T]:
             self.arrived.extend([await anext(self._events), *self._take_following()])
         except Exception as error:
             self.arrived.append(error)
-        self._task = None
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         if task.cancelled():
-            self._task = None
+            self._task = None  # Its traceback refers to this object, which would delay the collection of both.
             self.arrived.append(StopAsyncIteration())
         if self.signal.locked():
             self.signal.release()
@@ -338,8 +356,7 @@ class SyncIterator[T]:
 
     def close(self) -> None:
         """End the iteration, also for a thread that is waiting."""
-        with suppress(ConnectionLost):
-            self._loop.run(self._events.aclose)
+        self._loop.clean_up(self._events.aclose)
         self._discard_fetched()
 
     def _discard_fetched(self) -> None:

@@ -2,10 +2,9 @@
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager
 
 from covey.bus.rpc.services.exit_signal import draining_workers_on_exit_blocking
-from covey.errors import ConnectionLost
 
 from .loop_thread import LoopThread
 
@@ -26,10 +25,8 @@ def working(loop: LoopThread, worker: AbstractAsyncContextManager[None]) -> Iter
             yield
     finally:
         try:
-            with suppress(ConnectionLost):
-                loop.run(drain)
+            loop.clean_up(drain)
         finally:
             # Ctrl-C ends the wait above while `drain` is still returning the unfinished jobs to the queue. Acquiring
             # its lock waits for that cleanup, which the general helper `loop.entered` would not do.
-            with suppress(ConnectionLost):
-                loop.run(draining.acquire)
+            loop.clean_up(draining.acquire)

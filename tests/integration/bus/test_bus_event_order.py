@@ -75,7 +75,7 @@ async def test_an_event_published_before_a_reply_arrives_first(local):
         events = caller.subscribe("job.done")
         for _ in range(30):
             await caller.call("job", "work")
-            assert len(events._queue) == 1
+            assert len(events._receiver._queue) == 1
             await anext(events)
 
 

@@ -402,7 +402,7 @@ async def test_a_node_of_another_cluster_is_rejected_and_counted(folder: Path) -
             await bus.publish("app.x", 1)
             await bus.send("shop", "no such verb")
             await wait_until(lambda: first.router.counters["error bus.no_verb"] == 1)
-            assert not events._queue
+            assert not events._receiver._queue
 
 
 async def test_a_failed_connect_does_not_mark_a_connected_peer_as_down(folder: Path) -> None:

@@ -53,10 +53,12 @@ async def read_all(events: Subscription, published: int) -> list[int]:
     """Read until that many events have been received or missed, and check that no more were counted."""
     received: list[int] = []
     while len(received) + events.missed < published:
-        await wait_until(lambda: events._queue or events._overflow or len(received) + events.missed >= published)
-        if events._queue or events._overflow:
+        await wait_until(
+            lambda: events._receiver._queue or events._receiver._overflow or len(received) + events.missed >= published
+        )
+        if events._receiver._queue or events._receiver._overflow:
             received.append((await anext(events)).body)
-    assert len(set(received)) + events.missed == published and not events._queue
+    assert len(set(received)) + events.missed == published and not events._receiver._queue
     return received
 
 
@@ -122,7 +124,7 @@ async def test_events_before_the_confirmation_are_counted(
         reader._send_control(*delayed[0])
         await events.ready()
         # A broker confirms a shared subscription by itself, before the publishing node has sent its retained event.
-        await wait_until(lambda: events._queue)
+        await wait_until(lambda: events._receiver._queue)
         await publish_each(publisher, range(10, 12))
         received = await read_all(events, 12)
         assert received == list(range(0 if other_subscriber == "same client" else 9, 12))

@@ -27,7 +27,7 @@ async def retained_bodies(bus: Client, node: int | None = None) -> list[Any]:
         await bus.call("bus", "ping", node=node)  # Its response follows the retained events.
         return [
             event.body
-            for event in [await anext(events) for _ in range(sum(message.count for message in events._queue))]
+            for event in [await anext(events) for _ in range(sum(message.count for message in events._receiver._queue))]
         ]
 
 

@@ -28,13 +28,13 @@ async def test_the_last_event_of_a_renamed_publisher_is_not_repeated(folder: Pat
             assert (await anext(events)).body == number
 
         for number in range(3, 3 + restarts):
-            epoch = events.losses[""].epoch
+            epoch = events._receiver.losses[""].epoch
             await broker.aclose()
             shutil.rmtree(folder / "run")
             restarted, _ = await broker.enter_async_context(run_broker(settings))
             retained = restarted.router.fanout.retained.events
             await wait_until(lambda retained=retained: any(topic == "job.done" for *_, topic in retained))
-            await wait_until(lambda epoch=epoch: events.losses[""].epoch != epoch)
+            await wait_until(lambda epoch=epoch: events._receiver.losses[""].epoch != epoch)
             assert publisher.name != first_name
             await publisher.publish("job.done", number)
             event = await anext(events)

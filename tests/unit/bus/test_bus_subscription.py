@@ -25,7 +25,7 @@ class FakeBroker:
 
     def open(self, topic: str, node: int = 0) -> Subscription:
         opened = self.subscriptions.add(topic, node)
-        self.subscriptions.confirm(opened.spec)
+        self.subscriptions.confirm(opened._receiver.spec)
         return opened
 
     def publish(self, topic: str, first: int, *bodies: Any, source: str = "x@1", welcome: bool = False) -> None:
@@ -115,14 +115,14 @@ async def test_a_slow_subscriber_is_bounded_in_bytes(broker: FakeBroker, monkeyp
     broker.publish("app.large", 1, bytes(5000))  # A single message always fits.
     for number in range(1, 200):
         broker.publish(f"app.{number}", 1, bytes(300))
-    assert events._queued_bytes <= 5000 + 2000 + 400
+    assert events._receiver._queued_bytes <= 5000 + 2000 + 400
     assert len((await anext(events)).body) == 5000
     delivered = 0
-    while events._queue or events._overflow:
+    while events._receiver._queue or events._receiver._overflow:
         delivered += 1
         await anext(events)
     assert 0 < delivered < 20
-    assert events._queued_bytes == 0 and events._queued_events == 0
+    assert events._receiver._queued_bytes == 0 and events._receiver._queued_events == 0
 
 
 async def test_events_reach_only_the_subscriptions_of_their_topic_and_node(broker: FakeBroker) -> None:
@@ -163,7 +163,7 @@ async def test_only_closing_the_last_identical_subscription_unsubscribes(broker:
     assert broker.received[2:] == [(UNSUBSCRIBE, Subscribe("app.x"))]
     other = broker.open("app.y")
     broker.received.clear()
-    other.started_at -= 60
+    other._receiver.started_at -= 60
     broker.subscriptions.resubscribe(7.0)
     ((verb, spec),) = broker.received
     assert (verb, spec.topic) == (SUBSCRIBE, "app.y") and 7.0 <= spec.since < 60
@@ -174,7 +174,7 @@ async def test_a_rejected_subscription_raises_and_ends(broker: FakeBroker) -> No
     events = broker.subscriptions.add("app.x", 0)
     waiting = asyncio.ensure_future(anext(events))
     await asyncio.sleep(0)
-    broker.subscriptions.confirm(events.spec, errors.Overloaded("too many"))
+    broker.subscriptions.confirm(events._receiver.spec, errors.Overloaded("too many"))
     with pytest.raises(errors.Overloaded):
         await waiting
     with pytest.raises(errors.Overloaded):
