@@ -35,7 +35,7 @@ _ACTION_TOPICS = ("resources.", "controller.")
 _CREDENTIAL_HEADERS = frozenset({"authorization", "cookie", "proxy-authorization", "x-api-key"})
 _INPUT_FIELDS = frozenset({"values", "arguments"})
 _JOB_HEADER_FIELDS = ("headers", "job_headers")
-_JOB_DATA_FIELDS = ("body", "compressed_body", "encoded_body", "result")
+_JOB_DATA_FIELDS = ("body", "compressed_body", "encoded_body", "encoded_result", "result")
 
 
 class Redaction:

@@ -11,7 +11,7 @@ READ_METHODS = {
         *("tap_attach", "tap_classes", "tap_detach", "tap_names", "tap_next", "tap_state", "tap_status"),
     ),
     "controller": ("classes", "status"),  # An admin's `read` puts any text into a controller's commands.
-    "covey-queue": ("findings", "job", "jobs", "stats"),
+    "covey-queue": ("findings", "job", "jobs", "stats", "statuses"),
     "dcm": (
         *("address_ls", "cluster_diff", "cluster_drift", "cluster_dump", "cluster_halted_steps", "cluster_history"),
         *("cluster_ls", "cluster_places", "cluster_status", "components", "components_settled", "contributions"),

@@ -31,6 +31,7 @@ MAX_WAIT_SECONDS = 20.0
 MAX_VALUE_BYTES = 256 * 1024
 """The limit for a result, and for an event's body with its headers, as MessagePack."""
 MAX_JOBS_PER_CALL = 1000
+MAX_IDS_PER_POLL = 100
 RECORDED_BATCH_BYTES = 48 * 1024
 """A batch of errors ends at this size, so that a flight recorder keeps it for `covey tap --trace`."""
 MAX_SECONDS = 366 * 86_400
@@ -229,6 +230,23 @@ class JobDetails(JobSummary, frozen=True, kw_only=True):
     redacted: Maybe[Any] = msgspec.UNSET
 
 
+class JobStatus(Result, frozen=True, omit_defaults=True):
+    """How far a job has got, without its body. A job that does not exist has no `state`.
+
+    A done job has its result as MessagePack, and `headers` that say whether that has secrets.
+    """
+
+    id: str
+    state: Annotated[str, one_of(*STATES)] | None = None
+    attempt: int = 0
+    error: JobError | None = None
+    headers: dict[str, str] = {}
+    encoded_result: bytes = bytes(NO_BODY)
+
+
+JobIds = Annotated[list[Identifier], Meta(max_length=MAX_IDS_PER_POLL)]
+
+
 class Cutoff(Result, frozen=True):
     """The moment of a listing. It excludes the jobs that were added later, or have entered a selected state later."""
 
@@ -377,6 +395,12 @@ class QueueMethods(Protocol):
 
     async def job(self, *, queue: str, id: str, wait: float = ...) -> JobDetails:
         """Wait up to `wait` seconds for a job to be done or failed, then return it in any state. Raises JobNotFound."""
+
+    async def statuses(self, *, queue: str, ids: list[str], wait: float = ...) -> list[JobStatus]:
+        """Wait up to `wait` seconds until one of these jobs is done, has failed or is gone, and return those that are.
+
+        Without `wait`, return the jobs in any state. Either way, the response has at most the first 16.
+        """
 
     async def jobs(
         self, *, queue: str, state: State | None = ..., limit: int = ..., newest_first: bool = ..., failing: bool = ...

@@ -1,28 +1,28 @@
 """Runs the state machine, and holds each response back until the state behind it is durable.
 
 The requests that arrive during one commit share the next, so batches grow with the load and need no timer.
-
-Everybody waits for a commit, so no queue may make it long. Requests therefore have *lanes*, one for each method and
-queue. A lane that has filled its part of the next commit waits for the one after it, while the other lanes go ahead.
+`lanes.py` describes how the queues share a commit.
 """
 
 import asyncio
-from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Any
 
 import covey
-from covey.components.interfaces.queue import Exchanged, JobDetails, JobKey, Stats
+import msgspec
+from covey.bus.rpc.calls.byte_semaphore import ByteSemaphore
+from covey.components.interfaces.queue import Exchanged, JobDetails, JobKey, JobStatus, Stats
 
 from .bodies import Bodies
 from .done_jobs import DoneJobs
 from .follower import Follower
+from .lanes import LANE_BYTES, Lane, estimate_event, estimate_exchange, split_events
 from .loading import Loader, load_table
 from .machine import Delivery, QueueMachine
-from .polls import Polls, Subject, wait_up_to
-from .records import NO_DATA, Publication, Record, add_body
+from .polls import Polls, wait_up_to
+from .records import NO_DATA, Publication, Record, add_body, unpack_data
 from .storage import Entry, Storage
 
 TICK_SECONDS = 0.25
@@ -33,11 +33,8 @@ UPKEEP_SECONDS = 1.0
 RESUBSCRIBE_SECONDS = 10.0
 """How long events wait after a restore, while running workers repeat the subscriptions that the backup may lack."""
 
-LANE_BYTES = 512 * 1024
-"""A lane's part of a commit ends with the request that reaches this size."""
-
-Lane = tuple[str, str]
-"""The names of a method and a queue or topic. A queue's workers thus do not wait behind its producers."""
+MAX_STATUSES = 16
+"""So many of the largest results fit into a response."""
 
 Prepare = Callable[[], Awaitable[object]]
 """Reads into the table what an operation needs. The operation follows without a pause."""
@@ -62,8 +59,7 @@ class Dispatcher:
         self._has_requests = asyncio.Event()
         self._uncommitted: list[asyncio.Future[None]] = []
         self._committing: list[asyncio.Future[None]] = []  # Those who wait for the commit in progress.
-        self._lane_bytes: Counter[Lane] = Counter()
-        self._lanes_emptied = asyncio.Event()
+        self._lanes = ByteSemaphore(LANE_BYTES)
         self._polls = Polls(machine)
         self._bodies = Bodies(storage)
         self._loader = Loader(storage, machine.table, self._bodies, self._apply)
@@ -82,14 +78,15 @@ class Dispatcher:
         if self._machine.is_held and self._table.uptime < RESUBSCRIBE_SECONDS:
             raise covey.NoQuorum("after a restore, durable events wait for workers to subscribe again", "repeat it")
         deliveries: list[Delivery] = []
-
-        async def prepare() -> None:
-            await self._prepare_to_publish(events[len(deliveries) :])
-
-        while len(deliveries) < len(events):
-            fill = partial(_fill_lane, events[len(deliveries) :])
-            deliveries += await self.execute(fill, ("publish", events[0].topic), prepare)
+        for part, size in split_events(events, self._table.subscriptions):
+            prepare = partial(self._prepare_to_publish, part)
+            deliveries += await self.execute(partial(_publish, part), ("publish", events[0].topic), prepare, size)
         return deliveries
+
+    async def add_plain_events(self, pattern: str, events: list[Publication]) -> tuple[int, set[str]]:
+        """Apply `QueueMachine.add_plain_events`."""
+        size = sum(estimate_event(event, self._table.subscriptions) for event in events)
+        return await self.execute(lambda machine: machine.add_plain_events(pattern, events), ("plain", ""), size=size)
 
     async def _prepare_to_publish(self, events: Sequence[Publication]) -> None:
         """Wait until the table has all that decides whether the events become jobs."""
@@ -120,7 +117,8 @@ class Dispatcher:
             response = machine.exchange(**report | {"take": take})
             return response, [self._table.jobs[name, job.id] for job in response.jobs], machine.can_hand_out(name)
 
-        response, records, has_ready_jobs = await self.execute(apply, ("exchange", name), prepare)
+        size = estimate_exchange(report["outcomes"], min(take, self._machine.count_ready(name)))
+        response, records, has_ready_jobs = await self.execute(apply, ("exchange", name), prepare, size)
         if take and has_ready_jobs and not response.jobs:  # The jobs are withheld because one runs alone.
             await asyncio.sleep(WITHHELD_SECONDS)
         bodies = await self._read_bodies(name, [job.id for job in response.jobs], records)
@@ -129,7 +127,7 @@ class Dispatcher:
 
     async def describe(self, key: JobKey, seconds: float) -> JobDetails:
         """Wait up to `seconds` for a job to finish, and return it. Raises JobNotFound."""
-        await self.wait_for(key, seconds)
+        await self._wait_for_jobs(key[0], [key], seconds)
         while True:
             recall = partial(self.done_jobs.recall_keys, [key])
             record = await self.execute(lambda machine: machine.find(*key), prepare=recall)
@@ -137,54 +135,71 @@ class Dispatcher:
             if record.data or self._is_current(key, record):
                 return record.describe(key, data or NO_DATA)
 
+    async def read_statuses(self, name: str, ids: Sequence[str], seconds: float) -> list[JobStatus]:
+        """Return the first of these jobs that finish or are gone within `seconds`. With 0, return them in any state."""
+        keys = [(name, job_id) for job_id in ids]
+        ended = await self._wait_for_jobs(name, keys, seconds)
+        keys = (ended if seconds else keys)[:MAX_STATUSES]
+        if not keys:  # This response reveals nothing, so it needs no commit.
+            return []
+        recall = partial(self.done_jobs.recall_keys, keys)
+        records = await self.execute(lambda machine: list(map(machine.table.jobs.get, keys)), prepare=recall)
+        statuses = [_build_status(job_id, record) for (_, job_id), record in zip(keys, records, strict=True)]
+        # A job may have been retried, or added again, since it ended.
+        return [status for status in statuses if not seconds or status.state in (None, "done", "failed")]
+
     async def stats(self) -> Stats:
         """Count the jobs and workers of each queue."""
         await self._loader.wait_briefly_for_all()
         return await self.query(QueueMachine.stats, prepare=self._refresh_usage)
 
     async def query[T](
-        self, operation: Callable[[QueueMachine], T], lane: Lane = ("", ""), prepare: Prepare | None = None
+        self,
+        operation: Callable[[QueueMachine], T],
+        lane: Lane = ("", ""),
+        prepare: Prepare | None = None,
+        size: int = 0,
     ) -> T:
         """Like `execute`, once the table has all jobs of the lane's queue, including those of the latest puts."""
         await self._loader.wait_for(lane[1])
         await _reading(self._follower.catch_up())
-        return await self.execute(operation, lane, prepare)
+        return await self.execute(operation, lane, prepare, size)
 
     async def execute[T](
-        self, operation: Callable[[QueueMachine], T], lane: Lane = ("", ""), prepare: Prepare | None = None
+        self,
+        operation: Callable[[QueueMachine], T],
+        lane: Lane = ("", ""),
+        prepare: Prepare | None = None,
+        size: int = 0,
     ) -> T:
-        """Apply an operation, and return its result after the next commit."""
-        await self._prepare(lane, prepare)
-        return await self._apply(operation, lane)
-
-    async def wait_for(self, subject: Subject, seconds: float) -> bool:
-        """Make a long poll, as `Polls.wait` does. Its result may rest on uncommitted state."""
-        await self._loader.wait_for(subject if isinstance(subject, str) else subject[0])
-        must_be_current = seconds == 0 if isinstance(subject, str) else subject not in self._table.jobs
-        if must_be_current:
-            await _reading(self._follower.catch_up())
-        return await self._polls.wait(subject, 0.0 if self._has_ended else seconds)
-
-    async def _prepare(self, lane: Lane, prepare: Prepare | None) -> None:
-        """Wait until the lane has space, and the table what an operation needs."""
-        while True:
-            while self._lane_bytes[lane] >= LANE_BYTES:
-                await self._lanes_emptied.wait()
+        """Apply an operation that writes about `size` bytes in its lane's turn, and return its result once stored."""
+        async with self._lanes.hold(lane, size):
             if prepare:
                 await _reading(prepare())
-            if self._lane_bytes[lane] < LANE_BYTES:
-                self._table.now = self._now().timestamp()
-                return
+            self._table.now = self._now().timestamp()
+            return await self._apply(operation)
 
-    async def _apply[T](self, operation: Callable[[QueueMachine], T], lane: Lane = ("", "")) -> T:
+    async def wait_for(self, name: str, seconds: float) -> bool:
+        """Return whether a queue has a job to hand out within `seconds`. That may rest on uncommitted state."""
+        await self._loader.wait_for(name)
+        if not seconds:
+            await _reading(self._follower.catch_up())
+        return bool(await self._polls.wait([name], 0.0 if self._has_ended else seconds))
+
+    async def _wait_for_jobs(self, name: str, keys: list[JobKey], seconds: float) -> list[JobKey]:
+        """Wait up to `seconds` until one of a queue's jobs is finished or gone, and return all that are."""
+        await self._loader.wait_for(name)
+        if not all(key in self._table.jobs for key in keys):  # Its put may be more recent than the table.
+            await _reading(self._follower.catch_up())
+        return await self._polls.wait(keys, 0.0 if self._has_ended else seconds)
+
+    async def _apply[T](self, operation: Callable[[QueueMachine], T]) -> T:
         """Apply an operation now, and return its result after the next commit."""
         if self._has_ended:
             raise _dispatcher_changed_error()
-        changed_before = self._table.changed_bytes
         try:
             return operation(self._machine)
         finally:  # An error such as "no such job" also reveals state, so it waits for the commit too.
-            self._lane_bytes[lane] += self._table.changed_bytes - changed_before
             self._has_requests.set()
             self._uncommitted.append(asyncio.get_running_loop().create_future())
             await self._uncommitted[-1]
@@ -240,7 +255,6 @@ class Dispatcher:
 
     async def _commit(self) -> None:
         changes = self._table.take_changes()
-        self._empty_lanes()
         self._committing = self._uncommitted
         self._uncommitted = []
         changed_queues = {queue for queue, _ in changes.jobs} | {name for _, name in changes.notes}
@@ -280,16 +294,9 @@ class Dispatcher:
     async def _refresh_usage(self) -> None:
         self._table.usage = await self._storage.read_usage()
 
-    def _empty_lanes(self) -> None:
-        """Give each lane a new part, and wake the requests that wait for one, in the order of their arrival."""
-        self._lane_bytes.clear()
-        self._lanes_emptied.set()
-        self._lanes_emptied.clear()
-
     def _end(self) -> None:
         self._has_ended = True
         self.on_patterns(())
-        self._empty_lanes()
         for committed in self._committing + self._uncommitted:
             if not committed.done():
                 committed.set_exception(_dispatcher_changed_error())
@@ -297,15 +304,17 @@ class Dispatcher:
         self._polls.end_all()
 
 
-def _fill_lane(events: Sequence[Publication], machine: QueueMachine) -> list[Delivery]:
-    """Publish the first events, up to the one whose changes reach `LANE_BYTES`."""
-    limit = machine.table.changed_bytes + LANE_BYTES
-    deliveries = []
-    for event in events:
-        deliveries.append(machine.publish(event))
-        if machine.table.changed_bytes >= limit:
-            break
-    return deliveries
+def _build_status(job_id: str, record: Record | None) -> JobStatus:
+    if record is None:
+        return JobStatus(job_id)
+    if record.state != "done":
+        return JobStatus(job_id, record.state, record.attempt, record.error)
+    data = unpack_data(record.data)
+    return JobStatus(job_id, "done", record.attempt, record.error, data.headers, msgspec.msgpack.encode(data.result))
+
+
+def _publish(events: Sequence[Publication], machine: QueueMachine) -> list[Delivery]:
+    return [machine.publish(event) for event in events]
 
 
 async def _reading[T](read: Awaitable[T]) -> T:

@@ -4,7 +4,7 @@ A job that is *recalled* stays in the table until the end of the next commit, wh
 """
 
 import heapq
-from collections.abc import Awaitable, Iterable, Mapping
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 
 from covey.components.interfaces.queue import MAX_JOBS_PER_CALL, Cutoff, JobKey, State
 
@@ -20,27 +20,34 @@ class DoneJobs:
         self._storage = storage
         self._table = table
         self._committing: Mapping[JobKey, Record | None] = {}
-        self._changes_by_read: dict[object, dict[JobKey, Record | None]] = {}
+        self._changes_by_read: dict[object, list[Mapping[JobKey, Record | None]]] = {}
+        """For each read in flight, the changes of the commits that it may have missed, oldest first."""
 
     def begin_commit(self, changes: Mapping[JobKey, Record | None]) -> None:
         """Note the changes that are about to be stored."""
         self._committing = changes
         for newer in self._changes_by_read.values():
-            newer.update(changes)
+            newer.append(changes)
 
     def end_commit(self) -> None:
         """Drop the done jobs that are stored from the table."""
         self._committing = {}
         self._table.forget_done()
 
-    async def recall(self, read: Awaitable[dict[JobKey, Record]]) -> bool:
-        """Recall the jobs that `read` returns, and return whether there were any."""
-        newer = self._changes_by_read[read] = dict(self._committing)
+    async def recall(self, read: Awaitable[dict[JobKey, Record]], keys: Sequence[JobKey] | None = None) -> bool:
+        """Recall the jobs that `read` returns, and return whether there were any.
+
+        Also recall the jobs that become done meanwhile, or only those among `keys`.
+        """
+        commits = self._changes_by_read[read] = [self._committing]
         try:
             found = await read
         finally:
             del self._changes_by_read[read]
-        for key, record in (found | newer).items():
+        newest: dict[JobKey, Record | None] = dict(found)
+        for changes in commits:
+            newest |= changes if keys is None else {key: changes[key] for key in keys if key in changes}
+        for key, record in newest.items():
             if record and record.state == "done":
                 self._table.recall(key, record)
         return bool(found)
@@ -49,7 +56,7 @@ class DoneJobs:
         """Recall those of these jobs that are done."""
         keys = list(keys)
         if not all(key in self._table.jobs for key in keys):
-            await self.recall(self._storage.read_done(keys))
+            await self.recall(self._storage.read_done(keys), keys)
 
     async def recall_listed(self, queue: str, state: State | None, limit: int, newest_first: bool) -> None:
         """Recall the done jobs that a listing may show. That reads all of them, because their keys have no order."""

@@ -123,9 +123,7 @@ class PlainEvents:
                 publications.append(_pack(event))
             except covey.CoveyError as error:
                 self._note(pattern, f"one from {event.source} cannot be stored: {error.message}")
-        stored, full_queues = await dispatcher.execute(
-            lambda machine: machine.add_plain_events(pattern, publications), ("plain", "")
-        )
+        stored, full_queues = await dispatcher.add_plain_events(pattern, publications)
         if full_queues:
             self._note(pattern, f"the queue '{min(full_queues)}' has no more room for plain events")
         self._paced_until = max(self._paced_until, self._clock()) + max(stored, len(events)) / MAX_JOBS_PER_SECOND

@@ -1,7 +1,7 @@
 """The long polls of workers that wait for a job, and of callers that wait for a result."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from covey.components.interfaces.queue import JobKey
@@ -29,18 +29,20 @@ class Polls:
         self._machine = machine
         self._open: dict[Subject, dict[asyncio.Event, None]] = {}  # The oldest poll comes first.
 
-    async def wait(self, subject: Subject, seconds: float) -> bool:
-        """Return whether, within `seconds`, the queue has a job to hand out, or the job is finished or gone."""
-        if seconds and not self._can_end(subject):
+    async def wait[T: Subject](self, subjects: Sequence[T], seconds: float) -> list[T]:
+        """Return, within `seconds`, the queues that have a job to hand out, or the jobs that are finished or gone."""
+        if seconds and not any(map(self._can_end, subjects)):
             event = asyncio.Event()
-            self._open.setdefault(subject, {})[event] = None
+            for subject in subjects:
+                self._open.setdefault(subject, {})[event] = None
             try:
                 await wait_up_to(event, seconds)
             finally:
-                del self._open[subject][event]
-                if not self._open[subject]:
-                    del self._open[subject]
-        return self._can_end(subject)
+                for subject in set(subjects):
+                    del self._open[subject][event]
+                    if not self._open[subject]:
+                        del self._open[subject]
+        return [subject for subject in subjects if self._can_end(subject)]
 
     def wake(self, changed: Iterable[Subject]) -> None:
         """End the polls that a change concerns. A single job first wakes only the worker that has waited longest."""

@@ -9,7 +9,8 @@ from functools import partial
 from typing import Any
 
 import covey
-from covey.components.client.queues.bodies import check_value
+from covey.bus.rpc.calls.byte_semaphore import ByteSemaphore
+from covey.components.client.queues.bodies import MAX_STORING_BYTES, MAX_WAITING_BYTES, count_body_bytes
 from covey.components.interfaces.queue import (
     MAX_WAIT_SECONDS,
     SERVICE,
@@ -22,7 +23,9 @@ from covey.components.interfaces.queue import (
     Identifier,
     JobDefaults,
     JobDetails,
+    JobIds,
     JobList,
+    JobStatus,
     NewEvent,
     NewEvents,
     NewJob,
@@ -38,9 +41,10 @@ from covey.components.interfaces.queue import (
 )
 from covey.components.interfaces.registry import call_registry
 
-from .dispatcher import Dispatcher
+from .dispatcher import MAX_STATUSES, Dispatcher
 from .done_jobs import DoneJobs
 from .findings import check_queues, report_plain_events
+from .lanes import BULK_CHANGE_BYTES
 from .local_workers import LocalWorkers
 from .machine import Delivery, QueueMachine
 from .plain_events import PlainEvents
@@ -68,6 +72,7 @@ class QueueService:
         self._router = router
         self._reserved_names = reserved_names
         self._fetch_read_grant = fetch_read_grant
+        self._storing = ByteSemaphore(MAX_STORING_BYTES, MAX_WAITING_BYTES)
 
     @covey.verb(covey.Role.LOOK, together=NewJob)
     async def put(self, requests: Any) -> list[Added | covey.CoveyError]:
@@ -89,12 +94,12 @@ class QueueService:
             try:
                 if grant is not None:  # None means that the caller's role allows every queue.
                     grant.require("queues", job.queue)
-                check_value(job.body)
                 await self._router.enable()
                 valid[position] = job
             except covey.CoveyError as error:
                 responses[position] = error
-        responses |= zip(valid, await asyncio.gather(*map(self._write_job, valid.values())), strict=True)
+        async with self._storing.hold(request.source, count_body_bytes(valid.values())):
+            responses |= zip(valid, await asyncio.gather(*map(self._write_job, valid.values())), strict=True)
         return [response for _, response in sorted(responses.items())]
 
     async def _write_job(self, job: NewJob) -> Added | covey.CoveyError:
@@ -177,7 +182,8 @@ class QueueService:
             except covey.CoveyError as error:
                 responses[position] = error
         if valid:
-            deliveries = await self.submit_events(request, events=list(valid.values()))
+            async with self._storing.hold(request.source, count_body_bytes(events)):
+                deliveries = await self.submit_events(request, events=list(valid.values()))
             for position, delivery in zip(valid, deliveries, strict=True):
                 responses[position] = _build_publish_response(events[position], delivery)
         return [responses[position] for position in sorted(responses)]
@@ -261,6 +267,24 @@ class QueueService:
             await self._require_read_grant(request, queue)
         return job
 
+    @covey.verb(covey.Role.LOOK, long_poll=True)
+    async def statuses(
+        self, request: covey.Request, *, queue: QueueName, ids: JobIds, wait: Seconds = 0.0
+    ) -> list[JobStatus]:
+        """Return the first of these jobs that end or are gone within `wait` seconds, or without `wait` in any state."""
+        await self._require_read_grant(request, queue)
+
+        async def poll(dispatcher: Dispatcher) -> list[JobStatus]:
+            return await dispatcher.read_statuses(queue, ids, min(wait, MAX_WAIT_SECONDS))
+
+        if not await self._router.is_in_use():
+            return [JobStatus(job_id) for job_id in ids[:MAX_STATUSES]]
+        arguments = {"queue": queue, "ids": ids, "wait": wait}
+        statuses = await self._router.route(request, "statuses", arguments, list[JobStatus], poll)
+        if wait:  # The grant may have been withdrawn meanwhile.
+            await self._require_read_grant(request, queue)
+        return statuses
+
     @covey.verb(covey.Role.LOOK)
     async def jobs(
         self,
@@ -323,8 +347,9 @@ class QueueService:
         async def recall(done_jobs: DoneJobs) -> None:
             await done_jobs.recall_keys([(queue, id)] if id else [])
 
+        size = 0 if id else BULK_CHANGE_BYTES
         return await self._execute(
-            request, "retry", target, Changed, lambda machine: machine.retry(queue, id, cutoff, failing), recall
+            request, "retry", target, Changed, lambda machine: machine.retry(queue, id, cutoff, failing), recall, size
         )
 
     @covey.verb(covey.Role.LOOK)
@@ -344,8 +369,9 @@ class QueueService:
         async def recall(done_jobs: DoneJobs) -> None:
             await (done_jobs.recall_keys([(queue, id)]) if id else done_jobs.recall_to_remove(queue, state, cutoff))
 
+        size = 0 if id else BULK_CHANGE_BYTES
         return await self._execute(
-            request, "remove", target, Changed, lambda machine: machine.remove(queue, id, state, cutoff), recall
+            request, "remove", target, Changed, lambda machine: machine.remove(queue, id, state, cutoff), recall, size
         )
 
     async def _execute[T](
@@ -356,11 +382,12 @@ class QueueService:
         result_type: type[T],
         operation: Callable[[QueueMachine], T],
         recall: Callable[[DoneJobs], Awaitable[None]] | None = None,
+        size: int = 0,
     ) -> T:
         """Run `operation` if the dispatcher is on this node, and otherwise forward `verb` and `arguments` to it.
 
-        `recall` reads the done jobs that it needs. A cluster that has never used queues has no dispatcher, so
-        `operation` then runs on an empty `QueueMachine`.
+        `recall` reads the done jobs that it needs, and `size` estimates what it writes. A cluster that has never used
+        queues has no dispatcher, so `operation` then runs on an empty `QueueMachine`.
         """
         if not await self._router.is_in_use():
             await self._router.clock.wait_until_checked()
@@ -370,7 +397,7 @@ class QueueService:
 
         async def query(dispatcher: Dispatcher) -> T:
             prepare = partial(recall, dispatcher.done_jobs) if recall else None
-            return await dispatcher.query(operation, (verb, arguments.get("queue", "")), prepare)
+            return await dispatcher.query(operation, (verb, arguments.get("queue", "")), prepare, size)
 
         return await self._router.route(request, verb, arguments, result_type, query)
 

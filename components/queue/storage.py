@@ -158,9 +158,15 @@ class Storage:
     async def read_done(self, keys: Sequence[JobKey]) -> dict[JobKey, Record]:
         """Return those of these jobs that are done."""
         names = [format_key(key, DONE_PREFIX) for key in keys]
-        groups = batched(names, MAX_PREFIXES)
-        listings = await asyncio.gather(*(self._bus.registry.ls(group, timeout=TIMEOUT_SECONDS) for group in groups))
-        return {parse_key(entry.key): decode_done(entry.value) for listing in listings for entry in listing}
+        found = {}
+
+        async def read(group: tuple[str, ...]) -> None:
+            async for page in self._read_pages(group):  # Large results exceed one response.
+                for entry in page:
+                    found[parse_key(entry.key)] = decode_done(entry.value)
+
+        await asyncio.gather(*map(read, batched(names, MAX_PREFIXES)))
+        return found
 
     async def read_data(self, key: JobKey, record: Record) -> bytes | None:
         """Return the packed body and headers of an unfinished job, or None if its key is gone."""
@@ -198,7 +204,7 @@ class Storage:
                 texts[name] = text
         return texts
 
-    async def _read_pages(self, prefix: str) -> AsyncIterator[Iterable[covey.RegistryEntry]]:
+    async def _read_pages(self, prefix: str | tuple[str, ...]) -> AsyncIterator[Iterable[covey.RegistryEntry]]:
         after = ""
         while True:
             page = await self._bus.registry.ls(prefix, after=after, limit=PAGE_SIZE, timeout=TIMEOUT_SECONDS)

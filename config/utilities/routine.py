@@ -69,6 +69,7 @@ _LONG_POLLS = frozenset(
     {
         "bus.tap_next",
         "covey-queue.job",
+        "covey-queue.statuses",
         "covey-queue.wait_ready",
         "dcm.components_settled",
         "dcm.function_wait",

@@ -1,26 +1,26 @@
 """`covey.Queue` and `covey.Job`."""
 
 import asyncio
-import logging
 import math
 import os
 import warnings
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from datetime import UTC, datetime
-from functools import cache, partial
+from functools import partial
 from typing import Any, cast
 
 import msgspec
 from covey.bus import models
+from covey.bus.codec import decode_body, encode_item
 from covey.bus.rpc.client import DEFAULT_DRAIN_SECONDS, Client, read_drain
 from covey.bus.rpc.events.subscription import wildcard_hint
 from covey.bus.rpc.header_context import explicit_headers
 from covey.bus.rpc.middleware import Message
+from covey.bus.rpc.services.execution import remaining_seconds
 from covey.bus.rpc.services.service import check_concurrency
 from covey.bus.rpc.timing.deadlines import clamp_wait
-from covey.bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
-from covey.components.client.queue_start import are_queues_unused, start_queues
+from covey.bus.rpc.timing.retry_delay import OUTAGES
 from covey.components.interfaces.queue import (
     DEFAULT_ATTEMPTS,
     MAX_SECONDS,
@@ -29,8 +29,8 @@ from covey.components.interfaces.queue import (
     Changed,
     Identifier,
     JobDefaults,
-    JobDetails,
     JobList,
+    JobStatus,
     JobSummary,
     NewJob,
     QueueName,
@@ -42,8 +42,7 @@ from covey.errors import (
     BadArguments,
     JobFailed,
     JobNotFound,
-    NoService,
-    Overloaded,
+    NoVerb,
     ResultDropped,
     Timeout,
     UsageError,
@@ -51,18 +50,13 @@ from covey.errors import (
     not_run,
 )
 
-from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage
+from .calls import CALL_TIMEOUT_SECONDS, call_if_queues_are_used, repeat_in_outage
 from .handler import JobHandler
 from .ownership import reserve_queue
 from .producer import PUT_SECONDS, Producer, with_body
 from .subscriptions import Subscriptions
+from .waiting import SharedPolls
 from .worker import Worker
-
-log = logging.getLogger(__name__)
-
-
-CROWDED_POLL_SECONDS = (1.0, 10.0)
-"""The first and the longest time between the polls of a waiter for which the node has no long poll left."""
 
 
 class _Omitted(int):
@@ -93,7 +87,7 @@ class Job:
         """
         job = await self._wait_for_end(math.inf if timeout is None else clamp_wait(to_seconds(timeout), math.inf))
         if job.error is None:
-            return job.result
+            return decode_body(job.encoded_result)
         if job.state == "done":
             message = f"the job {self.id} of '{self.queue}' is done, but its result was dropped: {job.error.message}"
             raise ResultDropped(message, "the job has run, so adding it again would repeat its effects")
@@ -107,8 +101,8 @@ class Job:
 
     async def state(self) -> str:
         """Return "ready", "delayed", "running", "failed" or "done". Raises JobNotFound, or the error of an outage."""
-        job = await repeat_in_outage(self._bus, partial(self._poll, deadline=-math.inf), PUT_SECONDS)
-        return job.state
+        status = await repeat_in_outage(self._bus, self._read_status, PUT_SECONDS)
+        return self._require_state(status)
 
     async def cancel(self) -> bool:
         """Remove the job and return True, unless it is done, has failed or does not exist. Raises Denied.
@@ -128,43 +122,68 @@ class Job:
             return was_pending  # A call whose response was lost may have removed it.
         return False
 
-    async def _wait_for_end(self, seconds: float) -> JobDetails:
-        """Poll until the job is done or has failed, and return its details. Raises Timeout after `seconds`."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + seconds
-        crowded_delay: RetryDelay | None = None
-
-        async def poll() -> JobDetails:
-            nonlocal crowded_delay
-            if crowded_delay:
-                await asyncio.sleep(min(crowded_delay.take(), deadline - loop.time()))
-            try:
-                return await self._poll(-math.inf if crowded_delay else deadline)
-            except Overloaded:  # Another long poll would only displace that of the next waiter.
-                _warn_of_crowding()
-                crowded_delay = crowded_delay or RetryDelay(*CROWDED_POLL_SECONDS)
+    async def _wait_for_end(self, seconds: float) -> JobStatus:
+        """Return the job's status once it is done or has failed. Raises JobNotFound, or Timeout after `seconds`."""
+        deadline = asyncio.get_running_loop().time() + seconds
+        try:
+            status = await self._share_polls(deadline)
+        except NoVerb:  # This node or the dispatcher's still has 0.10.0.
+            status = await self._poll_alone(deadline)
+        try:
+            status = status or await repeat_in_outage(self._bus, self._read_status, seconds=0.0)
+        except OUTAGES as error:
+            if self._bus.closed:
                 raise
+            raise Timeout(f"cannot read the job {self.id} of '{self.queue}' in time: {error.message}") from error
+        if self._require_state(status) not in ("done", "failed"):
+            message = f"the job {self.id} of '{self.queue}' is still {status.state} after {seconds:g} s"
+            raise Timeout(message, "it stays in the queue; `covey queue ls` shows whether that has workers")
+        return status
 
-        while True:
+    async def _share_polls(self, deadline: float) -> JobStatus | None:
+        """Return the status once the job has ended or is gone, or None at the deadline."""
+        with SharedPolls(self._bus, self.queue).watching(_check_id(self.id)) as ended:
+            while seconds := _seconds_to_wait(deadline):
+                await asyncio.wait([ended], timeout=seconds)
+                if ended.done():
+                    return ended.result()
+        return None
+
+    async def _poll_alone(self, deadline: float) -> JobStatus | None:
+        """Like `_share_polls`, for a node of 0.10.0."""
+        while seconds := _seconds_to_wait(deadline):
             try:
-                job = await repeat_in_outage(self._bus, poll, deadline - loop.time())
-            except OUTAGES as error:
+                status = await repeat_in_outage(self._bus, partial(self._read_details, seconds), seconds)
+            except OUTAGES:
                 if self._bus.closed:
                     raise
-                raise Timeout(f"cannot read the job {self.id} of '{self.queue}' in time: {error.message}") from error
-            if job.state in ("done", "failed"):
-                return job
-            if loop.time() >= deadline:
-                message = f"the job {self.id} of '{self.queue}' is still {job.state} after {seconds:g} s"
-                raise Timeout(message, "it stays in the queue; `covey queue ls` shows whether that has workers")
+                continue
+            if status.state in (None, "done", "failed"):
+                return status
+        return None
 
-    async def _poll(self, deadline: float) -> JobDetails:
-        wait = clamp_wait(deadline - asyncio.get_running_loop().time(), MAX_WAIT_SECONDS)
+    async def _read_status(self) -> JobStatus:
+        call = partial(call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).statuses, queue=self.queue, ids=[self.id])
+        try:
+            statuses = await call_if_queues_are_used(self._bus, call)
+        except NoVerb:  # This node or the dispatcher's still has 0.10.0.
+            return await self._read_details(wait=0.0)
+        return statuses[0] if statuses else JobStatus(self.id)
+
+    async def _read_details(self, wait: float) -> JobStatus:
+        """Read the status with the method of 0.10.0, which also sends the body."""
         methods = call_queue(self._bus, timeout=wait + CALL_TIMEOUT_SECONDS)
-        job = await _query(self._bus, partial(methods.job, queue=self.queue, id=self.id, wait=wait))
-        if job is None:
-            raise JobNotFound(f"the queue '{self.queue}' has no job {self.id}")
-        return job
+        call = partial(methods.job, queue=self.queue, id=self.id, wait=wait)
+        with suppress(JobNotFound):
+            if job := await call_if_queues_are_used(self._bus, call):
+                return JobStatus(job.id, job.state, job.attempt, job.error, job.headers, encode_item(job.result))
+        return JobStatus(self.id)
+
+    def _require_state(self, status: JobStatus) -> str:
+        if status.state is None:
+            message = f"the queue '{self.queue}' has no job {self.id!r}"
+            raise JobNotFound(message, "it may have expired or been removed")
+        return status.state
 
 
 class Queue:
@@ -225,7 +244,9 @@ class Queue:
         Raises the error of an outage of 20 s.
         """
         methods = call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS)
-        stats = await repeat_in_outage(self._bus, partial(_query, self._bus, methods.stats), PUT_SECONDS)
+        stats = await repeat_in_outage(
+            self._bus, partial(call_if_queues_are_used, self._bus, methods.stats), PUT_SECONDS
+        )
         row = next((row for row in stats.queues if row.name == self.name), None) if stats else None
         return {state: getattr(row, state) if row else 0 for state in STATES}
 
@@ -266,10 +287,12 @@ class Queue:
     async def _list(self, state: State | None, limit: int) -> JobList | None:
         methods = call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS)
         select = partial(methods.jobs, queue=self.name, state=state, limit=limit)
-        return await repeat_in_outage(self._bus, partial(_query, self._bus, select), PUT_SECONDS)
+        return await repeat_in_outage(self._bus, partial(call_if_queues_are_used, self._bus, select), PUT_SECONDS)
 
     async def _change_one(self, change: Callable[..., Awaitable[Changed]], id: str) -> int:
-        changed = await repeat_in_outage(self._bus, partial(_query, self._bus, partial(change, id=id)), PUT_SECONDS)
+        changed = await repeat_in_outage(
+            self._bus, partial(call_if_queues_are_used, self._bus, partial(change, id=id)), PUT_SECONDS
+        )
         if changed is None:
             raise JobNotFound(f"the queue '{self.name}' has no job {id}")
         return changed.count
@@ -356,21 +379,9 @@ class Queue:
         return Subscriptions(self._bus, self.name).repeating_during(work)
 
 
-async def _query[T](bus: Client, call: Callable[[], Awaitable[T]]) -> T | None:
-    """Return the response to a call, or None if the cluster has never used queues, so that their component is off."""
-    try:
-        return await call()
-    except NoService:
-        if await are_queues_unused(bus):
-            return None
-        await start_queues(bus)  # Its error explains a plugin that cannot run.
-        raise
-
-
-@cache
-def _warn_of_crowding() -> None:
-    """Warn once in a process."""
-    log.warning("the node has too many waiting callers, so some learn of their jobs' results up to 10 s late")
+def _seconds_to_wait(deadline: float) -> float:
+    """Return the length of the next wait, or 0 at the deadline. A handler's own one can change between the waits."""
+    return clamp_wait(min(deadline - asyncio.get_running_loop().time(), remaining_seconds()), MAX_WAIT_SECONDS)
 
 
 def _check_id(id: str) -> str:

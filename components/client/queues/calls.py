@@ -7,7 +7,7 @@ from covey.bus.rpc.client import Client
 from covey.bus.rpc.header_context import housekeeping
 from covey.bus.rpc.services.execution import remaining_seconds
 from covey.bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
-from covey.components.client.queue_start import start_queues
+from covey.components.client.queue_start import are_queues_unused, start_queues
 from covey.errors import CoveyError, NoService
 
 CALL_TIMEOUT_SECONDS = 5.0
@@ -23,6 +23,17 @@ async def start_component_if_missing[T](bus: Client, call: Awaitable[T]) -> T:
         return await call
     except NoService:
         await start_queues(bus)
+        raise
+
+
+async def call_if_queues_are_used[T](bus: Client, call: Callable[[], Awaitable[T]]) -> T | None:
+    """Return the response to a call, or None if the cluster has never used queues, so that their component is off."""
+    try:
+        return await call()
+    except NoService:
+        if await are_queues_unused(bus):
+            return None
+        await start_queues(bus)  # Its error explains a plugin that cannot run.
         raise
 
 

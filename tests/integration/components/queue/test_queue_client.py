@@ -14,8 +14,7 @@ from unittest.mock import ANY, Mock
 
 import covey
 import pytest
-from covey.components.client.queues import api
-from covey.components.interfaces.queue import LEASE_SECONDS, MAX_VALUE_BYTES, call_queue
+from covey.components.interfaces.queue import LEASE_SECONDS, MAX_VALUE_BYTES, MAX_WAIT_SECONDS, call_queue
 from covey.plugins.builtin.tracing.middleware import OpenTelemetry
 from covey.testing import clock, cluster, node
 from opentelemetry import baggage, context
@@ -35,6 +34,10 @@ class Picture:
 @pytest.fixture
 def queue(node):
     return node.bus.queue("q")
+
+
+def nest(depth):
+    return reduce(lambda inner, _: [inner], range(depth), 0)
 
 
 class Sleeper:
@@ -108,17 +111,39 @@ async def test_a_program_lists_retries_and_removes_jobs(node, queue):
 
 
 @on_node
-async def test_waiters_beyond_the_limit_of_long_polls_poll_rarely_and_say_so(node, queue, monkeypatch, caplog):
+async def test_waiters_share_a_few_polls_however_they_arrive(node, queue, monkeypatch):
     monkeypatch.setattr("covey.bus.rpc.calls.long_polls.MAX_LONG_POLLS_PER_CALLER", 10)
-    api._warn_of_crowding.cache_clear()
-    jobs = [await queue.put(0) for _ in range(30)]
+    jobs = await asyncio.gather(*(queue.put(number) for number in range(250)))
+    results = []
+    for job in jobs:
+        results.append(asyncio.create_task(job.result()))
+        await asyncio.sleep(0.002)
+    await asyncio.sleep(30)
     monkeypatch.setattr(node.bus, "call", call := Mock(wraps=node.bus.call))
-    results = asyncio.gather(*(job.result() for job in jobs))
-    await asyncio.sleep(100)
-    assert call.call_count < 30 * 20
-    assert caplog.text.count("too many waiting callers") == 1
-    async with queue.work(Sleeper()):
-        assert await results == [1] * 30
+    await asyncio.sleep(2 * MAX_WAIT_SECONDS)
+    assert 0 < call.call_count <= 2 * 6
+    results.pop(0).cancel()
+    assert await jobs[1].cancel()
+    with pytest.raises(covey.JobNotFound):
+        await asyncio.wait_for(results.pop(0), 1)
+
+    async def echo(number):
+        return number
+
+    async with queue.work(echo, concurrency=50):
+        assert await asyncio.wait_for(asyncio.gather(*results), 2) == list(range(2, 250))
+
+
+@on_node
+async def test_a_waiter_gets_its_result_from_a_node_without_shared_polls(node, queue):
+    job = await queue.put(0)
+    with failing(node.bus, "statuses", error=covey.NoVerb):
+        with pytest.raises(covey.Timeout, match="still ready"):
+            await job.result(30)
+        async with queue.work(Sleeper()):
+            assert (await job.result(), await job.state()) == (1, "done")
+        with pytest.raises(covey.JobNotFound):
+            await queue.job("other").result()
 
 
 @on_node
@@ -245,8 +270,7 @@ async def test_wrong_use_is_refused_at_once(node, queue):
 async def test_no_result_or_error_stops_the_worker(node, queue, caplog):
     # A logged traceback would have the lone surrogates, which pytest-xdist cannot pass on in its report.
     caplog.set_level("CRITICAL", "covey.components.client.queues.outcomes")
-    too_deep = reduce(lambda inner, _: [inner], range(100_000), [])
-    results = [object(), bytes(MAX_VALUE_BYTES + 1), 2**70, "\udc80", {Picture(Path("a")): 1}, too_deep]
+    results = [object(), bytes(MAX_VALUE_BYTES + 1), 2**70, "\udc80", {Picture(Path("a")): 1}, nest(100_000), nest(65)]
     errors = [ValueError("\udc80" * 10**5), asyncio.CancelledError(), covey.Retry(after=float("nan"))]
     cases = [*results, *errors, covey.Failed("no"), bytes(MAX_VALUE_BYTES - 100)]
 
