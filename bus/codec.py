@@ -4,6 +4,7 @@ An item is msgpack; a body is one item or an array of them. Large bodies are lz4
 untrusted, so envelope size and decompressed size are bounded.
 """
 
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate, pairwise
@@ -16,6 +17,7 @@ from covey.config.utilities.routine import BUILT_IN
 from covey.errors import CoveyError, Malformed, TooLarge, UsageError, custom_attributes, from_wire
 
 from . import models, nesting
+from .arrays import packing
 from .messages import MAX_NAME_LENGTH, PROTOCOL, RESPONSE_KINDS, Envelope, ErrorBody, ItemVariant, Kind
 
 MAX_ENVELOPE_BYTES = 16 * 1024
@@ -44,6 +46,7 @@ Invalid UTF-8 is a ValueError, and a map as a key has been a TypeError in some v
 
 _EVENT, _CONTROL = Kind.EVENT, Kind.CONTROL  # Looking up an enum member costs as much as a function call.
 _OWN_TOPICS = tuple(f"{name}." for name in (*BUILT_IN, "controller"))
+_QUEUE_TOPICS = "covey-queue."
 _VERSION = bytes([PROTOCOL])
 _START_WITHOUT_HEADERS = _VERSION + b"\xdc\x00\x16"  # The msgpack marker of an array of 22 fields.
 encode = msgspec.msgpack.Encoder(enc_hook=models.encode).encode
@@ -53,7 +56,7 @@ _encode_secrets = msgspec.msgpack.Encoder(enc_hook=partial(models.encode, sends_
 _envelope_decoder = msgspec.msgpack.Decoder(Envelope)
 _items_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _error_decoder = msgspec.msgpack.Decoder(ErrorBody)
-_any_decoder = msgspec.msgpack.Decoder()
+_decode_any = msgspec.msgpack.Decoder().decode
 _raw_decoder = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
@@ -153,14 +156,31 @@ def encode_item(value: Any, encode: Callable[[Any], bytes] = encode) -> bytes:
 def encode_with_secrets(value: Any, topic: str = "") -> bytes:
     """Like `encode_item`, but accept pydantic's secrets, with the marks that hide them from taps.
 
-    covey's own services still refuse them, because they store or pass on what they get, which loses the marks.
+    covey's own services still refuse them, because they store or pass on what they get, which loses the marks. They
+    also take only plain data, so they get arrays as lists. The queue is the exception: it does not read a job's data.
     """
     try:
-        return encode_item(value)
+        item = encode_item(value)
     except TypeError:
         if topic.startswith(_OWN_TOPICS):
             raise
         return encode_item(value, _encode_secrets)
+    if "numpy" in sys.modules and topic.startswith(_OWN_TOPICS) and not topic.startswith(_QUEUE_TOPICS):
+        return _list_arrays(item)
+    return item
+
+
+def _list_arrays(item: bytes) -> bytes:
+    """Return an item with lists in place of its arrays; raises TooLarge or TypeError."""
+    try:
+        if not packing.has_packed_array(item):
+            return item
+    except DECODE_ERRORS:
+        return item  # Its receiver reports what is wrong with it.
+    try:
+        return encode_item(packing.decode_as_lists(item))
+    except ValueError as error:
+        raise TypeError(str(error)) from None
 
 
 def join_items(items: list[bytes]) -> bytes:
@@ -268,10 +288,13 @@ def unpack_body(data: bytes | memoryview, compressed: bool) -> bytes | memoryvie
         raise Malformed(f"invalid compressed body: {error}") from None
 
 
-def decode_body(data: bytes | memoryview, compressed: bool = False) -> Any:
-    """Read a body into plain data (dict, list, str, bytes, numbers, None); raises Malformed."""
+def decode_body(data: bytes | memoryview, compressed: bool = False, decode: Callable[[Any], Any] = _decode_any) -> Any:
+    """Read a body into plain data (dict, list, str, bytes, numbers, None); raises Malformed.
+
+    Its arrays stay packed, unless `decode` is one of the decoders in `arrays/packing.py`.
+    """
     try:
-        return _any_decoder.decode(unpack_body(data, compressed))
+        return decode(unpack_body(data, compressed))
     except DECODE_ERRORS as error:
         raise Malformed(f"invalid body: {error}") from None
 
@@ -322,7 +345,7 @@ def _sendable_values(values: object) -> dict[str, Any]:
     sendable = {}
     for key, value in values.items():
         try:
-            sendable[_printable(key)] = scrub_data(_any_decoder.decode(encode(value)))
+            sendable[_printable(key)] = scrub_data(packing.decode_as_lists(encode(value)))
         except (*DECODE_ERRORS, OverflowError, TooLarge):
             sendable[_printable(key)] = _printable(value)
     return sendable

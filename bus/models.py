@@ -15,20 +15,16 @@ from pathlib import PurePath
 from typing import Any, NamedTuple, get_origin
 
 import msgspec
-from covey.errors import Malformed, TooLarge, UsageError
+from covey.errors import Malformed, UsageError
 
 from . import pydantic_types, secret_values, unset_fields
 from .annotations import unresolved_error
+from .arrays import dtypes, fitting, packing
 from .pydantic_aliases import refusing_lost_fields
 from .pydantic_types import StandIn, explain_failure, is_model, is_pydantics
 
-NUMPY_KINDS = "biufSUO"
-"""The kinds of numpy data that have an exact plain form: booleans, integers, floats, bytes, strings and objects."""
-
 MAX_ENCODED_BYTES = 16 * 1024 * 1024
 """The size of the largest value that a message can hold."""
-
-ENCODED_FLOAT_BYTES = 9
 
 
 def _copy_time(cls: type[date | time], value: date | time) -> object:
@@ -80,6 +76,8 @@ def register_type[T](cls: type[T], encode: Callable[[T], object], decode: Callab
 def convert[T](value: Any, annotation: type[T], subject: str) -> T:
     """Validate plain data as a type; raises Malformed, whose message starts with `subject`."""
     try:
+        if fitting.needs_fitting(value, annotation):
+            value = fitting.fit(value, annotation)
         return msgspec.convert(value, adapt(annotation), dec_hook=decode)  # type: ignore[no-any-return]
     except msgspec.ValidationError as error:
         raise Malformed(f"{subject} does not have the expected type: {error}") from None
@@ -130,24 +128,9 @@ def _find_encoder(value: Any) -> Callable[[Any], object] | None:
             return _conversions[cls].encode
     if isinstance(value, PurePath):
         return os.fspath
-    # A long double has no plain form, so `tolist` would return it again.
-    if _is_numpy(type(value)) and value.dtype.kind in NUMPY_KINDS and value.dtype.char != "g":
-        return _list_array
+    if packing.is_numpy_value(value):
+        return partial(packing.pack, max_bytes=MAX_ENCODED_BYTES)
     return next((_PLAIN_COPIES[cls] for cls in type(value).__mro__ if cls in _PLAIN_COPIES), None)
-
-
-def _list_array(array: Any) -> object:
-    """Return the plain form of a numpy value; raises TooLarge before it spends seconds on one that cannot fit."""
-    min_bytes = array.size * (ENCODED_FLOAT_BYTES if array.dtype.kind == "f" else 1)
-    if min_bytes > MAX_ENCODED_BYTES:
-        message = f"an array of at least {min_bytes} bytes, at most {MAX_ENCODED_BYTES} are allowed"
-        raise TooLarge(message, "send it in parts")
-    return array.tolist()
-
-
-def _is_numpy(annotation: object) -> bool:
-    numpy = sys.modules.get("numpy")
-    return numpy is not None and isinstance(annotation, type) and issubclass(annotation, numpy.ndarray | numpy.generic)
 
 
 def _encode_field(sends_secrets: bool, value: Any) -> Any:
@@ -188,8 +171,8 @@ def decode(annotation: Any, value: Any) -> Any:
         return annotation.validate(value)
     if isinstance(cls, type) and issubclass(cls, PurePath) and isinstance(value, str):
         return cls(value)
-    if _is_numpy(cls) and cls is sys.modules["numpy"].ndarray and isinstance(value, list):
-        return sys.modules["numpy"].array(value)
+    if dtypes.is_array_type(cls):
+        return dtypes.require_array(value, original)
     if isinstance(cls, type) and not issubclass(type(value), cls):
         validate = pydantic_types.find_validator(annotation, decode)
         return validate(value) if validate else value

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 from covey.bus import models, unset_fields
 from covey.bus.annotations import evaluate_annotation, explaining_unresolved
+from covey.bus.arrays.decoding import decode_typed, make_decoder
 from covey.bus.codec import DECODE_ERRORS, encode_with_secrets
 from covey.bus.pydantic_types import has_models, read_default
 from covey.bus.rpc.services.service import annotated_function, unbound_parameters
@@ -42,13 +43,13 @@ class BodyDecoder:
 
     def __init__(self, annotation: Any) -> None:
         with explaining_unresolved("a job's body"):
-            self._decoder = msgspec.msgpack.Decoder(models.adapt(annotation), dec_hook=models.decode)
+            self._decoder = make_decoder(models.adapt(annotation), dec_hook=models.decode)
         self._has_models = has_models(annotation)
 
     def decode(self, encoded_body: bytes, subject: str) -> Any:
         """Return the body; raises BadArguments, which names the `subject` that it was meant for."""
         try:
-            decoded = self._decoder.decode(encoded_body)
+            decoded = decode_typed(self._decoder, encoded_body)
         except DECODE_ERRORS as error:
             raise BadArguments(f"invalid body for {subject}: {error}") from None
         if self._has_models:

@@ -8,14 +8,15 @@ from typing import Any
 
 import msgspec
 from covey.bus import codec
+from covey.bus.arrays.packing import unpack_extension
 from covey.bus.messages import Envelope, Kind
 from covey.bus.rpc.timing.deadlines import Deadlines
 from covey.errors import ConnectionLost, CoveyError, Malformed, Overloaded
 
 from .kept_replies import KeptReply, current_keeper
 
-_item_decoder = msgspec.msgpack.Decoder()
-_batch_decoder = msgspec.msgpack.Decoder(list[Any])
+_item_decoder = msgspec.msgpack.Decoder(ext_hook=unpack_extension)
+_batch_decoder = msgspec.msgpack.Decoder(list[Any], ext_hook=unpack_extension)
 
 MAX_PENDING_CALLS = 15_000
 """Maximum calls in flight, chosen so that all responses fit into the broker's window."""

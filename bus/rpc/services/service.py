@@ -17,6 +17,8 @@ from typing import Annotated, Any, Literal, NamedTuple, Protocol, Union, get_arg
 import msgspec
 from covey.bus import models, unset_fields
 from covey.bus.annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
+from covey.bus.arrays.decoding import decode_typed, make_decoder
+from covey.bus.arrays.packing import decode_plain
 from covey.bus.codec import DECODE_ERRORS, check_body, split_items
 from covey.bus.messages import MAX_CONCURRENT_REQUESTS, Envelope, Role, split_address
 from covey.bus.pydantic_types import has_models, has_secrets, read_default
@@ -223,7 +225,7 @@ def _choose_request_passing(
 
 
 def _make_decoders(arguments_type: Any) -> tuple[msgspec.msgpack.Decoder[Any], msgspec.msgpack.Decoder[list[Any]]]:
-    decoder = partial(msgspec.msgpack.Decoder, dec_hook=models.decode)
+    decoder = partial(make_decoder, dec_hook=models.decode)
     with explaining_unresolved(f"an argument of '{arguments_type.__name__}'"):
         return decoder(arguments_type), decoder(list[arguments_type])
 
@@ -302,7 +304,7 @@ class Verb:
     def _decode_item(self, item: Any) -> Any:
         """Return the arguments of one request, or the CoveyError with which to respond to it."""
         try:
-            decoded = self.signature.item_decoder.decode(item)
+            decoded = decode_typed(self.signature.item_decoder, item)
             if self._has_models:
                 unset_fields.restore(decoded, item)
             if self.handles_batches:
@@ -310,7 +312,7 @@ class Verb:
             arguments = msgspec.structs.asdict(decoded)
             if self.signature.takes_any_keyword:
                 # The struct has dropped the keywords that it does not declare, which `**kwargs` must receive.
-                arguments = msgspec.msgpack.decode(item) | arguments
+                arguments = decode_plain(item) | arguments
                 if bound := _bound_keywords(self.function).intersection(arguments):
                     raise msgspec.ValidationError(f"`{min(bound)}` is set by the service")
         except DECODE_ERRORS as error:

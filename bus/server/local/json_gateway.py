@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import msgspec
 from covey.bus import codec
+from covey.bus.arrays.packing import decode_as_lists
 from covey.bus.headers import check_headers
 from covey.bus.messages import HELLO, MAX_NAME_LENGTH, MAX_TIMEOUT_SECONDS, READ, WELCOME, Envelope, Hello, Kind
 from covey.bus.rpc.calls.batching import MAX_TOPICS
@@ -229,7 +230,7 @@ def _reply_frames(kind: Kind, item: Any) -> list[bytes]:
     try:
         if kind is Kind.ERROR:
             return _error_frames(codec.decode_error(item))
-        return [b"ok", msgspec.json.encode(codec.decode_body(item))]
+        return [b"ok", msgspec.json.encode(codec.decode_body(item, decode=decode_as_lists))]
     except (TypeError, RecursionError) as error:
         return _error_frames(Malformed(f"the reply cannot be expressed in JSON: {error}"))
 

@@ -11,13 +11,11 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import covey
-import numpy
 import pytest
 from covey.bus import models
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.components.interfaces.registry_keys import pack_value
-from numpy.typing import NDArray
 from pydantic import BaseModel
 
 pytestmark = pytest.mark.slow
@@ -40,14 +38,10 @@ def next_address(address: IPv4Address) -> IPv4Address:
     return address + 1
 
 
-def total(values: NDArray[numpy.float64], path: Path) -> Any:
-    return [values.sum(), path.name]
-
-
 @pytest.fixture
 async def bus(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[covey.Connection]:
     monkeypatch.setattr(models, "_conversions", {})
-    handlers = {"echo": lambda value: value, "next": next_address, "total": total}
+    handlers = {"echo": lambda value: value, "next": next_address}
     async with run_broker(BrokerSettings(f"{folder}/run")), covey.connect(folder) as bus, bus.serve("v", handlers):
         yield bus
 
@@ -67,24 +61,6 @@ async def test_each_value_arrives_in_its_documented_form_and_call_as_restores_it
         assert await bus.call_as(type(sent), "v", "echo", value=sent) == sent
     with pytest.raises(covey.Malformed, match=r"the result of 'v\.echo'"):
         await bus.call_as(Upload, "v", "echo", value={"path": 1, "day": "2026-01-31"})
-
-
-async def test_numpy_values_arrive_as_plain_data_unless_that_would_change_them(bus: covey.Connection) -> None:
-    scalars = [numpy.int64(1), numpy.float32(0.5), numpy.float64(2.5), numpy.bool_(True), numpy.str_("a")]
-    received = await bus.call("v", "echo", value=[*scalars, numpy.eye(2, dtype=int), Sample(value=numpy.int8(3))])
-    assert repr(received) == "[1, 0.5, 2.5, True, 'a', [[1, 0], [0, 1]], {'value': 3}]"
-    assert await bus.call("v", "total", values=numpy.ones(3), path=Path("/a/b")) == [3.0, "b"]
-    for value in (numpy.datetime64(1, "ns"), numpy.longdouble(1), numpy.complex64(1)):
-        with pytest.raises(covey.UsageError, match="register_type"):
-            await bus.call("v", "echo", value=value)
-    with pytest.raises(covey.BadArguments):
-        await bus.call("v", "total", values=[[1], [1, 2]], path="a")
-
-
-async def test_an_array_that_cannot_fit_is_refused_without_being_converted(bus: covey.Connection) -> None:
-    for scalar in (0.5, 1, True):
-        with pytest.raises(covey.TooLarge, match="an array of at least"):
-            await bus.call("v", "echo", value=Sample(value=numpy.broadcast_to(scalar, 10**12)))
 
 
 async def test_a_registered_type_travels_in_both_directions(bus: covey.Connection) -> None:
