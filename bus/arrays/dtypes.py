@@ -22,7 +22,7 @@ def is_array_type(annotation: Any) -> bool:
 
 
 def read_scalar_types(annotation: Any) -> list[Any]:
-    """Return the classes that `ndarray[shape, dtype[...]]` allows as elements. They can be abstract, as `floating` is."""
+    """Return the classes that `ndarray[shape, dtype[...]]` allows as elements, such as the abstract `floating`."""
     dtypes = get_args(annotation)[1:]
     return _list_classes(dtypes[0] if dtypes else Any)
 
@@ -47,7 +47,7 @@ def has_scalar_type(array: Any, scalar_types: Sequence[Any]) -> bool:
 
 
 def require_array(value: Any, annotation: Any) -> Any:
-    """Return a value if it is an array of an annotated type; raises ValueError. `fitting.py` has converted it if it can."""
+    """Return a value if it is an array of an annotated type; raises ValueError. `fit` has converted it already."""
     if not isinstance(value, sys.modules["numpy"].ndarray):
         raise ValueError(f"Expected an array, got `{type(value).__name__}`")
     if not has_scalar_type(value, read_scalar_types(annotation)):

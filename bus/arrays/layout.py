@@ -100,7 +100,7 @@ class Layout:
 
     @property
     def has_list_form(self) -> bool:
-        """Whether the elements are plain data, which complex numbers and times are not, in a bearable number of lists."""
+        """Whether the lists would be few enough, and hold plain data, which complex numbers and times are not."""
         list_count = sum(accumulate(self.shape[:-1], mul))
         return self._kind not in "cmM" and list_count <= FREE_LISTS + MAX_LISTS_PER_BYTE * len(self.data)
 

@@ -28,7 +28,7 @@ def is_numpy_value(value: object) -> bool:
 
 
 def pack(value: Any, max_bytes: int) -> object:
-    """Return what msgspec sends for a numpy array or scalar; raises TypeError, or TooLarge before it copies anything."""
+    """Return what msgspec sends for a numpy array or scalar; raises TypeError, or TooLarge before any copy."""
     if value.nbytes > max_bytes:
         raise TooLarge(f"an array of {value.nbytes} bytes, at most {max_bytes} are allowed", "send it in parts")
     # A scalar has another `tolist`. So does a subclass whose bytes are not all of its value, such as a masked array.
@@ -72,7 +72,7 @@ def _import_numpy() -> ModuleType | None:
     return None
 
 
-class ArrayFound(ValueError):  # noqa: N818
+class ArrayFound(ValueError):
     """Interrupts msgspec at the first array."""
 
 

@@ -53,7 +53,7 @@ from covey.bus.transport.ipc import IpcConnection
 from covey.bus.transport.priorities import USER_LABEL, is_for_user, without_user_label
 from covey.bus.transport.trust import RateLimit
 from covey.config.fields.quantity_text import DurationLike, to_seconds
-from covey.config.utilities.routine import POLL_PREFIX
+from covey.config.utilities.routine import BUILT_IN, POLL_PREFIX
 from covey.errors import (
     ConnectionLost,
     CoveyError,
@@ -206,7 +206,9 @@ class Client:
         self._outbox = Outbox(self._open_transport(), self._sequences)
         self._inbox = Inbox(self._consume, self._outbox.connection.read_ahead)
         self._receive = self._inbox.put if self._is_component else self._consume
-        self._calls = PendingCalls(lambda count: self._subscriptions.count_losses(undecodable=count))
+        self._calls = PendingCalls(
+            lambda count: self._subscriptions.count_losses(undecodable=count), unpacks_arrays=self.name not in BUILT_IN
+        )
         progress = None if self._is_component else Progress(self._report_progress)  # Components are not probed.
         self._dispatcher = RequestDispatcher(self._outbox, self._is_component, progress)
         self._streams = ProvidedStreams(self._outbox, self._dispatcher)

@@ -8,28 +8,31 @@ from typing import Any
 
 import msgspec
 from covey.bus import codec
-from covey.bus.arrays.packing import unpack_extension
+from covey.bus.arrays.packing import decode_plain, unpack_extension
 from covey.bus.messages import Envelope, Kind
 from covey.bus.rpc.timing.deadlines import Deadlines
 from covey.errors import ConnectionLost, CoveyError, Malformed, Overloaded
 
 from .kept_replies import KeptReply, current_keeper
 
-_item_decoder = msgspec.msgpack.Decoder(ext_hook=unpack_extension)
-_batch_decoder = msgspec.msgpack.Decoder(list[Any], ext_hook=unpack_extension)
-
 MAX_PENDING_CALLS = 15_000
 """Maximum calls in flight, chosen so that all responses fit into the broker's window."""
 
 
 class PendingCalls:
-    """Futures by request id. An expired call gets a plain TimeoutError; `on_undecodable` counts invalid responses."""
+    """Futures by request id. An expired call gets a plain TimeoutError; `on_undecodable` counts invalid responses.
 
-    def __init__(self, on_undecodable: Callable[[int], None] = lambda count: None) -> None:
+    A client that only passes results on does not unpack their arrays. That would need numpy, or lose their dtypes.
+    """
+
+    def __init__(self, on_undecodable: Callable[[int], None] = lambda count: None, unpacks_arrays: bool = True) -> None:
         self.on_lost: Callable[[str], None] = lambda reason: None
         """Called when the broker will respond to no earlier call."""
         self._loop = asyncio.get_running_loop()
         self._on_undecodable = on_undecodable
+        ext_hook = unpack_extension if unpacks_arrays else None
+        self._decode_item = msgspec.msgpack.Decoder(ext_hook=ext_hook).decode
+        self._decode_batch = msgspec.msgpack.Decoder(list[Any], ext_hook=ext_hook).decode
         self._futures: dict[int, asyncio.Future[Any]] = {}
         self._keepers: dict[int, KeptReply] = {}
         # A random start keeps a restarted client from accepting responses to its predecessor's calls.
@@ -64,7 +67,7 @@ class PendingCalls:
         try:
             data = codec.unpack_body(body, envelope.compressed)
             try:
-                results = [_decode_result(data)] if envelope.count == 1 else _batch_decoder.decode(data)
+                results = [_decode_result(data, self._decode_item)] if envelope.count == 1 else self._decode_batch(data)
             except codec.DECODE_ERRORS:
                 for item_envelope, item in codec.split_message(envelope, body):  # Only the invalid ones must fail.
                     self.handle_replies(item_envelope, item)
@@ -145,8 +148,8 @@ def read_response(envelope: Envelope, body: bytes, call_id: int) -> Any:
     return result
 
 
-def _decode_result(data: bytes | memoryview) -> Any:
+def _decode_result(data: bytes | memoryview, decode: Callable[[Any], Any] = decode_plain) -> Any:
     try:
-        return _item_decoder.decode(data)
+        return decode(data)
     except codec.DECODE_ERRORS as error:
         raise Malformed(f"invalid response: {error}") from None

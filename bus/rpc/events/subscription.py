@@ -19,6 +19,7 @@ from typing import Any
 
 import msgspec
 from covey.bus import codec, models, unset_fields
+from covey.bus.arrays.packing import unpack_extension
 from covey.bus.headers import decoded_size
 from covey.bus.messages import (
     ALL_NODES,
@@ -80,8 +81,8 @@ _USUAL_FIELDS = (repeat(0), repeat(""), repeat(False), repeat(NO_HEADERS))
 _CONTAINERS = frozenset({dict, list})
 """The types of bodies that can hold a model."""
 
-_any_decoder = msgspec.msgpack.Decoder()
-_list_decoder = msgspec.msgpack.Decoder(list[Any])
+_any_decoder = msgspec.msgpack.Decoder(ext_hook=unpack_extension)
+_list_decoder = msgspec.msgpack.Decoder(list[Any], ext_hook=unpack_extension)
 
 
 class Event(msgspec.Struct, frozen=True, gc=False):

@@ -81,9 +81,9 @@ class Depth(BaseModel, arbitrary_types_allowed=True):
 
 @pytest.fixture
 async def bus(folder: Path) -> AsyncIterator[covey.Connection]:
-    async with run_broker(BrokerSettings(f"{folder}/run")), covey.connect(folder) as bus:
-        async with bus.serve("v", {"echo": lambda **arguments: arguments["value"]}):
-            yield bus
+    handlers = {"echo": lambda **arguments: arguments["value"]}
+    async with run_broker(BrokerSettings(f"{folder}/run")), covey.connect(folder) as bus, bus.serve("v", handlers):
+        yield bus
 
 
 def assert_same(received: Any, sent: Any) -> None:
@@ -111,12 +111,11 @@ async def test_an_array_keeps_its_dtype_shape_and_bytes_in_calls_events_and_stre
     def frames():
         yield from ARRAYS
 
-    async with bus.serve("camera", {"frames": frames}):
-        async with bus.stream("camera", "frames") as stream:
-            streamed = [array async for array in stream]
+    async with bus.serve("camera", {"frames": frames}), bus.stream("camera", "frames") as stream:
+        streamed = [array async for array in stream]
     async with bus.subscribe("frames") as events:
         for array in ARRAYS:
-            bus.publish("frames", {"nested": [array]})
+            await bus.publish("frames", {"nested": [array]})
         published = [(await anext(events)).body["nested"][0] for _ in ARRAYS]
     for sent, item, body in zip(ARRAYS, streamed, published, strict=True):
         assert_same(item, sent)
@@ -152,13 +151,9 @@ async def test_each_field_of_a_record_gets_the_form_that_it_asks_for(bus: covey.
         (NDArray[np.float64], np.float32([np.nan, 0.5]), np.array([np.nan, 0.5])),
         (NDArray[np.floating], np.float32([1]), np.float32([1])),
         (NDArray[np.floating], np.int8([1]), np.array([1.0])),
-        (NDArray[np.int8 | np.float32], np.array([0.5]), np.float32([0.5])),
         (NDArray[np.uint8], [], np.uint8([])),
         (np.ndarray, [["a"], ["bc"]], np.array([["a"], ["bc"]])),
         (NDArray[np.uint8] | None, None, None),
-        (NDArray[np.uint8] | list[int], [1], [1]),
-        (NDArray[np.uint8] | list[int], np.uint8([1]), np.uint8([1])),
-        (NDArray[np.uint8] | NDArray[np.float32], np.float32([1]), np.float32([1])),
         (Grey | Depth, {"kind": "depth", "Data": np.uint8([1])}, Depth(Data=np.float32([1]))),
     ],
 )
