@@ -85,12 +85,13 @@ class NewJob(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class JobDefaults(msgspec.Struct, frozen=True):
     """A worker's options for the jobs whose producer has omitted them. None leaves a job's option as it is.
 
-    `owner` names the worker's program.
+    `owner` names the worker's program. A worker that `takes_encoded_body` decodes and validates each body itself.
     """
 
     attempts: Attempts | None = None
     timeout: TimeoutSeconds | None = None
     owner: Maybe[Annotated[str, Meta(max_length=MAX_NAME_LENGTH)]] = msgspec.UNSET
+    takes_encoded_body: bool = False
 
 
 NewJobs = Annotated[list[NewJob], Meta(max_length=MAX_JOBS_PER_CALL)]
@@ -146,7 +147,8 @@ class Assignment(Claim, frozen=True):
     """A job for a worker to start now. `attempt` counts from 1 up to `attempts`. Only an event has a `topic`.
 
     `has_lost_worker` is set if a worker fell silent while it had the job, which may have used no attempt.
-    `encoded_body` is set if the producer's encoding has marks, which `body` has lost.
+    `encoded_body` is the body as the producer has encoded it. For a worker that `takes_encoded_body`, it replaces
+    `body`. Other workers get it in addition if it may have marks, which decoding loses.
     """
 
     body: Any

@@ -84,7 +84,7 @@ class PlainEvents:
         while True:
             try:
                 async with self._bus.subscribe(pattern, node="all") as events:
-                    events.keeps_encoding = True
+                    events.skip_decoding()
                     self._started[pattern].set()
                     await self._store_until_flood(dispatcher, pattern, events)
             except covey.CoveyError as error:

@@ -202,6 +202,11 @@ class Subscription:
     def keeps_encoding(self, value: bool) -> None:
         self._receiver.keeps_encoding = value
 
+    def skip_decoding(self) -> None:
+        """Give each event only its `encoded_body`, which is not validated, and None as its `body`."""
+        self._receiver.keeps_encoding = True
+        self._receiver.decodes_bodies = False
+
     @property
     def missed(self) -> int:
         """The number of events that this subscription has lost so far, on any topic."""
@@ -257,6 +262,7 @@ class Receiver:
         self.spec = spec
         self.middleware: tuple[Middleware, ...] = ()
         self.keeps_encoding = False
+        self.decodes_bodies = True
         self.peers: set[int] | None = None
         """For a subscription to all nodes, the nodes that it covers besides the local one."""
         self._unconfirmed_peers: set[int] = set()
@@ -540,12 +546,7 @@ class Receiver:
         """Make the last `wanted` events of a message the next to be read; raises Malformed."""
         envelope = message.envelope
         data, count = codec.unpack_body(message.body, envelope.compressed), envelope.count
-        try:
-            bodies = [_any_decoder.decode(data)] if count == 1 else _list_decoder.decode(data)
-        except codec.DECODE_ERRORS as error:
-            raise Malformed(f"a body that does not decode: {error}") from None
-        if len(bodies) != count:
-            raise Malformed(f"a batch of {len(bodies)} events, its envelope says {count}")
+        bodies = _decode_bodies(data, count) if self.decodes_bodies else [None] * count
         source, topic, skipped = envelope.source, envelope.topic, count - wanted
         first_sequence = envelope.sequence + skipped
         if skipped:
@@ -847,3 +848,14 @@ class Subscriptions:
             and (is_local if spec.node in (0, self._local_node) else number == str(spec.node))
         )
         return tuple(dict.fromkeys(chain.from_iterable(matching)))
+
+
+def _decode_bodies(data: bytes | memoryview, count: int) -> list[Any]:
+    """Return the bodies of the `count` events of a message; raises Malformed."""
+    try:
+        bodies = [_any_decoder.decode(data)] if count == 1 else _list_decoder.decode(data)
+    except codec.DECODE_ERRORS as error:
+        raise Malformed(f"a body that does not decode: {error}") from None
+    if len(bodies) != count:
+        raise Malformed(f"a batch of {len(bodies)} events, its envelope says {count}")
+    return bodies

@@ -140,7 +140,7 @@ class Jobs:
     def _start(self, queue: str, job: Assignment, at: float) -> JobStep:
         step = JobStep(queue, job.id, "started", attempt=job.attempt, attempts=job.attempts)
         self._running[queue, job.id, job.claim] = at, step
-        return replace(step, data=job.body, has_lost_worker=bool(job.has_lost_worker))
+        return replace(step, data=_read_body(job), has_lost_worker=bool(job.has_lost_worker))
 
     def _end(self, queue: str, outcome: _Outcome, at: float) -> JobStep:
         unseen = JobStep(queue, outcome.id, "started")
@@ -153,6 +153,16 @@ class Jobs:
             return replace(step, outcome="postponed", error=error)
         has_attempts_left = None if started_at is None else step.attempt < step.attempts
         return replace(step, outcome="failed", error=error, is_retried=False if outcome.final else has_attempts_left)
+
+
+def _read_body(job: Assignment) -> Any:
+    """Return a started job's body. The broker has replaced an encoded one that has secrets."""
+    if not job.encoded_body:
+        return job.body
+    try:
+        return decode_body(job.encoded_body)
+    except Malformed:
+        return job.encoded_body
 
 
 def _list_event_steps(event: _NewEvent, result: Published) -> list[JobStep]:

@@ -12,6 +12,7 @@ from typing import Any, cast
 
 import msgspec
 from covey.bus import models
+from covey.bus.arrays.packing import decode_plain
 from covey.bus.codec import decode_body, encode_item
 from covey.bus.rpc.client import DEFAULT_DRAIN_SECONDS, Client, read_drain
 from covey.bus.rpc.events.subscription import wildcard_hint
@@ -87,7 +88,7 @@ class Job:
         """
         job = await self._wait_for_end(math.inf if timeout is None else clamp_wait(to_seconds(timeout), math.inf))
         if job.error is None:
-            return decode_body(job.encoded_result)
+            return decode_body(job.encoded_result, decode=decode_plain)
         if job.state == "done":
             message = f"the job {self.id} of '{self.queue}' is done, but its result was dropped: {job.error.message}"
             raise ResultDropped(message, "the job has run, so adding it again would repeat its effects")
@@ -370,7 +371,7 @@ class Queue:
         options = _given_options(attempts, timeout)
         if owner is not None:
             options["owner"] = owner
-        defaults = self._read_defaults(options)
+        defaults = self._read_defaults(options | {"takes_encoded_body": True})
 
         def work() -> AbstractAsyncContextManager[None]:
             job_handler = JobHandler(self._bus, self.name, handler, concurrency or 1, isolate)

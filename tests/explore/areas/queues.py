@@ -2,12 +2,15 @@
 
 import asyncio
 import math
+import random
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
 import covey
+import msgspec
+from covey.components.client.queues.bodies import compress
 
 from explore.sites import NODES
 from explore.steps import step
@@ -19,6 +22,18 @@ ATTEMPTS = 20
 """So many that the faults of an episode do not use them up."""
 CANCEL_SECONDS = 20
 """The delay of a job that its producer cancels."""
+
+AWKWARD_QUEUE = "awkward"
+AWKWARD_BODIES = {
+    "flood": lambda: compress(msgspec.msgpack.encode(random.Random(0).randbytes(300_000))),
+    "large": lambda: compress(msgspec.msgpack.encode([{"name": "abcdefg", "value": 1}] * 50_000)),
+    "deep": lambda: compress(b"\x91" * 100_000 + b"\x01"),
+    "no-text": lambda: compress(b"\xa1\xff"),
+    "truncated": lambda: compress(b"\x92\x01"),
+    "no-lz4": lambda: b"\x09\0\0\0junk",
+}
+"""Compressed bodies, as a program in another language may send them. Only the first two are valid."""
+FLOOD_JOBS = 12
 
 OPERATOR_COMMANDS = ("queue put", "queue retry", "queue rm", "queue subscribe", "queue unsubscribe")
 OPERATOR_LINES = (
@@ -52,6 +67,7 @@ class Queues(Area):
         super().__init__(world)
         self._jobs: list[JobRecord] = []
         self._producers: list[asyncio.Task[None]] = []
+        self._awkward_producers: list[asyncio.Task[None]] = []
         self._workers: list[asyncio.Task[None]] = []
         self._worker_cancelled_at = -math.inf
         self._last_worker: asyncio.Task[None] | None = None
@@ -146,6 +162,32 @@ class Queues(Area):
             is_removed = await job.cancel()
             record.is_cancelled = is_removed and self.world.now() < record.put_at + CANCEL_SECONDS / 2
 
+    @step("locks", node=NODES, kind=tuple(AWKWARD_BODIES))
+    async def put_awkward_jobs(self, node: str, kind: str) -> None:
+        self._awkward_producers.append(self.world.spawn(self._run_awkward_jobs(node, kind)))
+
+    async def _run_awkward_jobs(self, node: str, kind: str) -> None:
+        """Add a flood of jobs, or one with a large or a bad body. A valid one must be done, and any other must fail."""
+
+        async def measure(body: object) -> int:
+            return len(msgspec.msgpack.encode(body))
+
+        started_at = self.world.now()
+        bus = self.world.buses[node]
+        queue = bus.queue(AWKWARD_QUEUE)
+        ids = [f"{kind}-{started_at}-{number}" for number in range(FLOOD_JOBS if kind == "flood" else 1)]
+        put = partial(bus.call, "covey-queue", "put", queue=AWKWARD_QUEUE, compressed_body=AWKWARD_BODIES[kind]())
+        try:
+            async with queue.work(measure, concurrency=4):
+                await asyncio.gather(*(put(id=job_id) for job_id in ids))
+                await asyncio.gather(*(queue.job(job_id).result(timeout=30) for job_id in ids))
+            outcome = "done"
+        except covey.CoveyError as error:
+            outcome = error.code
+        expected = "done" if kind in ("flood", "large") else covey.JobFailed.code
+        if outcome != expected and self.world.is_calm_since(started_at - GRACE_SECONDS):
+            self.world.report("awkward-job", f"a job of the kind {kind} on {node} has ended with {outcome}")
+
     def _may_be_discarded(self, record: JobRecord) -> bool:
         """Whether a restore may have undone the job or its completion, or it may have gone to another cluster."""
         since = record.put_at - GRACE_SECONDS
@@ -211,11 +253,15 @@ class Queues(Area):
             await self.world.query("covey-queue", "pause", queue=QUEUE, paused=False)
         if listing and listing["total"]:
             await self.world.query("covey-queue", "remove", queue=QUEUE, state="failed")
+        is_awkward_queue_idle = all(producer.done() for producer in self._awkward_producers)
+        if self._awkward_producers and is_awkward_queue_idle:
+            await self.world.query("covey-queue", "remove", queue=AWKWARD_QUEUE)
         if listing and not self._last_worker and not self._wound_down:
             self._last_worker = self.world.spawn(self._work(NODES[0], concurrency=64))
 
     async def wind_down(self) -> None:
-        await cancel_all(task for task in (*self._producers, *self._workers, self._last_worker) if task)
+        tasks = (*self._producers, *self._awkward_producers, *self._workers, self._last_worker)
+        await cancel_all(task for task in tasks if task)
         self._wound_down = True
 
     async def unsettled(self) -> AsyncIterator[Unsettled]:
@@ -224,6 +270,8 @@ class Queues(Area):
                 if queue["workers"] or queue["running"]:
                     yield Unsettled("leak/job-worker", f"the workers have ended, but the queue is {queue}")
             return
+        if not all(producer.done() for producer in self._awkward_producers):
+            yield Unsettled("awkward-job", "a flood, or a job with a large or a bad body, has not ended")
         for number, (record, producer) in enumerate(zip(self._jobs, self._producers, strict=True)):
             if not producer.done() and not self._may_be_discarded(record):
                 yield Unsettled("job-lost", f"job {number} has no result: {record}")
