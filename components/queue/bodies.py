@@ -4,7 +4,7 @@ from collections import OrderedDict
 
 from covey.components.interfaces.queue import JobKey
 
-from .records import Record
+from .jobs import Job
 from .storage import Storage
 
 MAX_CACHED_BYTES = 32 * 2**20
@@ -22,26 +22,26 @@ class Bodies:
         self._cache: OrderedDict[tuple[JobKey, int], bytes] = OrderedDict()  # An id can be used again, a number not.
         self._bytes = 0
 
-    def keep(self, key: JobKey, record: Record, jobs_ahead: int) -> None:
-        """Keep the data of a record, if its job will soon be handed out."""
-        if record.state not in ("ready", "running") or not record.data or jobs_ahead > MAX_JOBS_AHEAD:
+    def keep(self, key: JobKey, job: Job, jobs_ahead: int) -> None:
+        """Keep the data of a job, if its job will soon be handed out."""
+        if job.state not in ("ready", "running") or not job.data or jobs_ahead > MAX_JOBS_AHEAD:
             return
-        self._cache[key, record.number] = record.data
-        self._bytes += ENTRY_BYTES + len(record.data)
+        self._cache[key, job.spec.number] = job.data
+        self._bytes += ENTRY_BYTES + len(job.data)
         while self._bytes > MAX_CACHED_BYTES:
             self._bytes -= ENTRY_BYTES + len(self._cache.popitem(last=False)[1])
 
-    def take(self, key: JobKey, record: Record) -> bytes | None:
+    def take(self, key: JobKey, job: Job) -> bytes | None:
         """Return a job's data if it is in memory, and stop keeping it."""
-        data = self._cache.pop((key, record.number), None)
+        data = self._cache.pop((key, job.spec.number), None)
         if data:
             self._bytes -= ENTRY_BYTES + len(data)
-        return record.data or data
+        return job.data or data
 
-    def peek(self, key: JobKey, record: Record) -> bytes | None:
+    def peek(self, key: JobKey, job: Job) -> bytes | None:
         """Return a job's data if it is in memory."""
-        return record.data or self._cache.get((key, record.number))
+        return job.data or self._cache.get((key, job.spec.number))
 
-    async def read(self, key: JobKey, record: Record) -> bytes | None:
-        """Return the data of a job whose record is stored, or None if the job has ended meanwhile."""
-        return self.peek(key, record) or await self._storage.read_data(key, record)
+    async def read(self, key: JobKey, job: Job) -> bytes | None:
+        """Return the data of a job whose job is stored, or None if the job has ended meanwhile."""
+        return self.peek(key, job) or await self._storage.read_data(key, job)

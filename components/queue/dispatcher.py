@@ -18,11 +18,12 @@ from covey.components.interfaces.queue import Exchanged, JobDetails, JobKey, Job
 from .bodies import Bodies
 from .done_jobs import DoneJobs
 from .follower import Follower
+from .jobs import NO_DATA, Done, Job
 from .lanes import LANE_BYTES, Lane, estimate_event, estimate_exchange, split_events
 from .loading import Loader, load_table
 from .machine import Delivery, QueueMachine
 from .polls import Polls, wait_up_to
-from .records import NO_DATA, Publication, Record, add_body, unpack_data
+from .records import Publication, add_body, describe, unpack_data
 from .storage import Entry, Storage
 
 TICK_SECONDS = 0.25
@@ -107,21 +108,22 @@ class Dispatcher:
         # A worker that reports on the last known jobs learns of the next from its poll, so that a burst shares commits.
         has_emptied_queue = report["outcomes"] and not self._machine.can_hand_out(name)
         take = 0 if has_emptied_queue else report["take"]
+        arguments: dict[str, Any] = report | {"take": take}
 
         async def prepare() -> None:
             if take:  # A put that has returned may have added a job with a higher priority than all known ones.
                 await self._follower.catch_up()
             await self.done_jobs.recall_keys((name, outcome.id) for outcome in report["outcomes"])
 
-        def apply(machine: QueueMachine) -> tuple[Exchanged, list[Record], bool]:
-            response = machine.exchange(**report | {"take": take})
+        def apply(machine: QueueMachine) -> tuple[Exchanged, list[Job], bool]:
+            response = machine.exchange(**arguments)
             return response, [self._table.jobs[name, job.id] for job in response.jobs], machine.can_hand_out(name)
 
         size = estimate_exchange(report["outcomes"], min(take, self._machine.count_ready(name)))
-        response, records, has_ready_jobs = await self.execute(apply, ("exchange", name), prepare, size)
+        response, assigned, has_ready_jobs = await self.execute(apply, ("exchange", name), prepare, size)
         if take and has_ready_jobs and not response.jobs:  # The jobs are withheld because one runs alone.
             await asyncio.sleep(WITHHELD_SECONDS)
-        bodies = await self._read_bodies(name, [job.id for job in response.jobs], records)
+        bodies = await self._read_bodies(name, [job.id for job in response.jobs], assigned)
         jobs = [add_body(job, data) for job, data in zip(response.jobs, bodies, strict=True) if data]
         return Exchanged(jobs, response.lost)
 
@@ -130,10 +132,10 @@ class Dispatcher:
         await self._wait_for_jobs(key[0], [key], seconds)
         while True:
             recall = partial(self.done_jobs.recall_keys, [key])
-            record = await self.execute(lambda machine: machine.find(*key), prepare=recall)
-            data = await _reading(self._bodies.read(key, record))
-            if record.data or self._is_current(key, record):
-                return record.describe(key, data or NO_DATA)
+            job = await self.execute(lambda machine: machine.find(*key), prepare=recall)
+            data = await _reading(self._bodies.read(key, job))
+            if job.data or self._is_current(key, job):
+                return describe(job, key, data or NO_DATA)
 
     async def read_statuses(self, name: str, ids: Sequence[str], seconds: float) -> list[JobStatus]:
         """Return the first of these jobs that finish or are gone within `seconds`. With 0, return them in any state."""
@@ -143,8 +145,8 @@ class Dispatcher:
         if not keys:  # This response reveals nothing, so it needs no commit.
             return []
         recall = partial(self.done_jobs.recall_keys, keys)
-        records = await self.execute(lambda machine: list(map(machine.table.jobs.get, keys)), prepare=recall)
-        statuses = [_build_status(job_id, record) for (_, job_id), record in zip(keys, records, strict=True)]
+        jobs = await self.execute(lambda machine: list(map(machine.table.jobs.get, keys)), prepare=recall)
+        statuses = [_build_status(job_id, job) for (_, job_id), job in zip(keys, jobs, strict=True)]
         # A job may have been retried, or added again, since it ended.
         return [status for status in statuses if not seconds or status.state in (None, "done", "failed")]
 
@@ -204,9 +206,9 @@ class Dispatcher:
             self._uncommitted.append(asyncio.get_running_loop().create_future())
             await self._uncommitted[-1]
 
-    async def _read_bodies(self, name: str, ids: list[str], records: list[Record]) -> list[bytes | None]:
+    async def _read_bodies(self, name: str, ids: list[str], assigned: list[Job]) -> list[bytes | None]:
         """Return the data of jobs that were handed out. A job that was removed meanwhile has none."""
-        jobs = [((name, job_id), record) for job_id, record in zip(ids, records, strict=True)]
+        jobs = [((name, job_id), job) for job_id, job in zip(ids, assigned, strict=True)]
         bodies = [self._bodies.take(*job) for job in jobs]
         if missing := [position for position, data in enumerate(bodies) if not data]:
             found = await _reading(asyncio.gather(*(self._bodies.read(*jobs[position]) for position in missing)))
@@ -214,10 +216,10 @@ class Dispatcher:
                 bodies[position] = data if self._is_current(*jobs[position]) else None
         return bodies
 
-    def _is_current(self, key: JobKey, record: Record) -> bool:
+    def _is_current(self, key: JobKey, job: Job) -> bool:
         """Whether a job is still unfinished, and so has had its key all along."""
         current = self._table.jobs.get(key)
-        return current is not None and current.number == record.number and current.state != "done"
+        return current is not None and current.spec.number == job.spec.number and current.state != "done"
 
     # --- the term ---
 
@@ -280,7 +282,7 @@ class Dispatcher:
             if counted_bytes != self._table.changed_bytes:
                 counted_bytes = self._table.changed_bytes
                 await self._refresh_usage()
-            for name in self._machine.list_queues_to_sweep():
+            for name in self._machine.expiry.list_queues_to_sweep():
                 await self._sweep(name)
 
     async def _sweep(self, name: str) -> None:
@@ -288,8 +290,8 @@ class Dispatcher:
         oldest = self._table.now
         pages = self._storage.read_done_pages(name)
         while await self.done_jobs.recall(anext(pages, {})):
-            oldest = min(oldest, await self._apply(lambda machine: machine.expire_done(name)))
-        self._machine.note_sweep(name, oldest)
+            oldest = min(oldest, await self._apply(lambda machine: machine.expiry.expire_done(name)))
+        self._machine.expiry.note_sweep(name, oldest)
 
     async def _refresh_usage(self) -> None:
         self._table.usage = await self._storage.read_usage()
@@ -304,13 +306,15 @@ class Dispatcher:
         self._polls.end_all()
 
 
-def _build_status(job_id: str, record: Record | None) -> JobStatus:
-    if record is None:
+def _build_status(job_id: str, job: Job | None) -> JobStatus:
+    if job is None:
         return JobStatus(job_id)
-    if record.state != "done":
-        return JobStatus(job_id, record.state, record.attempt, record.error)
-    data = unpack_data(record.data)
-    return JobStatus(job_id, "done", record.attempt, record.error, data.headers, msgspec.msgpack.encode(data.result))
+    if not isinstance(job, Done):
+        return JobStatus(job_id, job.state, job.history.attempt, job.history.error)
+    data = unpack_data(job.data)
+    return JobStatus(
+        job_id, "done", job.history.attempt, job.history.error, data.headers, msgspec.msgpack.encode(data.result)
+    )
 
 
 def _publish(events: Sequence[Publication], machine: QueueMachine) -> list[Delivery]:

@@ -10,8 +10,9 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from covey.components.interfaces.queue import MAX_JOBS_PER_CALL, Outcome
 
+from .jobs import OVERHEAD_BYTES
 from .machine import MIN_SHARED_BYTES
-from .records import OVERHEAD_BYTES, Publication
+from .records import Publication
 from .subscriptions import Subscriptions
 
 LANE_BYTES = 512 * 1024
@@ -23,7 +24,7 @@ Lane = tuple[str, str]
 
 
 def estimate_exchange(outcomes: Sequence[Outcome], new_jobs: int) -> int:
-    """Return the size of the records that a worker's exchange writes."""
+    """Return the size of the states that a worker's exchange writes."""
     return len(msgspec.msgpack.encode(outcomes)) + (len(outcomes) + new_jobs) * OVERHEAD_BYTES
 
 

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from .bodies import Bodies
 from .job_keys import JOBS_PREFIX, STATES_PREFIX
-from .records import NUMBERS_PER_REVISION, Record, decode_job, decode_record, is_record
+from .jobs import Delayed, Done, Job, Ready, Runnable, Undecodable
+from .records import NUMBERS_PER_REVISION, apply_offer, apply_state, decode_job, is_state
 from .storage import Entry, Storage
 from .table import JobTable
 
@@ -87,57 +88,67 @@ class Loader:
     def add_new(self, entries: list[Entry]) -> None:
         """Add the jobs that puts have created. The dispatcher's own writes are in the table already."""
         for entry in entries:
-            if not is_record(entry.value) and entry.key not in self._table.jobs:
-                record = decode_job(entry.value, entry.revision, self._table.now)
-                self._add(entry.key, replace(record, created=self._table.now, since=self._table.now))
+            if not is_state(entry.value) and entry.key not in self._table.jobs:
+                job = decode_job(entry.value, entry.revision, self._table.now)
+                spec = replace(job.spec, created=self._table.now)  # The put has the time of its caller's node.
+                self._add_put(entry.key, replace(job, spec=spec, since=self._table.now))
 
-    def drop_bodies(self, changes: Mapping[JobKey, Record | None]) -> None:
+    def drop_bodies(self, changes: Mapping[JobKey, Job | None]) -> None:
         """Take the bodies of the jobs that the dispatcher has added out of the table, once they are being stored."""
-        for key, record in changes.items():
-            if record and record.data:
-                self._table.jobs[key] = self._without_body(key, record)
+        for key, job in changes.items():
+            if job and job.data:
+                self._table.jobs[key] = self._without_body(key, job)
 
     async def _list(self, name: str) -> None:
+        """Add a queue's unfinished jobs from before the takeover to the table, and begin to serve the queue."""
         states = {
             entry.key: entry.value async for page in self._storage.read_pages(STATES_PREFIX, name) for entry in page
         }
-        oldest_new: tuple[int, float, JobKey] | None = None
+        new_keys = []
         async for page in self._storage.read_pages(JOBS_PREFIX, name):
             for key, value, revision in page:
-                if revision > self._storage.takeover_revision:
+                if revision > self._storage.takeover_revision:  # The follower adds this job.
                     continue
-                record = decode_job(value, revision, self._table.now)
-                if key in states and not record.is_undecodable:
-                    state = decode_record(states[key])
-                    record = state if state.is_undecodable else replace(state, data=record.data)
-                if record.is_new and record.state == "ready":
-                    age = record.number, record.created, key
-                    oldest_new = min(oldest_new or age, age)
-                self._add(key, record)
+                job = decode_job(value, revision, self._table.now)
+                if key in states:
+                    self._add(key, apply_state(job, states[key]))
+                elif is_state(value):
+                    self._add(key, job)
+                else:
+                    self._add_put(key, job)
+                    new_keys.append(key)
                 self._table.queues[name].unlisted -= 1
             if self._table.changes:  # So that they do not pile up.
                 await self._commit(lambda _: None)
         self._table.finish_listing(name)
-        if oldest_new:
-            self._inherit_offer(oldest_new[-1])
+        if name in self._table.offers.texts:
+            self._inherit_offer(name, new_keys)
+
+    def _inherit_offer(self, name: str, new_keys: list[JobKey]) -> None:
+        """Keep the oldest new job for the worker that a dispatcher of 0.10.0 may have let start it without a claim."""
+        ready = {key: job for key in new_keys if isinstance(job := self._table.jobs.get(key), Ready)}
+        if ready:
+            oldest = min(ready, key=lambda key: (ready[key].spec.number, ready[key].spec.created))
+            self._table.move(oldest, apply_offer(ready[oldest], self._table.offers.texts[name]))
         self._table.offers.discard(name)
 
-    def _inherit_offer(self, key: JobKey) -> None:
-        """Keep a queue's oldest new job for the worker that a dispatcher of 0.10.0 may have let start it unclaimed."""
-        sequence, _, worker = self._table.offers.texts.get(key[0], "").partition(" ")
-        if worker and sequence.isdecimal():
-            record = self._table.jobs[key].claimed(worker, int(sequence), None)
-            self._table.move(key, replace(record, is_offer=True), "running")
-
-    def _add(self, key: JobKey, record: Record) -> None:
-        if record.is_undecodable and record.error:
-            log.warning("the job %s of '%s' has failed: %s", key[1], key[0], record.error.message)
-        self._table.load_stored(key, self._without_body(key, record))
-        if record.state == "done":  # The formats 1 and 2 keep it here. It moves to the key of a done job.
+    def _add_put(self, key: JobKey, job: Job) -> None:
+        """Add a job that has no stored state yet. A put stores only the length of a delay, so its end is stored now."""
+        self._add(key, job)
+        if isinstance(job, Delayed):
             self._table.mark_changed(key)
 
-    def _without_body(self, key: JobKey, record: Record) -> Record:
-        if record.state == "done" or record.is_undecodable or not record.data:
-            return record
-        self._bodies.keep(key, record, len(self._table.queues[key[0]].by_state["ready"]))
-        return replace(record, data=b"", size=len(record.data))
+    def _add(self, key: JobKey, job: Job) -> None:
+        """Add a stored job to the table, without its body."""
+        if isinstance(job, Undecodable) and job.history.error:
+            log.warning("the job %s of '%s' has failed: %s", key[1], key[0], job.history.error.message)
+        self._table.load_stored(key, self._without_body(key, job))
+        if isinstance(job, Done):  # The formats 1 and 2 keep it here. It moves to the key of a done job.
+            self._table.mark_changed(key)
+
+    def _without_body(self, key: JobKey, job: Job) -> Job:
+        """Return a job without its body, and offer that to the cache."""
+        if not isinstance(job, Runnable) or not job.data:
+            return job
+        self._bodies.keep(key, job, len(self._table.queues[key[0]].by_state["ready"]))
+        return replace(job, body=replace(job.body, data=b""))

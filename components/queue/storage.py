@@ -5,7 +5,7 @@ A new dispatcher writes the fence before it reads the jobs. From then on, no tra
 commit, not even one that is still in flight. So the new dispatcher reads the final state of the jobs.
 
 The fence's value has the format of everything under the prefix. An upgrade or a restore can bring format 1 or 2, in
-which a job's key has its whole record, also when it is done. The format is raised before anything is written.
+which a job's key has its whole state, also when it is done. The format is raised before anything is written.
 
 The *hold* is the time after a restore in which no job is handed out. `HOLD_KEY` exists while the hold lasts.
 """
@@ -34,7 +34,8 @@ from .job_keys import (
     format_key,
     parse_key,
 )
-from .records import NUMBERS_PER_REVISION, Record, Subscription, decode_done, decode_job
+from .jobs import Done, Job, Runnable
+from .records import NUMBERS_PER_REVISION, Subscription, decode_done, decode_job
 from .transactions import SUBSCRIPTIONS_PREFIX, Changes, Operation, put, split_transactions
 
 log = logging.getLogger(__name__)
@@ -150,12 +151,12 @@ class Storage:
             if entries:
                 yield [Entry(parse_key(each.key), each.value, each.mod_revision) for each in entries]
 
-    async def read_done_pages(self, queue: str) -> AsyncIterator[dict[JobKey, Record]]:
+    async def read_done_pages(self, queue: str) -> AsyncIterator[dict[JobKey, Done]]:
         """Yield a queue's done jobs, like `read_pages`."""
         async for page in self.read_pages(DONE_PREFIX, queue):
             yield {entry.key: decode_done(entry.value) for entry in page}
 
-    async def read_done(self, keys: Sequence[JobKey]) -> dict[JobKey, Record]:
+    async def read_done(self, keys: Sequence[JobKey]) -> dict[JobKey, Done]:
         """Return those of these jobs that are done."""
         names = [format_key(key, DONE_PREFIX) for key in keys]
         found = {}
@@ -168,9 +169,9 @@ class Storage:
         await asyncio.gather(*map(read, batched(names, MAX_PREFIXES)))
         return found
 
-    async def read_data(self, key: JobKey, record: Record) -> bytes | None:
+    async def read_data(self, key: JobKey, job: Job) -> bytes | None:
         """Return the packed body and headers of an unfinished job, or None if its key is gone."""
-        name = BODIES_PREFIX + record.shared if record.shared else format_key(key)
+        name = BODIES_PREFIX + job.body.shared if isinstance(job, Runnable) and job.body.shared else format_key(key)
         try:
             entry = await self._bus.registry.get(name, timeout=TIMEOUT_SECONDS)
         except covey.KeyNotFound:

@@ -7,15 +7,16 @@ wrong clock takes a job from its worker.
 
 import math
 from collections import Counter, defaultdict
+from collections.abc import KeysView
 from dataclasses import dataclass, field
 
 from covey.components.interfaces.queue import LEASE_SECONDS, STATES, TIMEOUT_GRACE_SECONDS, JobDefaults, JobKey, State
 from msgspec.structs import replace
 
 from .job_keys import JobUsage
+from .jobs import OVERHEAD_BYTES, Done, Failed, Job, Runnable, Running
 from .notes import KnownPatterns, Notes, Owners
 from .ranking import Ranking
-from .records import OVERHEAD_BYTES, Record
 from .subscriptions import Subscriptions
 from .transactions import Changes
 
@@ -24,20 +25,27 @@ DEFAULT_QUOTA_BYTES = 2**30
 
 
 @dataclass
-class Worker:
-    """A worker's lease. `expiry`, and the `deadlines` of its jobs by id, are uptimes.
-
-    A worker that `has_left` is remembered until its lease ends, so that a late request cannot take jobs in its name.
-    """
+class Lease:
+    """What the dispatcher knows about a worker. It loses its jobs unless it makes an exchange before `expiry`."""
 
     expiry: float
+    """An uptime."""
     sequence: int = 0
+    """The number of its last exchange."""
     has_left: bool = False
+    """Whether it has stopped. It is remembered until `expiry`, so that a late request cannot take jobs in its name."""
     deadlines: dict[str, float] = field(default_factory=dict)
+    """For the id of each of its jobs, the uptime at which that times out."""
     is_shared: bool = False
     """Whether its process had several jobs after its last exchange, so that any of them may be why it is silent."""
-    defaults: JobDefaults | None = None  # This and the following are as of its last exchange.
+    defaults: JobDefaults | None = None
     prefetched: frozenset[str] = frozenset()
+    """The ids of the jobs that had not begun at its last exchange."""
+
+    @property
+    def job_ids(self) -> KeysView[str]:
+        """The ids of the jobs that it runs."""
+        return self.deadlines.keys()
 
 
 @dataclass
@@ -49,8 +57,9 @@ class Queue:
     """The part of `by_state` whose jobs keep failing."""
     expiring: Ranking = field(default_factory=Ranking)
     """The failed jobs that expire, by the time of their failure."""
-    workers: dict[str, Worker] = field(default_factory=dict)
+    workers: dict[str, Lease] = field(default_factory=dict)
     is_listed: bool = True
+    """Whether a new dispatcher has read all of its unfinished jobs."""
     unlisted: int = 0
     """How many of its stored jobs a new dispatcher has yet to read."""
     done_count: int = 0
@@ -60,6 +69,7 @@ class Queue:
     sweep_at: float = 0.0
     """The uptime from which they may be read again."""
     shared_bytes: int = 0
+    """The size of the shared bodies that its jobs use."""
     last_start: float = 0.0
     """The uptime at which a job was last handed out."""
     completed_total: int = 0
@@ -83,7 +93,9 @@ class Queue:
 
     def find_least_busy_worker(self) -> str:
         """Return the id of the worker that has the fewest jobs. There must be one that has not left."""
-        return min((len(worker.deadlines), name) for name, worker in self.workers.items() if not worker.has_left)[1]
+        loads = [(len(lease.job_ids), worker) for worker, lease in self.workers.items() if not lease.has_left]
+        _, worker = min(loads)
+        return worker
 
 
 def _process_of(worker: str) -> str:
@@ -92,13 +104,13 @@ def _process_of(worker: str) -> str:
 
 
 class JobTable:
-    """Keeps the indexes and sizes in step with the records. It has no rules about which changes are allowed."""
+    """Keeps the indexes and sizes in step with the jobs. It has no rules about which changes are allowed."""
 
     def __init__(self, last_number: int = 0) -> None:
         self.now = 0.0
         self.uptime = 0.0
         self.last_number = last_number
-        self.jobs: dict[JobKey, Record] = {}
+        self.jobs: dict[JobKey, Job] = {}
         self.queues: defaultdict[str, Queue] = defaultdict(Queue)
         self.subscriptions = Subscriptions()
         self.known_patterns = KnownPatterns("patterns")
@@ -110,11 +122,11 @@ class JobTable:
         """The registry's count as last read, and what the dispatcher has added since."""
         self.usage.set_limits(DEFAULT_QUOTA_BYTES)
         self.changed_bytes = 0
-        """The size of all records that were ever changed, as a measure of the work that they have caused."""
-        self.changes: dict[JobKey, Record | None] = {}
+        """The size of all jobs that were ever changed, as a measure of the work that they have caused."""
+        self.changes: dict[JobKey, Job | None] = {}
         self.released_bodies: set[str] = set()
         """The shared bodies that may have lost their last job."""
-        self._body_users: Counter[str] = Counter()
+        self._body_users: Counter[str] = Counter()  # The number of jobs of each shared body.
         self._done_in_memory: set[JobKey] = set()
 
     @property
@@ -125,7 +137,7 @@ class JobTable:
     def take_changes(self) -> Changes:
         """Return what has changed since the last call, for the caller to store."""
         unused: list[str] = []
-        if self.released_bodies and self.is_listed:
+        if self.released_bodies and self.is_listed:  # A job that is not listed yet may use any of them.
             unused = sorted(name for name in self.released_bodies if name not in self._body_users)
             self.released_bodies.clear()
         notes = {(each.kind, name): text for each in self.notes for name, text in each.take_changes().items()}
@@ -145,21 +157,17 @@ class JobTable:
             done_count = usage.results.keys.get(name, 0)
             self.queues[name] = Queue(is_listed=not unlisted, unlisted=unlisted, done_count=done_count)
 
-    def load_stored(self, key: JobKey, record: Record) -> None:
-        """Add a job from its key. An offer's job is not to blame if its worker never makes an exchange."""
-        if record.is_new and record.state == "delayed":  # Its time must be stored.
-            self.move(key, record, "delayed")
-            return
-        self._load(key, record)
-        self.queues[key[0]].done_count += record.state == "done"
+    def load_stored(self, key: JobKey, job: Job) -> None:
+        """Add a job that was read from its key in the registry. That is no change to store."""
+        self._index(key, job)
+        if isinstance(job, Done):
+            self.queues[key[0]].done_count += 1
         self.changed_bytes += OVERHEAD_BYTES
-        if record.topic:  # The formats 1 and 2 store no other trace of a subscription that has ended.
-            self.known_patterns.add(record.topic)
-        if record.state == "running" and record.since == record.created:  # Format 2 stores an offer so.
-            self.queues[key[0]].workers[record.worker].is_shared = True
+        if job.spec.topic:  # The formats 1 and 2 store no other trace of a subscription that has ended.
+            self.known_patterns.add(job.spec.topic)
 
     def finish_listing(self, name: str) -> None:
-        """Begin to serve a queue. Its workers could not renew anything so far."""
+        """Begin to serve a queue. Its workers could not reach it so far, so their leases and timeouts start again."""
         queue = self.queues[name]
         queue.is_listed = True
         queue.unlisted = 0
@@ -169,59 +177,81 @@ class JobTable:
         if name in self.owners.texts:
             self.owners.renew(name, self.owners.texts[name], self.uptime)
 
-    def recall(self, key: JobKey, record: Record) -> None:
-        """Add a done job that was read from the registry, unless the table knows better."""
+    def recall(self, key: JobKey, job: Done) -> None:
+        """Add a done job that was read from the registry, unless the table has a newer state or has deleted it."""
         if key not in self.jobs and key not in self.changes:
-            self._load(key, record)
+            self._index(key, job)
 
     def forget_done(self) -> None:
-        """Drop the done jobs that are stored."""
+        """Drop the done jobs that are stored from memory."""
         for key in self._done_in_memory - self.changes.keys():
-            self._unload(key)
+            self._unindex(key)
 
-    def _load(self, key: JobKey, record: Record) -> None:
-        """Add a record to the indexes. A running job's worker gets a whole lease if it has none."""
+    def _index(self, key: JobKey, job: Job) -> None:
+        """Add a job to `jobs`, and to each index in which it belongs."""
         name, job_id = key
         queue = self.queues[name]
-        self.jobs[key] = record
-        queue.by_state[record.state].add(job_id, record.rank)
-        if record.is_failing:
-            queue.failing[record.state].add(job_id, record.rank)
-        if record.expires:
-            queue.expiring.add(job_id, (record.since,))
-        if not record.is_undecodable:
-            self.last_number = max(self.last_number, record.number)
-        if record.shared:
-            self._body_users[record.shared] += 1
-            queue.shared_bytes += record.size
-        if record.state == "done":
-            self._done_in_memory.add(key)
-        if record.state == "running":
-            lease = queue.workers.setdefault(record.worker, Worker(self.uptime + LEASE_SECONDS))
-            lease.sequence = max(lease.sequence, record.claim)
-            lease.deadlines[job_id] = self.uptime + (record.timeout or math.inf) + TIMEOUT_GRACE_SECONDS
-            lease.is_shared = len(lease.deadlines) > 1
+        self.jobs[key] = job
+        self.last_number = max(self.last_number, job.spec.number)
+        queue.by_state[job.state].add(job_id, job.rank)
+        if job.is_failing:
+            queue.failing[job.state].add(job_id, job.rank)
+        if isinstance(job, Runnable) and job.body.shared:
+            queue.shared_bytes += job.body.size
+            self._body_users[job.body.shared] += 1
+        match job:
+            case Running():
+                self._add_to_lease(queue, job_id, job)
+            case Failed(expires=True):
+                queue.expiring.add(job_id, (job.since,))
+            case Done():
+                self._done_in_memory.add(key)
 
-    def _unload(self, key: JobKey) -> Record:
+    def _add_to_lease(self, queue: Queue, job_id: str, job: Running) -> None:
+        """Start a running job's timeout. A worker that is known only from a stored claim gets a whole lease."""
+        lease = queue.workers.setdefault(job.holder.worker, Lease(expiry=self.uptime + LEASE_SECONDS))
+        lease.sequence = max(lease.sequence, job.holder.claim)
+        lease.deadlines[job_id] = self.uptime + (job.spec.timeout or math.inf) + TIMEOUT_GRACE_SECONDS
+        lease.is_shared = len(lease.job_ids) > 1
+
+    def _unindex(self, key: JobKey) -> Job:
+        """Remove a job from `jobs` and from all indexes, and return it."""
         name, job_id = key
         queue = self.queues[name]
-        record = self.jobs.pop(key)
-        queue.by_state[record.state].remove(job_id)
-        if record.is_failing:
-            queue.failing[record.state].remove(job_id)
-        if record.expires:
-            queue.expiring.remove(job_id)
-        if record.shared:
-            queue.shared_bytes -= record.size
-            self._body_users[record.shared] -= 1
-            if not self._body_users[record.shared]:
-                del self._body_users[record.shared]
-                self.released_bodies.add(record.shared)
-        if record.state == "done":
-            self._done_in_memory.remove(key)
-        if record.state == "running":
-            del queue.workers[record.worker].deadlines[job_id]
-        return record
+        job = self.jobs.pop(key)
+        queue.by_state[job.state].remove(job_id)
+        if job.is_failing:
+            queue.failing[job.state].remove(job_id)
+        if isinstance(job, Runnable) and job.body.shared:
+            queue.shared_bytes -= job.body.size
+            self._release_body(job.body.shared)
+        match job:
+            case Running():
+                del queue.workers[job.holder.worker].deadlines[job_id]
+            case Failed(expires=True):
+                queue.expiring.remove(job_id)
+            case Done():
+                self._done_in_memory.remove(key)
+        return job
+
+    def _release_body(self, name: str) -> None:
+        """Count one job less for a shared body. Without any, the next commit may delete the body."""
+        self._body_users[name] -= 1
+        if not self._body_users[name]:
+            del self._body_users[name]
+            self.released_bodies.add(name)
+
+    def get_runnable(self, key: JobKey) -> Runnable:
+        """Return a job that is known to be ready, delayed or running."""
+        job = self.jobs[key]
+        assert isinstance(job, Runnable)
+        return job
+
+    def get_running(self, key: JobKey) -> Running:
+        """Return a job that is known to be running, such as one of a lease."""
+        job = self.jobs[key]
+        assert isinstance(job, Running)
+        return job
 
     def rankings(self, name: str, only_failing: bool) -> dict[State, Ranking]:
         """Return a queue's jobs by state, or only those that keep failing."""
@@ -236,7 +266,7 @@ class JobTable:
             for name, queue in self.queues.items()
             for other, lease in queue.workers.items()
             if other != worker and _process_of(other) == process
-            for job_id in lease.deadlines
+            for job_id in lease.job_ids
         ]
 
     def load_subscription(self, queue: str, pattern: str) -> None:
@@ -245,34 +275,39 @@ class JobTable:
         self.subscriptions.load(queue, pattern)
         self.known_patterns.add(pattern)  # The formats 1 and 2 do not store it.
 
-    def schedule(self, key: JobKey, record: Record, delay: float) -> None:
-        """Make a job ready, now or after `delay` seconds."""
-        if delay:
-            self.move(key, replace(record, due=self.now + delay), "delayed")
-        else:
-            self.move(key, record, "ready")
+    def take_room(self, key: JobKey, growth: int, allowance: float = 1.0) -> bool:
+        """Count the growth of an unfinished job and return True, unless its share of the registry lacks room."""
+        queue, job_id = key
+        share = self.usage.share_of(job_id)
+        has_room = share.admits(queue, growth, allowance)
+        if has_room:
+            share.add(queue, growth)
+        return has_room
 
-    def move(self, key: JobKey, record: Record, state: State) -> None:
-        """Add or replace a job, which enters `state` now."""
-        expires = record.expires and state == "failed"
+    def move(self, key: JobKey, job: Job) -> None:
+        """Add or replace a job, which enters its state now. The next commit stores it."""
         if key in self.jobs:
-            self._unload(key)
-        self._load(key, replace(record, state=state, since=self.now, is_new=False, expires=expires))
-        self.queues[key[0]].done_count += state == "done"
+            self._unindex(key)
+        self._index(key, replace(job, since=self.now))
+        if isinstance(job, Done):
+            self.queues[key[0]].done_count += 1
         self.mark_changed(key)
 
     def mark_unrepeatable(self, key: JobKey) -> None:
-        """Change a running job, and leave its times as they are."""
-        if not self.jobs[key].is_unrepeatable:
-            self.jobs[key] = replace(self.jobs[key], is_unrepeatable=True)
+        """Set `is_unrepeatable` in a running job's history. Unlike `move`, this does not start its timeout again."""
+        job = self.jobs[key]
+        if not job.history.is_unrepeatable:
+            self.jobs[key] = replace(job, history=replace(job.history, is_unrepeatable=True))
             self.mark_changed(key)
 
     def delete(self, key: JobKey) -> None:
-        """Remove a job."""
-        self.queues[key[0]].done_count -= self._unload(key).state == "done"
+        """Remove a job. The next commit deletes its keys."""
+        if isinstance(self._unindex(key), Done):
+            self.queues[key[0]].done_count -= 1
         self.mark_changed(key)
 
     def mark_changed(self, key: JobKey) -> None:
-        """Have the next commit store a job as it is now."""
-        record = self.changes[key] = self.jobs.get(key)
-        self.changed_bytes += record.count_bytes(key) if record else OVERHEAD_BYTES
+        """Have the next commit store a job as it is now, or delete it if it is gone."""
+        job = self.jobs.get(key)
+        self.changes[key] = job
+        self.changed_bytes += job.count_bytes(key) if job else OVERHEAD_BYTES

@@ -9,10 +9,10 @@ from urllib.parse import quote
 import covey
 import msgspec
 from covey.components.interfaces.queue import PREFIX, JobKey
-from msgspec.structs import replace
 
 from .job_keys import BODIES_PREFIX, DONE_PREFIX, JOBS_PREFIX, STATES_PREFIX, format_key
-from .records import Record, Subscription, encode_shared
+from .jobs import Done, Job, Runnable
+from .records import Subscription, encode_shared, encode_state
 
 Operation = dict[str, object]
 """One step of `Registry.txn`."""
@@ -27,7 +27,7 @@ MAX_KEY_BYTES = 512
 class Changes(NamedTuple):
     """What a commit stores. None deletes a job or a note. The notes are by kind and name."""
 
-    jobs: Mapping[JobKey, Record | None] = {}
+    jobs: Mapping[JobKey, Job | None] = {}
     notes: Mapping[tuple[str, str], str | None] = {}
     subscriptions: Mapping[Subscription, bool] = {}
     unused_bodies: Collection[str] = ()
@@ -87,11 +87,10 @@ def split_transactions(changes: Changes, max_operations: int) -> Iterator[list[O
 def _group_steps(changes: Changes) -> Iterator[list[_Step]]:
     """Yield the steps that should share a transaction, in an order in which a commit may end after any.
 
-    A shared body is there for as long as its jobs, and an offer until the claim that it has covered.
+    A shared body is there for as long as its jobs, and an offer of 0.10.0 until the claim that it has covered.
     """
-    bodies = {
-        record.shared: record.data for record in changes.jobs.values() if record and record.shared and record.data
-    }
+    runnable = (job for job in changes.jobs.values() if isinstance(job, Runnable))
+    bodies = {job.body.shared: job.data for job in runnable if job.body.shared and job.data}
     for name, data in bodies.items():
         yield [_Step([put(BODIES_PREFIX + name, encode_shared(data))], len(data) * 4 // 3)]
     # The jobs of an event are adjacent, and share its id.
@@ -106,13 +105,19 @@ def _group_steps(changes: Changes) -> Iterator[list[_Step]]:
         yield [_Step([put(BODIES_PREFIX + name, None)])]
 
 
-def _store_job(key: JobKey, record: Record | None) -> _Step:
-    """Return the writes for a job. Its record has data only when it is done, or when the dispatcher has added it."""
-    if record and not record.data:
-        return _Step([put(format_key(key, STATES_PREFIX), record)], record.count_bytes(key))
-    if record and record.shared:
-        record = replace(record, data=b"")
-    place = DONE_PREFIX if record and record.state == "done" else JOBS_PREFIX
-    prefixes = (JOBS_PREFIX, STATES_PREFIX, DONE_PREFIX)
-    operations = [put(format_key(key, prefix), record if prefix == place else None) for prefix in prefixes]
-    return _Step(operations, record.count_bytes(key) if record else 0)
+def _store_job(key: JobKey, job: Job | None) -> _Step:
+    """Return the writes that store a job, or that delete it if it is None.
+
+    Most changes write only the key of its state. A job has data in memory when it is done, or when the dispatcher has
+    added it. Then one key gets the whole job, and the other two are deleted.
+    """
+    values: dict[str, object] = dict.fromkeys((JOBS_PREFIX, STATES_PREFIX, DONE_PREFIX))
+    size = 0
+    if job is not None:
+        state = encode_state(job)
+        size = job.count_bytes(key) - (len(job.data) - len(state.data)) * 4 // 3  # A shared body is stored apart.
+        if job.data:
+            values[DONE_PREFIX if isinstance(job, Done) else JOBS_PREFIX] = state
+        else:
+            values = {STATES_PREFIX: state}
+    return _Step([put(format_key(key, prefix), value) for prefix, value in values.items()], size)

@@ -77,7 +77,7 @@ class World(SimulatedRegistry):
                 rival.cancel()
 
     def list_statuses(self):
-        return [(record.state, record.attempt) for record in (self.read_job("q", job_id) for job_id in JOBS)]
+        return [(job.state, job.history.attempt) for job in (self.read_job("q", job_id) for job_id in JOBS)]
 
 
 @pytest.mark.parametrize("seed", random_seeds(8))
@@ -120,7 +120,7 @@ class PollingWorld(World):
             response = await self.exchange("q", name, sequence, outcomes, 2, 0.02)
             assert not response.lost
             jobs = response.jobs
-            assert all(self.read_job("q", job.id).worker == name for job in jobs)
+            assert all(self.read_job("q", job.id).holder.worker == name for job in jobs)
             self.runs.update(job.id for job in jobs)
             outcomes = [Outcome(job.id, job.claim) for job in jobs]
             if outcomes:
@@ -185,12 +185,19 @@ def test_priority_holds_for_every_put_that_has_returned(seed):
 
 
 class HostileWorld(World):
-    """One job kills its workers. The others have one attempt, and are postponed once. Workers are sometimes late."""
+    """One job kills its workers. All have one attempt left, and are postponed once. Workers are sometimes late."""
 
     POISON = JOBS[0]
 
     async def produce(self, job_id):
         self.add_job("q", job_id)
+
+    async def use_first_attempts(self):
+        sequence = count(1)
+        jobs = (await self.exchange("q", "first", sequence, [], len(JOBS))).jobs
+        outcomes = [Outcome(job.id, job.claim, error=JobError("test", "failed"), retry_after=0) for job in jobs]
+        await self.exchange("q", "first", sequence, outcomes, 0, leaving=True)
+        assert self.list_statuses() == [("ready", 1)] * len(JOBS)
 
     async def work(self, name):
         for number in count():
@@ -202,7 +209,7 @@ class HostileWorld(World):
         sequence = count(1)
         outcomes = []
         while True:
-            jobs = (await self.exchange("q", name, sequence, outcomes, 3, defaults=JobDefaults(attempts=1))).jobs
+            jobs = (await self.exchange("q", name, sequence, outcomes, 3, defaults=JobDefaults(attempts=2))).jobs
             assert len(jobs) == 1 or not any(self.read_job("q", job.id).runs_alone for job in jobs)
             is_finished = all(state in ("done", "failed") for state, _ in self.list_statuses())
             self.runs.update(job.id for job in jobs)
@@ -221,6 +228,7 @@ class HostileWorld(World):
         async with asyncio.timeout(3600), asyncio.TaskGroup() as tasks:
             dispatcher = tasks.create_task(self.dispatch(0))
             await asyncio.gather(*map(self.produce, JOBS))
+            await self.use_first_attempts()
             await asyncio.gather(*map(self.work, "abc"))
             dispatcher.cancel()
 
@@ -231,6 +239,35 @@ def test_only_the_job_that_kills_its_workers_fails(seed):
     run_virtually(world.run())
     assert [state for state, _ in world.list_statuses()] == ["failed"] + ["done"] * (len(JOBS) - 1)
     assert world.runs[world.POISON] <= 3
+
+
+class MortalWorld(HostileWorld):
+    """Each job has one attempt. Workers take several at once, and often die with them, or are late."""
+
+    async def use_first_attempts(self):
+        """The first attempt is the only one."""
+
+    async def work_until_killed(self, name):
+        sequence = count(1)
+        outcomes = []
+        while not all(state in ("done", "failed") for state, _ in self.list_statuses()):
+            jobs = (await self.exchange("q", name, sequence, outcomes, 3, defaults=JobDefaults(attempts=1))).jobs
+            self.runs.update(job.id for job in jobs)
+            if jobs and (name == "a0" or self.random.random() < 0.3):
+                return False
+            self.completed.update(job.id for job in jobs)
+            outcomes = [Outcome(job.id, job.claim) for job in jobs]
+            await asyncio.sleep(LEASE_SECONDS + 5 if jobs and self.random.random() < 0.2 else 0.5)
+        await self.exchange("q", name, sequence, outcomes, 0, leaving=True)
+        return True
+
+
+@pytest.mark.parametrize("seed", random_seeds(4))
+def test_a_job_with_one_attempt_runs_once_and_fails_if_its_worker_dies(seed):
+    world = MortalWorld(seed, loss=0.02)
+    run_virtually(world.run())
+    assert world.runs == Counter(JOBS)
+    assert world.list_statuses() == [("done" if job_id in world.completed else "failed", 1) for job_id in JOBS]
 
 
 class EventWorld(World):

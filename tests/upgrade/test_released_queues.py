@@ -5,10 +5,11 @@ from pathlib import Path
 
 import covey
 import pytest
+from covey.components.interfaces.queue import Outcome
 from covey.components.queue.job_keys import FENCE_KEY, JOBS_PREFIX, format_key, parse_key
-from covey.components.queue.records import decode_record
+from covey.components.queue.machine import QueueMachine
+from covey.components.queue.records import decode_state, describe, encode_state
 from covey.components.queue.storage import FENCE_VALUES
-from covey.components.queue.table import JobTable
 from covey.testing import Node
 from upgrade.make_queue_fixtures import LARGE_BODY, OFFER_QUEUE, SHARED_BODY, SUBSCRIBERS, WORKER
 from upgrade.releases import FIXTURES, V0_7, V0_8, V0_9, V0_10, since
@@ -27,20 +28,20 @@ def test_a_job_in_each_state_is_read_whole(version: str) -> None:
     stored, jobs = read_json(release / "registry.json"), read_json(release / "jobs.json")
     assert stored[FENCE_KEY] in FENCE_VALUES.values()
     stored = {key: value for key, value in stored.items() if key.startswith(JOBS_PREFIX)}
-    records = {parse_key(key): decode_record(value) for key, value in stored.items()}
-    assert is_whole(list(records.values()), list(stored.values()))
-    assert is_whole({key[1]: record.describe(key, record.data) for key, record in records.items()}, jobs)
+    records = {parse_key(key): decode_state(value) for key, value in stored.items()}
+    assert is_whole(list(map(encode_state, records.values())), list(stored.values()))
+    assert is_whole({key[1]: describe(record, key, record.data) for key, record in records.items()}, jobs)
     assert {job["state"] for job in jobs.values()} == {"ready", "delayed", "running", "failed", "done"}
 
 
-def test_a_stored_offer_is_recognised() -> None:
-    """The worker may never have heard of the job, so the job is not to blame if that worker stays silent."""
+def test_an_offer_of_format_2_is_an_ordinary_claim() -> None:
     stored = read_json(FIXTURES / V0_9 / "queues" / "offer.json")
-    record = decode_record(stored)
-    assert is_whole(record, stored)
-    table = JobTable(last_number=0)
-    table.load_stored((QUEUE, "offered"), record)
-    assert table.queues[QUEUE].workers["worker-1"].is_shared
+    job = decode_state(stored)
+    assert is_whole(encode_state(job), stored)
+    machine = QueueMachine()
+    machine.table.load_stored((QUEUE, "offered"), job)
+    assert not machine.exchange(QUEUE, "worker-1", 3, outcomes=[Outcome("offered", stored["claim"])]).lost
+    assert machine.find(QUEUE, "offered").state == "done"
 
 
 def restore(node: Node, backup: Path) -> None:

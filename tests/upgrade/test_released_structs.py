@@ -84,6 +84,7 @@ RENAMED = {f"components.{name}": (f"components.management.{name}", *SHARED_PACKA
 """The successors of the released packages that no longer exist."""
 
 CONVERTED = {
+    "plugins.builtin.queue.records.Record": {"is_new bool", "is_new defaults to False"},  # It was never stored.
     "components.dcm.history.versions.Summary": {"changes dict", "changes str"},
     "components.resources.declared.record.Record": {"phase = held"},
     "components.declared.node.record.Record": {"has_outdated_copy bool", "has_outdated_copy defaults to False"},

@@ -14,7 +14,7 @@ from covey.bus.rpc.services.exit_signal import find_task_exit
 from covey.bus.rpc.timing.deadlines import STALL_SECONDS
 from covey.bus.rpc.timing.wakeups import Signal
 from covey.components.interfaces.queue import Assignment, Claim, HeldClaim, Outcome
-from covey.errors import Timeout
+from covey.errors import Timeout, WorkerLost
 
 from .handler import Attempt, JobHandler
 from .job_function import RunningJob
@@ -68,6 +68,7 @@ class Claims:
         self.may_get_more = True
         """False from an exchange that left slots free until the queue has a job again."""
         self.has_new_stage = False
+        """Whether a handler has called `report_stage`, and no exchange has told the dispatcher of that yet."""
 
     def list_running(self) -> list[Claim]:
         """Return the claims whose handlers run and are not cancelled."""
@@ -78,52 +79,39 @@ class Claims:
         return {claim: state for claim, state in self.states.items() if isinstance(state, Outcome)}
 
     def describe(self, claim: Claim) -> HeldClaim:
-        """Return an unfinished claim for an exchange."""
-        attempt = self.states[claim]
-        if not isinstance(attempt, Attempt):
+        """Return a claim as an exchange lists it under `running`, and note that its stage is reported."""
+        state = self.states[claim]
+        if not isinstance(state, Attempt):
             return HeldClaim(claim.id, claim.claim)
-        attempt.reported_stage = attempt.stage
-        return HeldClaim(claim.id, claim.claim, attempt.stage == "prefetched", attempt.stage == "unrepeatable")
+        stage = state.reported_stage = state.stage
+        return HeldClaim(
+            claim.id, claim.claim, is_prefetched=stage == "prefetched", is_unrepeatable=stage == "unrepeatable"
+        )
 
     def _set_stage(self, attempt: Attempt, stage: Stage) -> None:
-        """Any thread may call this."""
+        """Record a handler's call of `report_stage`, on any thread. The stage "unrepeatable" cannot be left."""
         if attempt.stage != "unrepeatable":
             attempt.stage = stage
             self._loop.call_soon_threadsafe(self._loop.call_later, STAGE_SECONDS, self._announce_stage, attempt)
 
     def _announce_stage(self, attempt: Attempt) -> None:
+        """Prompt an exchange for a new stage, unless one has reported it meanwhile or the handler has ended."""
         if attempt.stage != attempt.reported_stage and not attempt.task.done():
             self.has_new_stage = True
             self._changed.notify()
 
     def start(self, assignment: Assignment) -> None:
-        """Run a job, or park it."""
+        """Start a job's handler, or park the job if the handler of an earlier attempt has not ended yet."""
         claim = Claim(assignment.id, assignment.claim)
-        headers = FrozenHeaders(assignment.headers)
-        topic = assignment.topic or None
-        redelivered = assignment.attempt > 1 or bool(assignment.has_lost_worker)
-        job = RunningJob(
-            self._handler.queue,
-            assignment.id,
-            assignment.attempt,
-            assignment.attempts,
-            headers,
-            topic,
-            redelivered,
-            bool(assignment.is_unrepeatable),
-        )
+        job = _describe_for_handler(self._handler.queue, assignment)
         if job.id in self.busy_slots:
-            log.warning("the job %s of '%s' waits for its cancelled handler, which still runs", job.id, job.queue)
-            self.states[claim] = Parked()
-            self.busy_slots[job.id].append(claim)
-            if assignment.timeout is not None:
-                self._loop.call_later(assignment.timeout, self._time_out_parked, claim, job, assignment.timeout)
+            self._park(claim, job, assignment.timeout)
             return
-        attempt = self.states[claim] = Attempt(self._handler, job, assignment)
-        attempt.context.run(
-            stage_listener.set, None if self._handler.is_isolated else partial(self._set_stage, attempt)
-        )
+        attempt = Attempt(self._handler, job, assignment)
+        self.states[claim] = attempt
         self.busy_slots[job.id] = []
+        on_stage = None if self._handler.is_isolated else partial(self._set_stage, attempt)
+        attempt.context.run(stage_listener.set, on_stage)
         attempt.task.add_done_callback(partial(self._on_handler_ended, claim, attempt))
         if assignment.timeout is not None:
             due_at = self._loop.time() + assignment.timeout
@@ -132,47 +120,85 @@ class Claims:
             timer = self._loop.call_later(LONG_JOB_SECONDS, _log_long_job, attempt)
         attempt.task.add_done_callback(lambda _: timer.cancel())
 
+    def _park(self, claim: Claim, job: RunningJob, timeout: float | None) -> None:
+        """Hold a claim without running it, until the job's earlier handler ends or the timeout passes."""
+        log.warning("the job %s of '%s' waits for its cancelled handler, which still runs", job.id, job.queue)
+        self.states[claim] = Parked()
+        self.busy_slots[job.id].append(claim)
+        if timeout is not None:
+            self._loop.call_later(timeout, self._time_out_parked, claim, job, timeout)
+
     def may_report_late(self, claim: Claim) -> bool:
         """Return whether a lost claim has or may soon have an outcome, which counts while nobody else has the job."""
         state = self.states.get(claim)
         return isinstance(state, Outcome) or (isinstance(state, Attempt) and state.is_overdue)
 
     def give_back(self, claim: Claim) -> None:
-        """End a claim that runs or is parked, so that the next exchange omits it. Any other stays."""
+        """Cancel and forget a claim that runs or is parked, so that the next exchange omits it. Any other stays."""
         state = self.states.get(claim)
         if isinstance(state, Attempt):
             state.cancel()
         if isinstance(state, Attempt | Parked):
             del self.states[claim]
 
+    def interrupt(self, claim: Claim) -> None:
+        """Give a claim back because the worker cannot go on. A job that has begun its only attempt fails instead."""
+        state = self.states.get(claim)
+        if isinstance(state, Attempt) and state.job.attempts == 1:
+            state.cancel()
+            self._keep_failure(claim, state, WorkerLost("the worker stopped during the job's only attempt"))
+        else:
+            self.give_back(claim)
+
+    def interrupt_all(self) -> None:
+        """Interrupt every claim."""
+        for claim in list(self.states):
+            self.interrupt(claim)
+
     def _keep_outcome(self, claim: Claim, outcome: Outcome) -> None:
+        """Replace a claim's state with its outcome, and wake the worker to report it."""
         del self.states[claim]  # This moves it behind the older outcomes.
         self.states[claim] = outcome
         self._changed.notify()
 
+    def _keep_failure(self, claim: Claim, attempt: Attempt, error: Exception) -> None:
+        """Make an error an attempt's outcome. It is logged with the handler's context variables, such as its trace."""
+        self._keep_outcome(claim, attempt.context.copy().run(failure_outcome, claim, attempt.job, error))
+
     def _on_handler_ended(self, claim: Claim, attempt: Attempt, task: asyncio.Task[msgspec.Raw | None]) -> None:
-        for later_claim in self.busy_slots.pop(claim.id):
-            if isinstance(self.states.get(later_claim), Parked):
-                self.give_back(later_claim)  # The job then starts again with its whole timeout.
-                self.may_get_more = True
-        self._changed.notify()
+        """Free a handler's slot, and decide what the worker reports about its job."""
+        self._free_slot(claim.id)
         state = self.states.get(claim)
-        if task.cancelled() and self._handler.is_async and (error := find_task_exit()):
+        exit_error = find_task_exit() if task.cancelled() and self._handler.is_async else None
+        if exit_error:  # Some task has raised SystemExit or KeyboardInterrupt, and this job may have started it.
             message = "a task has ended the event loop, so the job %s of '%s' loses its worker"
-            log.error(message, claim.id, attempt.job.queue, exc_info=error)
+            log.error(message, claim.id, attempt.job.queue, exc_info=exit_error)
             self.states[claim] = state if isinstance(state, Outcome) else Abandoned()
-        elif state is not attempt:
+        elif state is not attempt:  # The job was given back, or has an outcome already.
             attempt.context.copy().run(log_late_failure, attempt.job, task)
         elif attempt.timeout_error:
             self._report_timeout(claim, attempt)
-        elif task.cancelled() and self._is_interrupted():
-            self.give_back(claim)  # This reaches a thread. The job is not at fault, so it has no outcome.
+        elif task.cancelled() and self._is_interrupted():  # The job is not at fault, but its thread may still run.
+            self.interrupt(claim)
         else:
             self._keep_outcome(claim, attempt.context.copy().run(read_outcome, claim, attempt.job, task))
 
+    def _free_slot(self, job_id: str) -> None:
+        """Free an ended handler's slot. A claim parked behind it is given back, to start again with a whole timeout."""
+        for claim in self.busy_slots.pop(job_id):
+            if isinstance(self.states.get(claim), Parked):
+                self.give_back(claim)
+                self.may_get_more = True
+        self._changed.notify()
+
     def _time_out(self, claim: Claim, attempt: Attempt, seconds: float, due_at: float) -> None:
-        """Time a job out. After a stall, first let this process read an outcome that may have been ready in time."""
-        if not attempt.is_overdue and self._loop.time() > due_at + STALL_SECONDS:
+        """Cancel a handler whose timeout of `seconds` was due at the loop's time `due_at`, and report that.
+
+        If this call comes late, the process has stalled, and the handler may have finished in time. It then gets one
+        more moment in which its outcome can be read.
+        """
+        has_stalled = self._loop.time() > due_at + STALL_SECONDS
+        if has_stalled and not attempt.is_overdue:
             attempt.is_overdue = True
             self._loop.call_later(AFTER_STALL_SECONDS, self._time_out, claim, attempt, seconds, due_at)
         elif self.states.get(claim) is attempt and not attempt.task.done():
@@ -184,14 +210,30 @@ class Claims:
                 self._report_timeout(claim, attempt)
 
     def _report_timeout(self, claim: Claim, attempt: Attempt) -> None:
+        """Make an attempt's timeout its outcome, unless it has one already or was given back."""
         if self.states.get(claim) is attempt and (error := attempt.timeout_error):
-            error.__cause__ = attempt.interruption
-            self._keep_outcome(claim, attempt.context.copy().run(failure_outcome, claim, attempt.job, error))
+            error.__cause__ = attempt.interruption  # This shows where an isolated handler hung.
+            self._keep_failure(claim, attempt, error)
 
     def _time_out_parked(self, claim: Claim, job: RunningJob, seconds: float) -> None:
+        """Fail the attempt of a claim that is still parked when its timeout of `seconds` has passed."""
         if isinstance(self.states.get(claim), Parked):
             error = Timeout(f"the job exceeded its timeout of {seconds:g} s, because an earlier attempt still runs")
             self._keep_outcome(claim, self._handler.context.copy().run(failure_outcome, claim, job, error))
+
+
+def _describe_for_handler(queue: str, assignment: Assignment) -> RunningJob:
+    """Return the value of a handler's parameter `job`."""
+    return RunningJob(
+        queue=queue,
+        id=assignment.id,
+        attempt=assignment.attempt,
+        attempts=assignment.attempts,
+        headers=FrozenHeaders(assignment.headers),
+        topic=assignment.topic or None,
+        redelivered=assignment.attempt > 1 or bool(assignment.has_lost_worker),
+        is_unrepeatable=bool(assignment.is_unrepeatable),
+    )
 
 
 def _log_long_job(attempt: Attempt) -> None:

@@ -17,7 +17,7 @@ import logging
 import math
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from functools import partial
 
 from covey.bus.codec import encode_item
@@ -38,6 +38,7 @@ from covey.components.interfaces.queue import (
     TIMEOUT_GRACE_SECONDS,
     Assignment,
     Claim,
+    Exchanged,
     JobDefaults,
     Outcome,
     call_queue,
@@ -74,7 +75,8 @@ BACKOFF_SECONDS = (1.0, 60.0)
 
 def _select_outcomes(unreported: dict[Claim, Outcome]) -> dict[Claim, Outcome]:
     """Return the first outcomes, up to and including the one that reaches the limit in bytes."""
-    limit = RECORDED_BATCH_BYTES if any(outcome.error for outcome in unreported.values()) else MAX_OUTCOME_BYTES
+    has_errors = any(outcome.error for outcome in unreported.values())
+    limit = RECORDED_BATCH_BYTES if has_errors else MAX_OUTCOME_BYTES  # A flight recorder keeps only small requests.
     selected = {}
     size = 0
     for claim, outcome in unreported.items():
@@ -106,6 +108,7 @@ class Worker:
         self._id = f"{bus.node.name[:64]}:{os.getpid()}:{os.urandom(6).hex()}"
         self._sequence = 0
         self._renewed_at = lease_clock()
+        """When the last exchange that succeeded was sent."""
         self._last_usable_at = lease_clock()
         """When a slot was last seen to be free or to run a job."""
         self._is_stuck = False
@@ -114,10 +117,12 @@ class Worker:
         self._backoff_left = 0.0
         """Seconds. They pass only after renewals that succeed, so a whole outage counts as one timeout."""
         self._drain_deadline: float | None = None
+        """The loop's time at which the running jobs are cancelled. It is None until a drain begins."""
         self._drain_lock = asyncio.Lock()
         self._changed = Signal()
         self._claims = Claims(handler, self._changed, self._is_interrupted)
         self._background_tasks: list[asyncio.Task[None]] = []
+        """The loops of exchanges, polls and checks. There are none before the start, and after a drain."""
 
     @asynccontextmanager
     async def working(self, drain_seconds: float) -> AsyncIterator[None]:
@@ -156,7 +161,7 @@ class Worker:
         if self._drain_deadline is None:
             self._drain_deadline = self._loop.time() + seconds
         async with self._drain_lock:
-            if not self._background_tasks:
+            if not self._background_tasks:  # An earlier drain has stopped the worker.
                 return
             running = self._claims.list_running()
             if running and math.isfinite(seconds):
@@ -169,11 +174,15 @@ class Worker:
             await self._cancel_and_return_jobs()
 
     async def _cancel_and_return_jobs(self) -> None:
-        """Cancel the unfinished jobs, give their handlers time to clean up, and return the jobs to the queue."""
-        unfinished = len(self._claims.list_running())
+        """Cancel the unfinished jobs, give their handlers time to clean up, and return the jobs to the queue.
+
+        A job with only one attempt keeps its claim, and is reported as failed.
+        """
+        running = self._claims.list_running()
+        self._cancel_all()
+        unfinished = sum(claim not in self._claims.states for claim in running)
         if unfinished:
             log.warning("giving back %d unfinished jobs of the queue '%s'", unfinished, self._queue)
-        self._cancel_all()
         await self._changed.until(lambda: not self._claims.busy_slots, STOP_SECONDS)
         await self._report_leaving(unfinished)
 
@@ -186,15 +195,15 @@ class Worker:
         return self._bus.closed or any(task.cancelling() for task in self._background_tasks)
 
     def _cancel_all(self) -> None:
+        """Stop the exchanges and polls, and cancel all handlers."""
         while self._background_tasks:
             self._background_tasks.pop().cancel()
-        for claim in list(self._claims.states):
-            self._claims.give_back(claim)
+        self._claims.interrupt_all()
 
     async def _report_leaving(self, unfinished: int) -> None:
         """Report the remaining outcomes, and then that this worker is leaving. A failure is only logged.
 
-        `unfinished` is the number of jobs that the worker has just cancelled, for that log message.
+        `unfinished` is the number of jobs that the worker has just given back, for that log message.
         """
         try:
             while self._claims.list_outcomes():
@@ -216,15 +225,16 @@ class Worker:
                 await delay.wait_after(error, log, f"work on the queue '{self._queue}'")
             else:
                 delay.reset()
-        for claim in list(self._claims.states):
-            self._claims.give_back(claim)
+        self._claims.interrupt_all()
         self._changed.notify()
 
     def _free_slots(self) -> int:
         """Return how many more jobs the worker can take now."""
         is_started = bool(self._background_tasks)
         is_draining = self._drain_deadline is not None
-        return self._handler.concurrency - len(self._claims.busy_slots) if is_started and not is_draining else 0
+        if is_draining or not is_started:
+            return 0
+        return self._handler.concurrency - len(self._claims.busy_slots)
 
     async def _exchange_then_wait(self) -> None:
         """Make an exchange, and wait until there is a reason for the next.
@@ -252,10 +262,14 @@ class Worker:
             await asyncio.sleep(seconds)
         else:
             self._backoff.reset()
-            linger_until = self._loop.time() + LINGER_SECONDS
-            await self._changed.until(self._is_exchange_due, RENEW_SECONDS)
-            if self._claims.list_outcomes():
-                await self._changed.until(lambda: not self._claims.list_running(), linger_until - self._loop.time())
+            await self._wait_until_exchange_is_due()
+
+    async def _wait_until_exchange_is_due(self) -> None:
+        """Wait for something to report or to take, or else until the lease needs renewing."""
+        linger_until = self._loop.time() + LINGER_SECONDS
+        await self._changed.until(self._is_exchange_due, RENEW_SECONDS)
+        if self._claims.list_outcomes():  # The other jobs may end in a moment, and can then share the exchange.
+            await self._changed.until(lambda: not self._claims.list_running(), linger_until - self._loop.time())
 
     def _update_is_stuck(self) -> None:
         """Update `_is_stuck`: whether cancelled handlers that do not end have held all slots for `STUCK_SECONDS`."""
@@ -285,11 +299,11 @@ class Worker:
         # no list, so it assumes all lost.
         if isinstance(error, Denied | Refused):
             for claim in self._claims.list_running():
-                self._drop_lost_job(claim)
+                self._log_lost_job(claim)
+                self._claims.interrupt(claim)
 
-    def _drop_lost_job(self, claim: Claim) -> None:
+    def _log_lost_job(self, claim: Claim) -> None:
         log.warning("lost the job %s of '%s': it was removed, or its lease or timeout ran out", claim.id, self._queue)
-        self._claims.give_back(claim)
 
     def _is_exchange_due(self) -> bool:
         """Return whether an exchange is worthwhile now, to take a job, or to report a stage or an outcome."""
@@ -307,7 +321,10 @@ class Worker:
             self._changed.notify()
 
     def _start_if_claimed(self, assignment: Assignment) -> None:
-        """After a late response or a suspension of this process, another worker may have done the job already."""
+        """Start a new job, unless the dispatcher may have revoked it since the exchange was sent.
+
+        That takes a late response, or a suspension of this process. Another worker may then have done the job already.
+        """
         timeout = math.inf if assignment.timeout is None else assignment.timeout
         if lease_clock() - self._renewed_at < min(LEASE_SECONDS, timeout + TIMEOUT_GRACE_SECONDS):
             self._claims.start(assignment)
@@ -319,42 +336,50 @@ class Worker:
         """
         unreported = self._claims.list_outcomes()
         outcomes = {} if only_renew else _select_outcomes(unreported)
-        postponed = len(unreported) - len(outcomes)
-        take = 0 if only_renew else max(self._free_slots() - postponed, 0)
+        left_over = len(unreported) - len(outcomes)  # Each counts as a busy slot, so that outcomes cannot pile up.
+        take = 0 if only_renew else max(self._free_slots() - left_over, 0)
+        expects_jobs = take > 0 and self._claims.may_get_more
+        if self._claims.states or expects_jobs:
+            response = await self._call_exchange(outcomes, take, leaving)
+            self._apply_response(response, outcomes, take)
+        else:
+            with polling(self._bus):  # An idle worker's renewal is routine traffic, which taps and traces hide.
+                response = await self._call_exchange(outcomes, take, leaving)
+            # A job must not start unseen. The next exchange omits it, and so takes it again.
+            self._claims.may_get_more |= bool(response.jobs)
+        self._changed.notify()
+
+    async def _call_exchange(self, outcomes: dict[Claim, Outcome], take: int, leaving: bool) -> Exchanged:
+        """Send these outcomes, list all other claims as running, and ask for up to `take` jobs."""
         self._sequence += 1
         self._claims.has_new_stage = False
         sent_at = lease_clock()
         # A finished job whose outcome must wait for a later exchange is listed too, so that it stays claimed.
-        held = [claim for claim in self._claims.states if claim not in outcomes]
-        call = partial(
-            call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).exchange,
+        running = tuple(self._claims.describe(claim) for claim in self._claims.states if claim not in outcomes)
+        call = call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).exchange(
             queue=self._queue,
             worker=self._id,
             sequence=self._sequence,
-            running=tuple(map(self._claims.describe, held)),
+            running=running,
             outcomes=tuple(outcomes.values()),
             take=take,
             leaving=leaving,
             defaults=self._defaults,
         )
-        is_idle = not (self._claims.states or (take and self._claims.may_get_more))
-        with polling(self._bus) if is_idle else nullcontext():
-            response = await start_component_if_missing(self._bus, call())
+        response = await start_component_if_missing(self._bus, call)
         self._renewed_at = sent_at
-        if is_idle:
-            # A job that has overtaken the long poll must not start in routine traffic. The next exchange omits it,
-            # and so takes it again.
-            self._claims.may_get_more |= bool(response.jobs)
-            self._changed.notify()
-            return
-        for claim in outcomes:
+        return response
+
+    def _apply_response(self, response: Exchanged, reported: dict[Claim, Outcome], take: int) -> None:
+        """Forget the `reported` outcomes, cancel the lost jobs, and start the new ones, of which `take` were wanted."""
+        for claim in reported:
             del self._claims.states[claim]
         for claim in response.lost:
             if not self._claims.may_report_late(claim):
-                self._drop_lost_job(claim)
+                self._log_lost_job(claim)
+                self._claims.give_back(claim)
         if take:
             self._claims.may_get_more = len(response.jobs) == take
-        if self._drain_deadline is None:
+        if self._drain_deadline is None:  # Otherwise the next exchange omits the new jobs, which gives them back.
             for assignment in response.jobs:
                 self._start_if_claimed(assignment)
-        self._changed.notify()

@@ -14,7 +14,7 @@ from covey.components.interfaces.registry import Comparison, Operation
 from covey.components.interfaces.registry_keys import check_prefixes, unpack_value
 from covey.components.queue.dispatcher import Dispatcher
 from covey.components.queue.job_keys import DONE_PREFIX, FENCE_KEY, NEWEST_FORMAT, STATES_PREFIX, format_key
-from covey.components.queue.records import decode_job, decode_record
+from covey.components.queue.records import decode_job, decode_state
 from covey.components.queue.storage import Storage
 from covey.components.registry import job_writes, messages
 from covey.components.registry.requests import queries, quota, validation
@@ -117,10 +117,10 @@ class SimulatedRegistry:
         return self._apply(request)
 
     def read_job(self, queue, job_id):
-        """Return a job's stored record, or None."""
+        """Return a job as it is stored, or None."""
         for prefix in (DONE_PREFIX, STATES_PREFIX):
             if item := self.store.get(format_key((queue, job_id), prefix)):
-                return decode_record(unpack_value(item.value))
+                return decode_state(unpack_value(item.value))
         item = self.store.get(format_key((queue, job_id)))
         return item and decode_job(unpack_value(item.value), item.mod_revision, 0.0)
 

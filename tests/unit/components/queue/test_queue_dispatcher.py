@@ -12,6 +12,7 @@ from covey.components.interfaces.queue import LEASE_SECONDS, Claim, JobDefaults,
 from covey.components.interfaces.registry_keys import QUOTA_KEY
 from covey.components.queue import bodies, storage
 from covey.components.queue.dispatcher import WITHHELD_SECONDS
+from covey.components.queue.expiry import KEEP_SECONDS
 from covey.components.queue.job_keys import (
     BODIES_PREFIX,
     DONE_PREFIX,
@@ -20,9 +21,9 @@ from covey.components.queue.job_keys import (
     STATES_PREFIX,
     format_key,
 )
-from covey.components.queue.machine import KEEP_SECONDS
+from covey.components.queue.jobs import LostClaim
 from covey.components.queue.polls import HEAD_START_SECONDS
-from covey.components.queue.records import LostClaim, Publication
+from covey.components.queue.records import Publication, encode_state
 from covey.components.queue.stored_job import StoredJob
 from covey.components.queue.transactions import Changes
 from msgspec.structs import replace
@@ -79,7 +80,7 @@ class Site(SimulatedRegistry):
 
     def status(self, job_id="job"):
         record = self.read_job("q", job_id)
-        return record.state, record.attempt
+        return record.state, record.history.attempt
 
 
 def on_site(test):
@@ -355,8 +356,8 @@ async def test_a_full_queue_leaves_room_for_other_queues_follow_ups_results_and_
 @on_site
 async def test_a_worker_whose_jobs_are_withheld_is_slowed_down(site):
     await site.put("suspect")
-    lost = LostClaim("dead", 1, 1)
-    state = replace(site.read_job("q", "suspect"), data=b"", is_new=False, lost_claims=(lost, lost))
+    lost = LostClaim("dead", 1, attempt=1)
+    state = replace(encode_state(site.read_job("q", "suspect")), data=b"", lost_claims=(lost, lost))
     site.write(format_key(("q", "suspect"), STATES_PREFIX), msgspec.to_builtins(state))
     await site.start()
     running = await site.exchange("a", take=2)

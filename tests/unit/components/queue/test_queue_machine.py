@@ -15,9 +15,12 @@ from covey.components.interfaces.queue import (
     JobError,
     Outcome,
 )
+from covey.components.queue import attempts as attempt_rules
+from covey.components.queue import expiry
 from covey.components.queue import machine as rules
+from covey.components.queue.jobs import MAX_LOST_CLAIMS, Undecodable
 from covey.components.queue.machine import QueueMachine
-from covey.components.queue.records import Data, decode_record
+from covey.components.queue.records import Data, decode_state, describe, encode_state
 from covey.components.queue.storage import MAX_ETCD_OPERATIONS
 from covey.components.queue.transactions import split_transactions
 from support.queues.table_jobs import fill, put
@@ -44,13 +47,13 @@ def with_limits(limit_bytes):
 
 def status(machine):
     record = machine.find("q", "a")
-    return record.state, record.attempt
+    return record.state, record.history.attempt
 
 
 def restart(machine, **options):
     successor = QueueMachine(**options)
     for key, record in machine.table.take_changes().jobs.items():
-        successor.table.load_stored(key, decode_record(msgspec.to_builtins(record)))
+        successor.table.load_stored(key, decode_state(msgspec.to_builtins(encode_state(record))))
     return successor
 
 
@@ -140,20 +143,21 @@ def with_suspects(names, **options):
 
 @pytest.mark.parametrize("timeout", [None, 1])
 def test_jobs_that_lose_two_workers_run_alone_and_only_then_use_attempts(timeout):
-    machine = with_suspects("ab", attempts=1, timeout=timeout)
+    machine = with_suspects("ab", attempts=2, timeout=timeout)
     put(machine, "healthy")
     assert take(machine, "third") == ["a"]
     assert not machine.exchange("q", "third", 2, [Claim("a", 1)], take=9).jobs
     machine.tick(LEASE_SECONDS)
-    assert status(machine) == ("failed", 1)
+    assert status(machine)[1] == 1
+    machine.remove("q", "a", None)
     assert take(machine, "fourth") == ["b"]
-    assert machine.find("q", "b").attempt == 1
+    assert machine.find("q", "b").history.attempt == 1
 
 
 def test_a_job_that_was_only_prefetched_is_no_suspect():
     machine = QueueMachine()
     for name in ("killer", "a"):
-        put(machine, name, attempts=1)
+        put(machine, name, attempts=2)
     for worker in ("first", "second"):
         assert take(machine, worker) == ["killer", "a"]
         machine.exchange("q", worker, 2, [HeldClaim("killer", 1), HeldClaim("a", 1, is_prefetched=True)])
@@ -165,18 +169,18 @@ def test_a_job_that_was_only_prefetched_is_no_suspect():
 
 def test_a_job_that_kills_each_worker_before_that_reports_its_beginning_still_fails():
     machine = QueueMachine()
-    put(machine, attempts=1)
-    for number in range(rules.MAX_LOST_CLAIMS + 1):
+    put(machine, attempts=2)
+    for number in range(MAX_LOST_CLAIMS + 2):
         assert take(machine, f"w{number}") == ["a"]
         machine.exchange("q", f"w{number}", 2, [HeldClaim("a", 1, is_prefetched=True)])
         machine.tick(LEASE_SECONDS)
-    assert status(machine) == ("failed", 1)
+    assert status(machine) == ("failed", 2)
 
 
 def test_a_job_that_kills_a_process_costs_the_jobs_of_its_other_queues_no_attempt():
     machine = QueueMachine()
     put(machine, "killer", "first", attempts=2)
-    put(machine, "healthy", "second", attempts=1)
+    put(machine, "healthy", "second", attempts=2)
     for pid in range(4):
         started = [job.id for job in machine.exchange("first", f"n1:{pid}:a", 1, take=1).jobs]
         machine.tick(1)
@@ -190,14 +194,27 @@ def test_a_job_that_kills_a_process_costs_the_jobs_of_its_other_queues_no_attemp
 
 def test_a_job_beside_busy_queues_uses_attempts_only_after_four_lost_workers():
     machine = QueueMachine()
-    put(machine, attempts=1)
-    for pid in range(rules.MAX_LOST_CLAIMS + 1):
+    put(machine, attempts=2)
+    for pid in range(MAX_LOST_CLAIMS + 1):
         assert status(machine) == ("ready", 0)
         put(machine, "neighbour", f"other-{pid}")
         assert take(machine, f"n1:{pid}:a") == ["a"]
         assert machine.exchange(f"other-{pid}", f"n1:{pid}:b", 1, take=1).jobs
         machine.tick(LEASE_SECONDS)
-    assert status(machine) == ("failed", 1)
+    assert status(machine) == ("ready", 1)
+
+
+@pytest.mark.parametrize("timeout", [None, 1])
+@pytest.mark.parametrize("is_prefetched", [False, True])
+def test_jobs_with_one_attempt_fail_with_their_worker_until_they_are_retried(timeout, is_prefetched):
+    machine = QueueMachine()
+    for name in "ab":
+        put(machine, name, attempts=1, timeout=timeout)
+    machine.exchange("q", "w", 2, [HeldClaim(name, 1, is_prefetched) for name in take(machine)])
+    machine.tick(LEASE_SECONDS)
+    assert [(job.state, job.attempt) for job in machine.list_jobs("q", None, 9).jobs] == [("failed", 1)] * 2
+    machine.retry("q", None)
+    assert take(machine, "other") == ["a", "b"]
 
 
 def test_one_busy_worker_waits_for_a_job_that_runs_alone_and_the_others_carry_on():
@@ -206,9 +223,9 @@ def test_one_busy_worker_waits_for_a_job_that_runs_alone_and_the_others_carry_on
         put(machine, name)
     machine.remove("q", "b", None)
     suspect = machine.find("q", "a")
-    machine.table.schedule(("q", "a"), suspect, delay=60)
+    machine.table.move(("q", "a"), suspect.to_delayed(suspect.history, due=1e9))
     assert take(machine, "v", count=1) + take(machine, "w", count=1) == ["c", "d"]
-    machine.table.schedule(("q", "a"), suspect, delay=0)
+    machine.table.move(("q", "a"), suspect)
     assert not machine.exchange("q", "v", 2, [Claim("c", 1)], take=9).jobs
     assert [job.id for job in machine.exchange("q", "w", 2, [Claim("d", 1)], take=9).jobs] == ["e"]
     assert [job.id for job in machine.exchange("q", "v", 3, outcomes=[Outcome("c", 1)], take=9).jobs] == ["a"]
@@ -246,7 +263,7 @@ def test_a_failure_that_expires_is_counted_and_kept_like_a_done_job():
     assert (queue.failed, queue.expiring, queue.failed_total) == (3, 2, 3)
     machine = restart(machine)
     machine.retry("q", "b")
-    machine.table.now = rules.KEEP_SECONDS
+    machine.table.now = expiry.KEEP_SECONDS
     machine.tick(0)
     assert {job.id: job.state for job in machine.list_jobs("q", None, 9).jobs} == {"b": "ready", "c": "failed"}
 
@@ -274,7 +291,7 @@ def test_full_queues_leave_space_for_another_and_its_result():
     put(machine)
     take(machine)
     machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1, "x" * 1000)])
-    assert machine.find("q", "a").error is None
+    assert machine.find("q", "a").history.error is None
 
 
 def test_a_queues_first_worker_is_admitted_beyond_the_limit(monkeypatch):
@@ -308,7 +325,7 @@ def test_operators_see_the_newest_failure_first_and_totals_that_outlast_the_jobs
     machine.exchange("q", "w", 5, outcomes=[Outcome("d", 1)])
     listed = machine.list_jobs("q", "failed", 2, newest_first=True).jobs
     assert [(job.id, job.error) for job in listed] == [("a", ERROR), ("c", ERROR)]
-    assert machine.find("q", "a").error.traceback == failure.traceback[-8000:]
+    assert machine.find("q", "a").history.error.traceback == failure.traceback[-8000:]
     machine.remove("q", None, None)
     (queue,) = machine.stats().queues
     assert (queue.completed_total, queue.failed_total) == (1, 3)
@@ -374,10 +391,10 @@ def test_full_queues_let_workers_finish():
     failure = Outcome("c", 1, error=JobError("test", "x" * 5000), final=True)
     machine.exchange("q", "w", 2, outcomes=[Outcome("b", 1, "x" * 500), Outcome("a", 1, "x" * 5000), failure])
     assert status(machine) == ("done", 1)
-    assert machine.find("q", "a").error.code == "queue.result_dropped"
-    assert machine.find("q", "b").error is None
+    assert machine.find("q", "a").history.error.code == "queue.result_dropped"
+    assert machine.find("q", "b").history.error is None
     assert machine.find("q", "c").state == "failed"
-    assert len(machine.find("q", "c").error.message) == rules.SHORT_ERROR_CHARACTERS
+    assert len(machine.find("q", "c").history.error.message) == attempt_rules.SHORT_ERROR_CHARACTERS
 
 
 def test_an_emptied_queue_leaves_nothing_and_frees_its_place(monkeypatch):
@@ -386,7 +403,7 @@ def test_an_emptied_queue_leaves_nothing_and_frees_its_place(monkeypatch):
     with pytest.raises(covey.QueueFull):
         machine.subscribe("other", "t")
     machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1)])
-    machine.table.now = rules.KEEP_SECONDS
+    machine.table.now = expiry.KEEP_SECONDS
     machine.tick(LEASE_SECONDS)
     assert machine.table.take_changes().jobs == {("q", "a"): None}
     assert not machine.stats().queues
@@ -394,7 +411,7 @@ def test_an_emptied_queue_leaves_nothing_and_frees_its_place(monkeypatch):
 
 
 def test_only_finished_queues_expire_sooner_when_names_run_out(monkeypatch):
-    monkeypatch.setattr(rules, "MAX_QUEUES", 3)
+    monkeypatch.setattr(expiry, "MAX_QUEUES", 3)
     machine = QueueMachine()
     for queue in ("finished", "has_job", "has_worker"):
         put(machine, queue=queue)
@@ -403,7 +420,7 @@ def test_only_finished_queues_expire_sooner_when_names_run_out(monkeypatch):
     machine.tick(LEASE_SECONDS)
     put(machine, "b", queue="has_job")
     machine.exchange("has_worker", "w", 3)
-    machine.table.now = rules.CROWDED_KEEP_SECONDS
+    machine.table.now = expiry.CROWDED_KEEP_SECONDS
     machine.tick(0)
     assert {queue.name: queue.done for queue in machine.stats().queues} == {"has_job": 1, "has_worker": 1}
 
@@ -412,15 +429,15 @@ FORMAT_1 = {"state": "ready", "number": 1, "data": "gaRib2R5Bw==", "attempts": 5
 
 
 def test_format_1_is_read():
-    record = decode_record(FORMAT_1)
-    assert record.describe(("q", "a"), record.data).body == 7
+    record = decode_state(FORMAT_1)
+    assert describe(record, ("q", "a"), record.data).body == 7
 
 
 @pytest.mark.parametrize("value", [7, FORMAT_1 | {"state": "new"}, FORMAT_1 | {"data": "gaRi"}])
 def test_an_undecodable_job_is_never_overwritten_but_can_be_removed(value):
     machine = QueueMachine()
-    machine.table.load_stored(("q", "a"), decode_record(value))
-    assert machine.find("q", "a").is_undecodable
+    machine.table.load_stored(("q", "a"), decode_state(value))
+    assert isinstance(machine.find("q", "a"), Undecodable)
     assert machine.retry("q", None) == Changed(0, 0)
     assert machine.table.take_changes().is_empty
     assert machine.remove("q", None, "failed") == Changed(1, 0)
