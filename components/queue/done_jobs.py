@@ -1,16 +1,24 @@
 """Brings done jobs back into the table for one operation. Otherwise they are only in the registry.
 
 A job that is *recalled* stays in the table until the end of the next commit, which may come after any `await`.
+
+The keys of done jobs have no order in time. So the first listing of a queue reads them all, and from then on their ids
+are kept in that order.
 """
 
-import heapq
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from collections import OrderedDict
+from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import islice
 
 from covey.components.interfaces.queue import MAX_JOBS_PER_CALL, Cutoff, JobKey, State
 
 from .jobs import Done, Job
 from .storage import Storage
 from .table import JobTable
+
+JobChanges = Mapping[JobKey, Job | None]
+"""The jobs that one commit stores. None stands for a deleted one."""
 
 
 class DoneJobs:
@@ -19,15 +27,40 @@ class DoneJobs:
     def __init__(self, storage: Storage, table: JobTable) -> None:
         self._storage = storage
         self._table = table
-        self._committing: Mapping[JobKey, Job | None] = {}
-        self._changes_by_read: dict[object, list[Mapping[JobKey, Job | None]]] = {}
-        """For each read in flight, the changes of the commits that it may have missed, oldest first."""
+        self._committing: JobChanges = {}
+        self._commits_by_read: dict[object, list[JobChanges]] = {}
+        self._ids_by_queue: dict[str, OrderedDict[str, None]] = {}
+        """The done jobs of each queue that was listed and still has any, oldest first."""
 
-    def begin_commit(self, changes: Mapping[JobKey, Job | None]) -> None:
+    def begin_commit(self, changes: JobChanges) -> None:
         """Note the changes that are about to be stored."""
         self._committing = changes
-        for newer in self._changes_by_read.values():
-            newer.append(changes)
+        for commits in self._commits_by_read.values():
+            commits.append(changes)
+        if self._ids_by_queue:
+            self._update_ids(changes)
+
+    def _update_ids(self, changes: JobChanges) -> None:
+        """Keep the ids of the listed queues' done jobs in step with a commit."""
+        listed = {key: job for key, job in changes.items() if key[0] in self._ids_by_queue}
+        for queue, job_id in listed:
+            self._ids_by_queue[queue].pop(job_id, None)
+        done = [(job.rank, key) for key, job in listed.items() if isinstance(job, Done)]
+        for _, (queue, job_id) in sorted(done):
+            self._ids_by_queue[queue][job_id] = None
+        for queue in {queue for queue, _ in listed}:
+            if not self._ids_by_queue[queue]:
+                del self._ids_by_queue[queue]
+
+    @contextmanager
+    def _collecting_commits(self) -> Iterator[list[JobChanges]]:
+        """Yield a list that gets the commits which a read within the context may miss, oldest first."""
+        read = object()
+        self._commits_by_read[read] = [self._committing]
+        try:
+            yield self._commits_by_read[read]
+        finally:
+            del self._commits_by_read[read]
 
     def end_commit(self) -> None:
         """Drop the done jobs that are stored from the table."""
@@ -39,11 +72,8 @@ class DoneJobs:
 
         Also recall the jobs that become done meanwhile, or only those among `keys`.
         """
-        commits = self._changes_by_read[read] = [self._committing]
-        try:
+        with self._collecting_commits() as commits:
             found = await read
-        finally:
-            del self._changes_by_read[read]
         newest: dict[JobKey, Job | None] = dict(found)
         for changes in commits:
             newest |= changes if keys is None else {key: changes[key] for key in keys if key in changes}
@@ -59,19 +89,29 @@ class DoneJobs:
             await self.recall(self._storage.read_done(keys), keys)
 
     async def recall_listed(self, queue: str, state: State | None, limit: int, newest_first: bool) -> None:
-        """Recall the done jobs that a listing may show. That reads all of them, because their keys have no order."""
+        """Recall the done jobs that a listing may show."""
+        if not limit or state not in (None, "done"):
+            return
+        ids = self._ids_by_queue.get(queue) or await self._read_ids(queue)
+        keys = [(queue, job_id) for job_id in islice(reversed(ids) if newest_first else ids, limit)]
+        await self.recall(self._storage.read_done(keys))
 
-        async def read() -> dict[JobKey, Done]:
-            select = heapq.nlargest if newest_first else heapq.nsmallest
-            found: dict[JobKey, Done] = {}
+    async def _read_ids(self, queue: str) -> OrderedDict[str, None]:
+        """Read the ids of all done jobs of a queue, and keep them if there are any. Return them oldest first."""
+        ranks: dict[str, tuple[float, ...]] = {}
+        with self._collecting_commits() as commits:
             async for page in self._storage.read_done_pages(queue):
-                found = dict(
-                    select(limit, (found | page).items(), key=lambda item: (item[1].since, item[1].spec.number))
-                )
-            return found
-
-        if limit and state in (None, "done"):
-            await self.recall(read())
+                ranks |= {job_id: job.rank for (_, job_id), job in page.items()}
+        for changes in commits:
+            for (name, job_id), job in changes.items():
+                if name == queue and isinstance(job, Done):
+                    ranks[job_id] = job.rank
+                elif name == queue:
+                    ranks.pop(job_id, None)
+        ids = OrderedDict.fromkeys(sorted(ranks, key=ranks.__getitem__))
+        if ids:
+            self._ids_by_queue[queue] = ids
+        return ids
 
     async def recall_to_remove(self, queue: str, state: State | None, cutoff: Cutoff | None) -> None:
         """Recall as many done jobs as one call can remove."""

@@ -2,7 +2,8 @@
 
 import asyncio
 from collections import Counter
-from functools import wraps
+from functools import partial, wraps
+from itertools import batched
 
 import covey
 import msgspec
@@ -42,6 +43,14 @@ class Site(SimulatedRegistry):
         self.sequences = Counter()
         self.running = None
         self.read_seconds = 0.0
+        self.prefixes_read = 0
+        self.keys_read = 0
+
+    def _ls(self, **arguments):
+        listing = super()._ls(**arguments)
+        self.prefixes_read += 1 if isinstance(arguments["prefix"], str) else len(arguments["prefix"])
+        self.keys_read += len(listing.items)
+        return listing
 
     def draw_latency(self, verb):
         return {"txn": COMMIT_SECONDS, "ls": self.read_seconds}.get(verb, 0.0)
@@ -363,3 +372,61 @@ async def test_a_worker_whose_jobs_are_withheld_is_slowed_down(site):
     running = await site.exchange("a", take=2)
     await site.put("healthy")
     assert await site.time(site.exchange("a", running=running)) == pytest.approx(WITHHELD_SECONDS)
+
+
+# --- what a request costs ---
+
+
+async def list_done(site, limit, newest_first):
+    def list_jobs(machine):
+        return machine.list_jobs("q", "done", limit, newest_first)
+
+    recall = partial(site.dispatcher.done_jobs.recall_listed, "q", "done", limit, newest_first)
+    return [job.id for job in (await site.dispatcher.query(list_jobs, ("jobs", "q"), recall)).jobs]
+
+
+@on_site
+async def test_only_the_first_listing_of_done_jobs_reads_them_all(site):
+    for number in range(300):
+        await site.put(number)
+    await site.finish(count=100)
+    site.read_seconds = 0.1
+    listing = asyncio.create_task(list_done(site, 2, newest_first=False))
+    await site.finish(count=100)
+    assert await listing == ["0", "1"]
+    await site.finish(count=100)
+    recall = partial(site.dispatcher.done_jobs.recall_keys, [("q", "0")])
+    await site.dispatcher.query(lambda machine: machine.remove("q", "0", None), ("remove", "q"), recall)
+    await asyncio.sleep(5)
+    site.keys_read = 0
+    assert await list_done(site, 2, newest_first=False) == ["1", "2"]
+    assert await list_done(site, 2, newest_first=True) == ["299", "298"]
+    assert site.keys_read < 20
+    assert await list_done(site, 300, newest_first=True) == [str(number) for number in range(299, 0, -1)]
+
+
+@pytest.mark.parametrize("per_call", [1, 60])
+@on_site
+async def test_events_that_come_at_once_look_up_each_of_their_jobs_once(site, per_call):
+    for number in range(100):
+        await site.dispatcher.execute(lambda machine, queue=f"q{number}": machine.subscribe(queue, "t"))
+    site.read_seconds = 0.001
+    site.prefixes_read = 0
+    events = [Publication.pack(NewEvent("t", str(number))) for number in range(60)]
+    await asyncio.gather(*(site.dispatcher.publish(list(part)) for part in batched(events, per_call, strict=True)))
+    assert len(site.list_keys(JOBS_PREFIX)) == 6000
+    assert site.prefixes_read < 6100
+
+
+@on_site
+async def test_waiting_for_results_reads_and_writes_nothing(site):
+    ids = [str(number) for number in range(100)]
+    for job_id in ids:
+        await site.put(job_id)
+    await asyncio.sleep(5)
+    site.prefixes_read = site.commits = 0
+    assert await site.dispatcher.read_statuses("q", ids, 20) == []
+    assert (site.prefixes_read, site.commits) == (0, 0)
+    waiting = asyncio.create_task(site.dispatcher.read_statuses("q", ids, 20))
+    await site.finish(count=1)
+    assert [(status.id, status.state) for status in await waiting] == [("0", "done")]
