@@ -1,7 +1,7 @@
 """Gives an app's function its arguments: the body, the connection, and the job or the event."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial, wraps
 from typing import Any, NamedTuple
@@ -68,6 +68,10 @@ async def run_on_own_thread(function: Function, *arguments: Any) -> Any:
         return await thread.run(function, *arguments)
 
 
+async def _limit_when_done(limit: Function, result: Awaitable[Any]) -> Any:
+    return limit(await result)
+
+
 class BodyHandler:
     """A function that handles jobs or events; raises UsageError if its parameters do not fit.
 
@@ -82,6 +86,7 @@ class BodyHandler:
         self._is_empty = is_empty
         signature = covey.HandlerSignature(function)
         self.is_async = signature.is_async
+        self._limit_result = signature.result_limiter()
         first = next(iter(signature.parameters), None)
         is_first_context = first == context_name and (
             is_empty or signature.annotation(context_name) in (covey.RunningJob, covey.Event)
@@ -130,6 +135,14 @@ class BodyHandler:
 
     def call(self, body: Any, context: object) -> Any:
         """Validate the body, and call the function on this thread. Raises BadArguments if the body is invalid."""
+        result = self._call_function(body, context)
+        if self._limit_result is None:
+            return result
+        return (
+            _limit_when_done(self._limit_result, result) if inspect.iscoroutine(result) else self._limit_result(result)
+        )
+
+    def _call_function(self, body: Any, context: object) -> Any:
         keywords = {self._context_name: context} if self._context_name else {}
         if self._validate is None or (self._is_empty and body == NO_BODY):
             return self._function(**keywords)

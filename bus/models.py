@@ -5,23 +5,27 @@ pydantic and numpy are never imported here unless the program has already loaded
 
 import inspect
 import os
+import re
 import sys
-import zlib
+from collections import deque
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache, partial
+from operator import attrgetter
 from pathlib import PurePath
-from typing import Any, NamedTuple, get_origin
+from typing import Any, get_origin
 
 import msgspec
 from covey.errors import Malformed, UsageError
 
-from . import pydantic_types, secret_values, unset_fields
+from . import pydantic_types, registered_types, secret_values, stand_ins, unset_fields
 from .annotations import unresolved_error
 from .arrays import dtypes, fitting, packing
-from .pydantic_aliases import refusing_lost_fields
-from .pydantic_types import StandIn, explain_failure, is_model, is_pydantics
+from .model_input import find_preparer, read_options
+from .model_output import sends_computed_fields
+from .pydantic_types import StandIn, is_model, is_pydantics
+from .stand_ins import explain_failure
 
 MAX_ENCODED_BYTES = 16 * 1024 * 1024
 """The size of the largest value that a message can hold."""
@@ -50,12 +54,18 @@ msgspec itself sends enums, and the subclasses of containers and of UUID.
 """
 
 
-class _Conversion(NamedTuple):
-    encode: Callable[[Any], object]
-    decode: Callable[[Any], object] | None
+_TEXT_MODULES = frozenset({"ipaddress", "fractions", "zoneinfo"})
+"""The modules whose classes are sent as their text, from which pydantic rebuilds them."""
 
 
-_conversions: dict[type, _Conversion] = {}
+class DeclaredModel:
+    """A result to send as an instance of `cls`, one of pydantic's classes, of which it may be a subclass."""
+
+    __slots__ = ("cls", "value")
+
+    def __init__(self, cls: Any, value: Any) -> None:
+        self.cls = cls
+        self.value = value
 
 
 def register_type[T](cls: type[T], encode: Callable[[T], object], decode: Callable[[Any], T] | None = None) -> None:
@@ -68,7 +78,7 @@ def register_type[T](cls: type[T], encode: Callable[[T], object], decode: Callab
     is_container = issubclass(cls, dict | list | tuple | set | frozenset)
     if is_container or not isinstance(msgspec.inspect.type_info(cls), msgspec.inspect.CustomType):
         raise UsageError(f"{cls.__name__} already has a fixed form on the bus", "convert it yourself, or wrap it")
-    _conversions[cls] = _Conversion(encode, decode)
+    registered_types.conversions[cls] = registered_types.Conversion(encode, decode)
     _find_dump.cache_clear()
     _find_model_validator.cache_clear()
 
@@ -87,14 +97,18 @@ def convert[T](value: Any, annotation: type[T], subject: str) -> T:
 
 def adapt(annotation: Any) -> Any:
     """Return the type to decode with the hook `decode`, so that pydantic validates the parts that are pydantic's."""
-    return pydantic_types.adapt(annotation, decode)
+    return stand_ins.adapt(annotation, decode)
 
 
 def encode(value: Any, sends_secrets: bool = False) -> Any:
     """Return the plain form of an object, which for a model is the mapping of its fields; raises TypeError."""
-    if found := _find_dump(value.__class__):  # This runs for each model of a long list, so it calls little.
+    is_result = type(value) is DeclaredModel
+    cls = value.cls if is_result else value.__class__
+    if is_result:
+        value = value.value
+    if found := _find_dump(cls, is_result):  # This runs for each model of a long list, so it calls little.
         dump, layout = found
-        fields = dump(value, by_alias=True, round_trip=True)
+        fields = dump(value)
         if layout.nested or (layout.optional and not layout.optional_names <= value.model_fields_set):
             fields = unset_fields.mark(value, fields)
         return msgspec.Raw(_encode_secret_fields(fields) if sends_secrets else _encode_fields(fields))
@@ -106,12 +120,24 @@ def encode(value: Any, sends_secrets: bool = False) -> Any:
 
 
 @lru_cache(pydantic_types.MAX_CACHED_ANNOTATIONS)
-def _find_dump(cls: Any) -> tuple[Callable[..., Any], unset_fields.Layout] | None:
-    """Return how to dump the instances of a class, if that is a model without a registered form."""
-    if not is_model(cls) or not _conversions.keys().isdisjoint(cls.__mro__):
+def _find_dump(cls: Any, is_result: bool) -> tuple[Callable[[Any], Any], unset_fields.Layout] | None:
+    """Return how to dump the instances of a class, if that is a model without a registered form, or a result's."""
+    if not (is_result or is_model(cls)) or not registered_types.conversions.keys().isdisjoint(cls.__mro__):
         return None
-    dump = cls.model_dump if _overrides(cls, "model_dump") else cls.__pydantic_serializer__.to_python
-    return dump, unset_fields.read_layout(cls)
+    if not cls.__pydantic_complete__ and is_model(cls):
+        cls.model_rebuild(raise_errors=False)
+    # Computed fields are only for results: as an argument, such a field would be an unknown one.
+    options = {"by_alias": True, "round_trip": not (is_result and sends_computed_fields(cls))}
+    if is_model(cls) and _overrides(cls, "model_dump"):
+        return partial(_call_model_dump, cls, options), unset_fields.read_layout(cls)
+    return partial(cls.__pydantic_serializer__.to_python, **options), unset_fields.read_layout(cls)
+
+
+def _call_model_dump(cls: Any, options: dict[str, Any], value: Any) -> Any:
+    """Call a model's own `model_dump`, which would dump all fields of a subclass of `cls`."""
+    if type(value) is cls:
+        return value.model_dump(**options)
+    return value.model_dump(include={*cls.model_fields, *cls.model_computed_fields}, **options)
 
 
 def _overrides(model: type, method: str) -> bool:
@@ -124,10 +150,16 @@ def _overrides(model: type, method: str) -> bool:
 def _find_encoder(value: Any) -> Callable[[Any], object] | None:
     """Return the function that converts a value of a registered type, a path, a numpy value or a subclass."""
     for cls in type(value).__mro__:
-        if cls in _conversions:
-            return _conversions[cls].encode
+        if cls in registered_types.conversions:
+            return registered_types.conversions[cls].encode
     if isinstance(value, PurePath):
         return os.fspath
+    if type(value).__module__ in _TEXT_MODULES or type(value) is complex:
+        return str
+    if isinstance(value, deque):
+        return list
+    if isinstance(value, re.Pattern):
+        return attrgetter("pattern")
     if packing.is_numpy_value(value):
         return partial(packing.pack, max_bytes=MAX_ENCODED_BYTES)
     return next((_PLAIN_COPIES[cls] for cls in type(value).__mro__ if cls in _PLAIN_COPIES), None)
@@ -137,6 +169,8 @@ def _encode_field(sends_secrets: bool, value: Any) -> Any:
     """Convert a value of pydantic's or a model's field that msgpack has no type for, such as a path or a URL."""
     if type(value) is unset_fields.MarkedKey:
         return value.encoded
+    if is_model(type(value)):  # It is within a class that pydantic does not know.
+        return encode(value, sends_secrets)
     from pydantic import TypeAdapter
 
     if (convert_to_plain := _find_encoder(value)) is not None:
@@ -159,13 +193,13 @@ _encode_secret_fields = msgspec.msgpack.Encoder(enc_hook=partial(_encode_field, 
 def decode(annotation: Any, value: Any) -> Any:
     """Build an instance of a type from plain data; raises ValueError or TypeError."""
     if isinstance(annotation, type) and (validate_model := _find_model_validator(annotation)) is not None:
-        try:  # It is not strict, because tuples, enums and the like arrive as plain data.
-            return validate_model(value, strict=False)
+        try:
+            return validate_model(value)
         except Exception as error:
             raise explain_failure(annotation.__name__, error) from None
     original = annotation.original if isinstance(annotation, StandIn) else annotation
     cls = get_origin(original) or original
-    if cls in _conversions and (rebuild := _conversions[cls].decode):
+    if rebuild := registered_types.find_decoder(cls):
         return _rebuild(cls, rebuild, value)
     if isinstance(annotation, StandIn):
         return annotation.validate(value)
@@ -174,7 +208,7 @@ def decode(annotation: Any, value: Any) -> Any:
     if dtypes.is_array_type(cls):
         return dtypes.require_array(value, original)
     if isinstance(cls, type) and not issubclass(type(value), cls):
-        validate = pydantic_types.find_validator(annotation, decode)
+        validate = stand_ins.find_validator(annotation, decode)
         return validate(value) if validate else value
     return value  # msgspec checks the type.
 
@@ -182,12 +216,16 @@ def decode(annotation: Any, value: Any) -> Any:
 @lru_cache(pydantic_types.MAX_CACHED_ANNOTATIONS)
 def _find_model_validator(cls: Any) -> Callable[..., Any] | None:
     """Return the function that builds the instances of a class, if that is a model without a registered decoder."""
-    if not is_model(cls) or (cls in _conversions and _conversions[cls].decode):
+    if not is_model(cls) or registered_types.find_decoder(cls):
         return None
     try:
+        if not cls.__pydantic_complete__:
+            cls.model_rebuild()
         is_overridden = _overrides(cls, "model_validate")
         validate = cls.model_validate if is_overridden else cls.__pydantic_validator__.validate_python
-        return refusing_lost_fields(cls.__pydantic_core_schema__, validate)
+        validate = partial(validate, **read_options(cls))
+        prepare = find_preparer(cls, partial(stand_ins.convert_part, hook=decode))
+        return (lambda data: validate(prepare(data))) if prepare else validate
     except Exception as error:  # The model may refer to a class that is not defined.
         raise explain_failure(cls.__name__, error) from None
 
@@ -198,33 +236,3 @@ def _rebuild(cls: type, rebuild: Callable[[Any], object], value: Any) -> object:
         return rebuild(value)
     except Exception as error:
         raise ValueError(f"invalid {cls.__name__}: {error}") from None
-
-
-def schema(annotation: Any) -> dict[str, Any]:
-    """Return the JSON Schema of a type that msgspec does not know."""
-    if isinstance(annotation, type) and issubclass(annotation, PurePath):
-        return {"type": "string"}
-    if isinstance(annotation, StandIn):
-        return _describe_stand_in(annotation)
-    if not is_model(annotation):
-        return {"description": "anything"}
-    from pydantic import PydanticUserError
-
-    try:
-        # The id scopes the schema's references.
-        return {"$id": f"urn:covey:{annotation.__name__}", **annotation.model_json_schema()}
-    except PydanticUserError:
-        return {"title": annotation.__name__}
-
-
-def _describe_stand_in(stand_in: StandIn) -> dict[str, Any]:
-    from pydantic import PydanticUserError
-
-    describe = stand_in.json_schema or partial(msgspec.json.schema, stand_in.original, schema_hook=schema)
-    try:
-        described = describe()
-    except PydanticUserError, TypeError:
-        described = {}
-    if "$defs" in described:  # Stand-ins can have the same name, so the id that scopes the references has a checksum.
-        described["$id"] = f"urn:covey:{stand_in.__name__}:{zlib.crc32(repr(described).encode()):x}"
-    return described or {"title": stand_in.__name__}

@@ -1,24 +1,23 @@
-"""Lets pydantic validate the parts of an annotation that are pydantic's, while msgspec decodes the rest.
+"""Reads annotations: their parts, the fields of their records, and which parts are pydantic's.
 
-msgspec ignores pydantic's constraints and refuses many unions, but it passes any class that it does not know to its
-`dec_hook`. So `adapt` replaces each such part by a `StandIn`, which is such a class. An annotation without such parts
-stays as it is, and so does a model, for which msgspec calls the hook anyway.
+A *record* is a struct, a dataclass, an attrs class, a named tuple, a typed dict or a pydantic model.
 """
 
 import dataclasses
 import inspect
-import logging
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from enum import EnumType
-from functools import cache, lru_cache, partial
-from types import NoneType, UnionType
+from functools import lru_cache, partial
+from types import NoneType
 from typing import (
     Annotated,
     Any,
     Literal,
     NamedTuple,
     NotRequired,
+    ReadOnly,
     Required,
     TypeVar,
     Union,
@@ -28,22 +27,14 @@ from typing import (
 )
 
 import msgspec
-from covey.errors import CoveyError, InternalError, UsageError
-
-from .annotations import read_parameters
-from .pydantic_aliases import refusing_lost_fields
-
-log = logging.getLogger(__name__)
 
 MAX_CACHED_ANNOTATIONS = 1024
 
 PACKAGES = frozenset({"pydantic", "pydantic_core", "annotated_types"})
 """The packages that define pydantic's types and constraints."""
 
-STRUCT_OPTIONS = ("array_like", "forbid_unknown_fields", "tag", "tag_field")
-"""The options of a struct that determine which data it accepts."""
-
-DecodeHook = Callable[[Any, Any], Any]
+HIDDEN_LABEL = "\0"
+"""Starts the label of a step within a union, which an error's location omits."""
 
 
 class StandIn(type):
@@ -51,24 +42,23 @@ class StandIn(type):
 
     original: Any
     validate: Callable[[Any], Any]
-    json_schema: Callable[[], dict[str, Any]] | None
-    """None for a record, which msgspec can describe."""
 
     def __instancecheck__(cls, instance: object) -> bool:
         """Accept any result of `validate`, which msgspec requires to be an instance."""
         return True
 
 
-class _Field(NamedTuple):
-    """A field of a *record*, which is a struct, a dataclass, an attrs class, a named tuple or a typed dict.
+class RecordField(NamedTuple):
+    """A field of a record, which is sent under `key`.
 
-    If the `default` is UNSET, the field is optional, and the record's constructor does not get it.
+    `make_default` is given only if the record's constructor would not fill in the default by itself.
     """
 
     name: str
-    encode_name: str
+    key: str
     annotation: Any
-    default: Any
+    is_required: bool
+    make_default: Callable[[], Any] | None = None
 
 
 def is_model(annotation: object) -> bool:
@@ -80,10 +70,10 @@ def is_model(annotation: object) -> bool:
 def is_pydantics(part: object) -> bool:
     """Whether a class, or an item of `Annotated`, comes from pydantic or tells it how to validate."""
     package = str(getattr(part, "__module__", "")).partition(".")[0]
-    return package in PACKAGES or hasattr(part, "__get_pydantic_core_schema__") or _has_own_fields(part)
+    return package in PACKAGES or hasattr(part, "__get_pydantic_core_schema__") or has_own_fields(part)
 
 
-def _has_own_fields(part: object) -> bool:
+def has_own_fields(part: object) -> bool:
     """Whether this is a pydantic model or dataclass."""
     return hasattr(part, "__pydantic_fields__")
 
@@ -107,103 +97,96 @@ def read_default(annotation: Any, default: Any) -> tuple[Any, Any]:
     return annotation, msgspec.field(default_factory=partial(default.get_default, call_default_factory=True))
 
 
-def adapt(annotation: Any, hook: DecodeHook) -> Any:
-    """Return the annotation for a msgspec decoder whose `hook` validates stand-ins; raises UsageError."""
-    try:
-        hash(annotation)
-    except TypeError:
-        return _adapt.__wrapped__(annotation, hook)
-    return _adapt(annotation, hook)
+def class_of(annotation: Any) -> Any:
+    """Return an annotation without its square brackets."""
+    return get_origin(annotation) or annotation
 
 
-@lru_cache(MAX_CACHED_ANNOTATIONS)
-def _adapt(annotation: Any, hook: DecodeHook) -> Any:
-    is_pydantic_loaded = "pydantic" in sys.modules or "annotated_types" in sys.modules
-    if not (is_pydantic_loaded or _is_refused_by_msgspec(annotation)):
-        return annotation
-    if not any(map(_needs_pydantic, _list_parts(annotation))):
-        return annotation
-    if _needs_pydantic(annotation) or len(_union_members(annotation)) > 1:  # msgspec has no unions of stand-ins.
-        return _make_validating_stand_in(annotation, hook)
-    if (target := _alias_target(annotation)) is not None:
-        return adapt(target, hook)
-    if fields := read_fields(annotation):
-        return _make_record_stand_in(annotation, fields, hook)
-    return _map_arguments(annotation, partial(adapt, hook=hook))
+def is_union(annotation: Any) -> bool:
+    """Whether an annotation is a union with more to choose from than a type and its absence."""
+    return get_origin(annotation) is Union and len(set(map(id, get_args(annotation))) - _ABSENT) > 1
 
 
-# --- reading annotations ------------------------------------------------------------------------------------
+_ABSENT = {id(NoneType), id(msgspec.UnsetType)}
 
 
-def _needs_pydantic(part: Any) -> bool:
+def needs_pydantic(part: Any) -> bool:
     """Whether msgspec would ignore or refuse this part of an annotation, whatever is nested in it."""
     if get_origin(part) is Annotated:
         return any(map(is_pydantics, part.__metadata__))
-    if len(members := _union_members(part)) > 1:
-        return any(map(is_model, members)) or _is_refused_by_msgspec(part)
+    if is_union(part):
+        return any(map(is_model, list_members(part))) or is_refused_by_msgspec(part)
     if get_origin(part) is Literal or isinstance(part, EnumType):  # msgspec allows only integers and strings in them.
-        return _is_refused_by_msgspec(part)
-    return is_pydantics(get_origin(part) or part) and not is_model(part)
+        return is_refused_by_msgspec(part)
+    return is_pydantics(class_of(part)) and not is_model(part)
 
 
-def _is_refused_by_msgspec(annotation: Any) -> bool:
+def is_refused_by_msgspec(annotation: Any) -> bool:
+    """Whether msgspec cannot make a decoder for an annotation."""
     try:
         msgspec.msgpack.Decoder(annotation)
-    except TypeError:
+    except TypeError, RecursionError:
         return True
     except NameError:  # The caller reports this when it makes its own decoder.
         pass
     return False
 
 
-def _union_members(annotation: Any) -> list[Any]:
-    """Return the members of a union, except those that only make it optional."""
-    members = get_args(annotation) if get_origin(annotation) in (Union, UnionType) else ()
-    return [member for member in members if member not in (NoneType, msgspec.UnsetType)]
+def list_members(annotation: Any) -> list[Any]:
+    """Return the alternatives that an annotation allows, looking through aliases and unions."""
+    if (target := alias_target(annotation)) is not None:
+        return list_members(target)
+    if get_origin(annotation) is Union:
+        return [each for member in get_args(annotation) for each in list_members(member)]
+    return [annotation]
 
 
-def _list_parts(annotation: Any) -> list[Any]:
-    """Return an annotation and all that are nested in it, except within pydantic's own classes."""
+def strip_metadata(annotation: Any) -> Any:
+    """Return the type of an `Annotated`, or any other annotation as it is."""
+    return annotation.__origin__ if get_origin(annotation) is Annotated else annotation
+
+
+def list_parts(annotation: Any, *, enters_models: bool = False) -> list[Any]:
+    """Return an annotation and all that are nested in it. `enters_models` looks into pydantic's parts too."""
     parts = [annotation]
     for part in parts:  # The list grows meanwhile.
-        nested = list(get_args(part))
-        if not is_pydantics(get_origin(part) or part):
-            nested += [_alias_target(part), *(field.annotation for field in read_fields(part))]
-        parts += [each for each in nested if each not in parts]
+        nested = [part.original] if enters_models and isinstance(part, StandIn) else list(get_args(part))
+        if enters_models or not is_pydantics(class_of(part)):
+            nested += [alias_target(part), *(field.annotation for field in read_fields(part))]
+        parts += [each for each in nested if each is not None and each not in parts]
     return parts
 
 
 def has_secrets(annotation: Any) -> bool:
     """Whether an annotation has one of pydantic's secret types anywhere."""
-    return any(hasattr(part, "get_secret_value") for part in _list_all_parts(annotation))
+    return any(hasattr(part, "get_secret_value") for part in list_parts(annotation, enters_models=True))
 
 
 def has_models(annotation: Any) -> bool:
     """Whether an annotation has a pydantic model anywhere."""
-    if "pydantic" not in sys.modules:
-        return False
-    try:
-        return _has_models(annotation)
-    except TypeError:  # It is not hashable.
-        return _has_models.__wrapped__(annotation)
+    return "pydantic" in sys.modules and _has_models(annotation)
 
 
-@lru_cache(MAX_CACHED_ANNOTATIONS)
+def cache_by_annotation[Result](function: Callable[[Any], Result]) -> Callable[[Any], Result]:
+    """Cache a function of an annotation, which need not be hashable. `A | B` and `B | A` share their result."""
+    cached = lru_cache(MAX_CACHED_ANNOTATIONS)(function)
+
+    def look_up(annotation: Any) -> Result:
+        try:
+            hash(annotation)
+        except TypeError:
+            return function(annotation)
+        return cached(annotation)
+
+    return look_up
+
+
+@cache_by_annotation
 def _has_models(annotation: Any) -> bool:
-    return any(map(is_model, _list_all_parts(annotation)))
+    return any(map(is_model, list_parts(annotation, enters_models=True)))
 
 
-def _list_all_parts(annotation: Any) -> list[Any]:
-    """Like `_list_parts`, but also look into models and stand-ins."""
-    parts = [annotation]
-    for part in parts:  # The list grows meanwhile.
-        nested = _list_parts(part.original if isinstance(part, StandIn) else part)
-        nested += [field.annotation for field in getattr(part, "__pydantic_fields__", {}).values()]
-        parts += [each for each in nested if each not in parts]
-    return parts
-
-
-def _alias_target(annotation: Any) -> Any:
+def alias_target(annotation: Any) -> Any:
     """Return what a `NewType` or a `type` statement stands for, or None for any other annotation."""
     if hasattr(annotation, "__value__"):
         return _fill_in(annotation.__value__, annotation)
@@ -215,10 +198,10 @@ def _fill_in(annotation: Any, generic: Any) -> Any:
     arguments = dict(zip(getattr(get_origin(generic), "__parameters__", ()), get_args(generic), strict=False))
     if isinstance(annotation, TypeVar):
         return arguments.get(annotation, annotation)
-    return _map_arguments(annotation, partial(_fill_in, generic=generic)) if arguments else annotation
+    return map_arguments(annotation, partial(_fill_in, generic=generic)) if arguments else annotation
 
 
-def _map_arguments(annotation: Any, function: Callable[[Any], Any]) -> Any:
+def map_arguments(annotation: Any, function: Callable[[Any], Any]) -> Any:
     """Apply a function to the types in the square brackets of an annotation, if it has any."""
     origin = get_origin(annotation)
     if origin is Annotated:
@@ -226,150 +209,93 @@ def _map_arguments(annotation: Any, function: Callable[[Any], Any]) -> Any:
     arguments = tuple(map(function, get_args(annotation)))
     if arguments == get_args(annotation):
         return annotation
-    return (Union if origin is UnionType else origin)[arguments if len(arguments) > 1 else arguments[0]]
+    return origin[arguments if len(arguments) > 1 else arguments[0]]
 
 
-def read_fields(annotation: Any) -> list[_Field]:
-    """Return the fields of a record. Any other annotation has none."""
-    cls = get_origin(annotation) or annotation
-    try:
-        declared = list(_declared_fields(cls)) if isinstance(cls, type) else []
-    except NameError, TypeError:  # msgspec reports this when it reads the same annotations.
-        return []
-    fields = []
-    for name, encode_name, hint, default in declared:
-        filled_in = _fill_in(hint, annotation)
-        if _is_field_call(default):
-            fields.append(_Field(name, encode_name, *read_default(filled_in, default)))
-        else:
-            is_required = default is msgspec.NODEFAULT or default is inspect.Parameter.empty
-            fields.append(_Field(name, encode_name, filled_in, msgspec.NODEFAULT if is_required else msgspec.UNSET))
-    return fields
+def is_record(annotation: Any) -> bool:
+    """Whether an annotation is a record, which may have no fields."""
+    cls = class_of(annotation)
+    marks = ("__struct_fields__", "__required_keys__", "__dataclass_fields__", "__attrs_attrs__", "_field_defaults")
+    return isinstance(cls, type) and (is_model(cls) or any(hasattr(cls, mark) for mark in marks))
 
 
-def _declared_fields(cls: Any) -> Iterator[_Field]:
+def is_sent_as_list(cls: type) -> bool:
+    """Whether a record is sent as the list of its values, instead of as a mapping."""
+    return issubclass(cls, tuple) or (issubclass(cls, msgspec.Struct) and cls.__struct_config__.array_like)
+
+
+def read_tag(cls: type) -> dict[str, Any]:
+    """Return the key and the value that a tagged struct is sent with before its fields. Other records have none."""
+    if issubclass(cls, msgspec.Struct) and (key := cls.__struct_config__.tag_field):
+        return {key: cls.__struct_config__.tag}
+    return {}
+
+
+def read_config(cls: Any) -> dict[str, Any]:
+    """Return pydantic's configuration of a class, which may have none."""
+    return dict(cls.model_config if is_model(cls) else getattr(cls, "__pydantic_config__", {}))
+
+
+def read_computed_keys(cls: Any) -> set[str]:
+    """Return the keys of the computed fields of one of pydantic's classes. Any other annotation has none."""
+    computed = cls.__pydantic_decorators__.computed_fields if has_own_fields(cls) else {}
+    return {field.info.alias or name for name, field in computed.items()}
+
+
+def read_fields(annotation: Any) -> list[RecordField]:
+    """Return the fields of a record. Any other annotation has none. An undefined name is a `ForwardRef`."""
+    declared = _declared_fields(class_of(annotation)) if is_record(annotation) else ()
+    return [field._replace(annotation=_fill_in(field.annotation, annotation)) for field in declared]
+
+
+def _declared_fields(cls: Any) -> Iterator[RecordField]:
+    if has_own_fields(cls):
+        for name, field in cls.__pydantic_fields__.items():
+            metadata = [*field.metadata, *_discriminator_of(field)]
+            annotation = Annotated[field.annotation, *metadata] if metadata else field.annotation
+            yield RecordField(name, field.serialization_alias or name, annotation, field.is_required())
+        return
+    hints = get_type_hints(cls, include_extras=True, format=Format.FORWARDREF)
     if issubclass(cls, msgspec.Struct):
-        for field in msgspec.structs.fields(cls):
-            default = msgspec.UNSET if field.default_factory is not msgspec.NODEFAULT else field.default
-            yield _Field(field.name, field.encode_name, field.type, default)
+        defaults = dict(zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False))
+        for name, key in zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True):
+            default = defaults.get(name, msgspec.NODEFAULT)
+            yield _read_field(name, hints[name], default, default is msgspec.NODEFAULT)._replace(key=key)
     elif hasattr(cls, "__required_keys__"):
-        for name, hint in get_type_hints(cls, include_extras=True).items():
-            # `__required_keys__` misses these marks if the annotations are strings.
-            mark = get_origin(hint)
-            is_required = mark is Required or (name in cls.__required_keys__ and mark is not NotRequired)
-            unmarked = get_args(hint)[0] if mark in (Required, NotRequired) else hint
-            yield _Field(name, name, unmarked, msgspec.NODEFAULT if is_required else msgspec.UNSET)
-    elif any(hasattr(cls, mark) for mark in ("__dataclass_fields__", "__attrs_attrs__", "_field_defaults")):
-        hints = get_type_hints(cls, include_extras=True)
-        for name, parameter in read_parameters(cls).items():
-            yield _Field(name, name, hints.get(name, Any), parameter.default)
+        for name, hint in hints.items():
+            yield _read_key(name, hint, name in cls.__required_keys__)
+    elif dataclasses.is_dataclass(cls):
+        for field in dataclasses.fields(cls):
+            has_default = not (field.default is field.default_factory is dataclasses.MISSING)
+            yield _read_field(field.name, hints[field.name], field.default, field.init and not has_default)
+    elif issubclass(cls, tuple):
+        for name in cls._fields:
+            yield _read_field(
+                name, hints.get(name, Any), cls._field_defaults.get(name), name not in cls._field_defaults
+            )
+    else:
+        for field in cls.__attrs_attrs__:
+            is_required = field.init and field.default is sys.modules["attr"].NOTHING
+            yield _read_field(field.name, hints.get(field.name, Any), field.default, is_required)
 
 
-# --- stand-ins ----------------------------------------------------------------------------------------------
+def _discriminator_of(field: Any) -> list[Any]:
+    from pydantic import Discriminator
+
+    chooser = field.discriminator
+    return [] if chooser is None else [Discriminator(chooser) if isinstance(chooser, str) else chooser]
 
 
-def _make_record_stand_in(annotation: Any, fields: list[_Field], hook: DecodeHook) -> StandIn:
-    """Return a stand-in that decodes the fields of a record as a struct of adapted types, and then builds it."""
-    cls = get_origin(annotation) or annotation
-    options: dict[str, Any] = {"array_like": issubclass(cls, tuple)}
-    if issubclass(cls, msgspec.Struct):
-        options = {name: getattr(cls.__struct_config__, name) for name in STRUCT_OPTIONS}
-
-    @cache  # The struct is made on first use, because a record can contain itself.
-    def make_struct() -> Any:
-        # The struct's fields are numbered, because a typed dict's keys need not be identifiers.
-        names = {f"field{number}": field.encode_name for number, field in enumerate(fields)}
-        definitions = [
-            (name, adapt(field.annotation, hook), field.default) for name, field in zip(names, fields, strict=True)
-        ]
-        return msgspec.defstruct(cls.__name__, definitions, kw_only=True, rename=names, **options)
-
-    def build(data: Any) -> Any:
-        values = zip(fields, msgspec.structs.astuple(_convert(data, make_struct(), hook)), strict=True)
-        return cls(**{field.name: value for field, value in values if value is not msgspec.UNSET})
-
-    return StandIn(cls.__name__, (), {"original": annotation, "validate": build, "json_schema": None})
+def _read_field(name: str, hint: Any, default: Any, is_required: bool) -> RecordField:
+    if not _is_field_call(default):
+        return RecordField(name, name, hint, is_required)
+    annotation, adapted = read_default(hint, default)
+    return RecordField(name, name, annotation, default.is_required(), getattr(adapted, "default_factory", None))
 
 
-@lru_cache(MAX_CACHED_ANNOTATIONS)
-def find_validator(annotation: Any, hook: DecodeHook) -> Callable[[Any], Any] | None:
-    """Return pydantic's validator for a class that msgspec does not know, such as `IPv4Address`, if it has one."""
-    is_unknown = _is_unknown_to_pydantic(get_origin(annotation) or annotation)
-    return None if is_unknown else _make_validating_stand_in(annotation, hook).validate
-
-
-def _make_validating_stand_in(annotation: Any, hook: DecodeHook) -> StandIn:
-    from pydantic import PydanticUserError, TypeAdapter
-
-    try:
-        adapter = TypeAdapter(_adapt_for_pydantic(annotation, hook))
-    except PydanticUserError as error:
-        raise UsageError(f"pydantic cannot validate {annotation}: {error.message}") from None
-    classes = [part for part in _list_parts(annotation) if _has_own_fields(part)]
-    # A strict class would refuse plain data, and msgspec sends a dataclass's fields by name instead of by alias.
-    validate_python = partial(
-        refusing_lost_fields(adapter.core_schema, adapter.validate_python),
-        strict=False if classes else None,
-        by_name=any(map(dataclasses.is_dataclass, classes)) or None,
-    )
-    name = getattr(annotation, "__name__", "Union")
-    validate = partial(_run_validator, name, validate_python)
-    return StandIn(name, (), {"original": annotation, "validate": validate, "json_schema": adapter.json_schema})
-
-
-def _adapt_for_pydantic(annotation: Any, hook: DecodeHook) -> Any:
-    """Return an annotation in which msgspec decodes records, its own constraints and what pydantic does not know."""
-    from pydantic import PlainValidator
-
-    def leave_to_msgspec(part: Any) -> Any:
-        return Annotated[Any, PlainValidator(lambda data: _convert(data, adapt(part, hook), hook))]
-
-    if get_origin(annotation) is Annotated:
-        limits = [item for item in annotation.__metadata__ if isinstance(item, msgspec.Meta)]
-        if limits:
-            return Annotated[leave_to_msgspec(Annotated[annotation.__origin__, *limits]), *annotation.__metadata__]
-    elif is_pydantics(cls := get_origin(annotation) or annotation):
-        return annotation
-    elif read_fields(annotation) or _is_unknown_to_pydantic(cls):
-        return leave_to_msgspec(annotation)
-    return _map_arguments(annotation, partial(_adapt_for_pydantic, hook=hook))
-
-
-def _is_unknown_to_pydantic(cls: Any) -> bool:
-    from pydantic import PydanticUserError, TypeAdapter
-
-    if isinstance(cls, type) and cls not in (Union, UnionType):
-        try:
-            TypeAdapter(cls)
-        except PydanticUserError:
-            return True
-    return False
-
-
-def _convert(data: Any, annotation: Any, hook: DecodeHook) -> Any:
-    """Like `msgspec.convert`, but raise the ValueError that both libraries take for invalid data."""
-    try:
-        return msgspec.convert(data, annotation, dec_hook=hook)
-    except msgspec.ValidationError as error:
-        raise ValueError(str(error)) from None
-
-
-def _run_validator(name: str, validate: Callable[[Any], Any], data: Any) -> Any:
-    try:
-        return validate(data)
-    except Exception as error:
-        raise explain_failure(name, error) from None
-
-
-def explain_failure(name: str, error: Exception) -> Exception:
-    """Return what to raise if validating the type `name` has failed. For bad data that is a ValueError without it."""
-    from pydantic import ValidationError
-
-    if isinstance(error, ValidationError):
-        problems = ((".".join(map(str, detail["loc"])), detail["msg"]) for detail in error.errors()[:5])
-        messages = (f"{location}: {message}" if location else message for location, message in problems)
-        return ValueError("; ".join(messages))
-    if isinstance(error, CoveyError):
-        return error
-    log.error("a validator of %s failed", name, exc_info=error)
-    return InternalError(f"a validator of {name} raised {type(error).__name__}")
+def _read_key(name: str, hint: Any, is_required: bool) -> RecordField:
+    """Return a field of a typed dict, whose `__required_keys__` misses the marks if the annotations are strings."""
+    mark = get_origin(hint)
+    if mark not in (Required, NotRequired, ReadOnly):
+        return RecordField(name, name, hint, is_required)
+    return _read_key(name, get_args(hint)[0], is_required if mark is ReadOnly else mark is Required)

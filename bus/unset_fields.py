@@ -4,6 +4,7 @@ A sender cannot simply omit an unset field. A receiver without a model expects e
 default factory would give the receiver another value. So the field is sent, and its key is *marked*: it is a
 MessagePack string with a 16-bit length, although a shorter form would do. Every decoder reads that as the plain key.
 Decoding loses the marks, so `restore` reads them from the encoded item, after the models are validated.
+`model_output` finds the few unset fields that must be left out nevertheless.
 """
 
 import re
@@ -15,6 +16,7 @@ from typing import Any
 import msgspec
 
 from . import nesting
+from .model_output import list_rejected_defaults, may_reject_defaults
 from .pydantic_types import MAX_CACHED_ANNOTATIONS, has_models, is_model, read_fields
 
 Encoded = bytes | memoryview | msgspec.Raw
@@ -45,22 +47,19 @@ class Layout:
     def __init__(self, cls: Any) -> None:
         self.is_model = is_model(cls)
         self.is_root = self.is_model and issubclass(cls, sys.modules["pydantic"].RootModel)
-        self.optional: dict[str, str] = {}
-        self.nested = {field.encode_name: field.name for field in read_fields(cls) if has_models(field.annotation)}
-        for name, field in cls.model_fields.items() if self.is_model else ():
-            key = field.serialization_alias or name
-            if not field.is_required() and len(key.encode()) <= MAX_KEY_BYTES:
-                self.optional[key] = name
-            if has_models(field.annotation):
-                self.nested[key] = name
+        fields = read_fields(cls)
+        self.nested = {field.key: field.name for field in fields if has_models(field.annotation)}
+        optional = [field for field in fields if self.is_model and not field.is_required]
+        self.optional = {field.key: field.name for field in optional if len(field.key.encode()) <= MAX_KEY_BYTES}
         self.optional_names = frozenset(self.optional.values())
+        self.may_reject_defaults = bool(optional) and may_reject_defaults(cls)
 
 
 read_layout = lru_cache(MAX_CACHED_ANNOTATIONS)(Layout)
 
 
 def mark(value: Any, dumped: Any) -> Any:
-    """Return `dumped`, the result of `model_dump` for a value, with the keys of its unset fields marked."""
+    """Return `dumped`, the result of `model_dump` for a value, with its unset fields marked or left out."""
     layout = read_layout(value.__class__)
     if layout.is_root:  # Its content is sent in its place.
         return mark(value.root, dumped)
@@ -70,6 +69,8 @@ def mark(value: Any, dumped: Any) -> Any:
         if dumped.get(key):
             dumped[key] = mark(getattr(value, name, None), dumped[key])
     if unset := layout.optional_names - value.model_fields_set:
+        if layout.may_reject_defaults and (rejected := list_rejected_defaults(value, unset)):
+            dumped = {key: item for key, item in dumped.items() if layout.optional.get(key) not in rejected}
         return dict(zip(_mark_keys(layout, unset, tuple(dumped)), dumped.values(), strict=True))
     return dumped
 

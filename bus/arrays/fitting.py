@@ -217,4 +217,4 @@ def _list_field_types(annotation: Any) -> Iterator[tuple[str, Any]]:
     config = getattr(cls, "__struct_config__", None)
     if config is not None and config.tag is not None:
         yield config.tag_field, Literal[config.tag]
-    yield from ((field.encode_name, field.annotation) for field in read_fields(annotation))
+    yield from ((field.key, field.annotation) for field in read_fields(annotation))

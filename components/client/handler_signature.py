@@ -11,6 +11,8 @@ from covey.bus.annotations import evaluate_annotation, explaining_unresolved
 from covey.bus.arrays.decoding import decode_typed, make_decoder
 from covey.bus.codec import DECODE_ERRORS, encode_with_secrets
 from covey.bus.pydantic_types import has_models, read_default
+from covey.bus.result_types import find_limiter
+from covey.bus.rpc.services.method_schemas import read_result_type
 from covey.bus.rpc.services.service import annotated_function, unbound_parameters
 from covey.errors import BadArguments
 
@@ -36,6 +38,10 @@ class HandlerSignature:
         """Return a function that turns plain data into a parameter's type as `work` does, or raises BadArguments."""
         decoder = BodyDecoder(self.annotation(name))
         return lambda body: decoder.decode(encode_with_secrets(body), f"`{name}`")
+
+    def result_limiter(self) -> Callable[[Any], Any] | None:
+        """Return a function that gives what to send for a result, if the return annotation can limit one."""
+        return find_limiter(read_result_type(self._annotated))
 
 
 class BodyDecoder:

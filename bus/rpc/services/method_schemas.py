@@ -2,13 +2,16 @@
 
 import operator
 from collections.abc import Awaitable, Callable
-from functools import reduce
+from functools import partial, reduce
 from types import UnionType
 from typing import Any, Union, get_args, get_origin
 
 import msgspec
 from covey.bus import models
 from covey.bus.annotations import evaluate_annotation
+from covey.bus.pydantic_types import list_members, list_parts
+from covey.bus.type_schemas import Mode, describe_type, describe_with_pydantic
+from covey.errors import CoveyError, UsageError
 
 
 def describe_arguments(arguments_type: type[msgspec.Struct]) -> dict[str, Any]:
@@ -30,21 +33,30 @@ def describe_arguments(arguments_type: type[msgspec.Struct]) -> dict[str, Any]:
     return arguments
 
 
-def describe_result(handler: Callable[..., Any], handles_batches: bool) -> dict[str, Any]:
-    """Return the schema of a method's result, or the empty schema, which allows anything, if the type is unknown."""
-    if handles_batches:
-        return {}  # The annotation describes the whole batch, including its errors.
+def read_result_type(handler: Callable[..., Any], *, is_collection: bool = False) -> Any:
+    """Return the type of a handler's result, or Any if it is unknown.
+
+    With `is_collection`, return that of the items which it yields or lists.
+    """
     try:
-        return _make_schema(_awaited_type(evaluate_annotation(handler, "return")))
-    except Exception:  # Serving never evaluates this annotation, so it can be any expression.
-        return {}
+        declared = _awaited_type(evaluate_annotation(handler, "return"))
+        list_parts(declared)  # This evaluates the aliases and records in it.
+        if not is_collection:
+            return declared
+        items = [each for member in list_members(declared) for each in list_members(get_args(member)[0])]
+        return Union[*(each for each in items if each is not CoveyError)]
+    except Exception:  # Serving does not depend on this annotation, so it can be any expression.
+        return Any
 
 
-def describe_items(generator: Callable[..., Any]) -> dict[str, Any]:
-    """Return the schema of the items that a method yields, or the empty schema if their type is unknown."""
+def describe_result(result_type: Any) -> dict[str, Any]:
+    """Return the schema of what is sent for a type, or the empty schema, which allows anything, if it is unknown."""
     try:
-        return _make_schema(get_args(evaluate_annotation(generator, "return"))[0])
-    except Exception:  # Serving never evaluates this annotation, so it can be any expression.
+        try:
+            return _make_schema(result_type, "serialization")
+        except UsageError:  # A type that cannot be received, such as an ambiguous union, can still be sent.
+            return describe_with_pydantic(result_type, "serialization")
+    except Exception:  # Serving does not depend on this annotation, so it can be any expression.
         return {}
 
 
@@ -77,5 +89,5 @@ def _awaited_type(annotation: Any) -> Any:
     return annotation
 
 
-def _make_schema(annotation: Any) -> dict[str, Any]:
-    return msgspec.json.schema(models.adapt(annotation), schema_hook=models.schema)
+def _make_schema(annotation: Any, mode: Mode = "validation") -> dict[str, Any]:
+    return msgspec.json.schema(models.adapt(annotation), schema_hook=partial(describe_type, mode=mode))

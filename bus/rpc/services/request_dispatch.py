@@ -58,7 +58,7 @@ from .handler_threads import HUNG_SECONDS, result_after
 from .progress import Progress
 from .service import Request, Requests, Service, Verb, current_cause, find_verb, request_factory, role_of
 from .waiting_requests import Position, Waiting, WaitingRequests, count_requests
-from .wrapped_handler import NotStarted, WrappedHandler
+from .wrapped_handler import NotStarted, WrappedHandler, encode_result
 
 log = logging.getLogger(__name__)
 
@@ -83,6 +83,7 @@ class _Running(msgspec.Struct, frozen=True):
     position: Position
     on_done: Callable[[asyncio.Future[Any]], None]
     is_long_poll: bool
+    verb: Verb | None
 
 
 class RequestDispatcher:
@@ -172,11 +173,11 @@ class RequestDispatcher:
     def _find_request(self, source: str, call_id: int) -> int | None:
         return next((number for number, running in self._running.items() if _is_call(source, call_id, running)), None)
 
-    def find_request_of(self, task: asyncio.Future[Any]) -> tuple[Envelope, int] | None:
-        """Return the envelope and the index of the single request that a task handles."""
+    def find_request_of(self, task: asyncio.Future[Any]) -> tuple[Envelope, int, Verb] | None:
+        """Return the envelope, the index and the method of the single request that a task handles."""
         for running in reversed(self._running.values()):
-            if running.future is task and isinstance(running.position, int):
-                return running.envelope, running.position
+            if running.future is task and running.verb and isinstance(running.position, int):
+                return running.envelope, running.position, running.verb
         return None
 
     def error_for_caller(self, envelope: Envelope, error: CoveyError) -> CoveyError:
@@ -345,7 +346,7 @@ class RequestDispatcher:
             raise
         else:
             if type(result) in _PLAIN_TYPES and not verb.handles_batches:
-                self._respond(envelope, position, result)
+                self._respond(envelope, position, result, verb)
             elif isinstance(result, asyncio.Future):
                 # This handler has already begun its work. From now on, `dispatch` checks the limit before calling it.
                 verb.is_async = True
@@ -355,7 +356,7 @@ class RequestDispatcher:
             elif type(result) is not CoroutineType and not isinstance(result, Awaitable):
                 if wrapped is None:
                     report_returned(envelope, verb, result, self._is_component)
-                self._respond(envelope, position, result)
+                self._respond(envelope, position, result, verb)
             else:
                 self._start_task(envelope, position, verb, wrapped, result)
 
@@ -443,9 +444,9 @@ class RequestDispatcher:
     ) -> None:
         """Respond with a future's result, now or when it completes. `awaited` is what a task is going to await."""
         if future.done():
-            self._respond(envelope, position, result_or_error(envelope, future, self._is_component))
+            self._respond(envelope, position, result_or_error(envelope, future, self._is_component), verb)
             return
-        self._track(number, envelope, position, future, awaited, verb.is_long_poll)
+        self._track(number, envelope, position, future, awaited, verb)
         if envelope.budget > 0:
             self._deadlines.add(number, envelope.budget)
 
@@ -456,10 +457,11 @@ class RequestDispatcher:
         position: Position,
         future: asyncio.Future[Any],
         awaited: object = None,
-        is_long_poll: bool = False,
+        verb: Verb | None = None,
     ) -> None:
+        is_long_poll = verb is not None and verb.is_long_poll
         on_done = partial(self._on_done, number, envelope, awaited)
-        self._running[number] = _Running(future, envelope, position, on_done, is_long_poll)
+        self._running[number] = _Running(future, envelope, position, on_done, is_long_poll, verb)
         future.add_done_callback(on_done)
         if not isinstance(position, int):
             self._running_count += len(position)
@@ -483,7 +485,7 @@ class RequestDispatcher:
             result_or_error(envelope, future, self._is_component)
 
     def _finish(self, running: _Running, result: Any) -> None:
-        self._respond(running.envelope, running.position, result)
+        self._respond(running.envelope, running.position, result, running.verb)
         if not self._running:  # No other reply can join this batch.
             self._outbox.flush()
 
@@ -526,7 +528,7 @@ class RequestDispatcher:
                 return
         self._respond(envelope, position, error)
 
-    def _respond(self, envelope: Envelope, position: Position, result: Any) -> None:
+    def _respond(self, envelope: Envelope, position: Position, result: Any, verb: Verb | None = None) -> None:
         """Respond to one request, or to several with a list of results or with one error for all."""
         if type(result) is NotStarted:
             self._refuse(envelope, position, result.error)
@@ -534,14 +536,14 @@ class RequestDispatcher:
         if not isinstance(position, int):
             results = split_results(envelope, result, len(position))
             for index, item_result in zip(position, results, strict=True):
-                self._respond(envelope, index, item_result)
+                self._respond(envelope, index, item_result, verb)
             return
         try:
             if isinstance(result, CoveyError):
                 failure = self.error_for_caller(envelope, result)
                 kind, item = ERROR, codec.encode_error(failure, may_have_run=not is_declined(failure))
             elif envelope.ids and envelope.ids[position]:
-                kind, item = REPLY, codec.encode_with_secrets(result, envelope.topic)
+                kind, item = REPLY, encode_result(verb, result, envelope.topic)
             else:
                 return  # Nobody wants the result of a one-way request.
         except Exception as error:  # A registered encoder can raise anything.

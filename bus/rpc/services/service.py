@@ -22,13 +22,14 @@ from covey.bus.arrays.packing import decode_plain
 from covey.bus.codec import DECODE_ERRORS, check_body, split_items
 from covey.bus.messages import MAX_CONCURRENT_REQUESTS, Envelope, Role, split_address
 from covey.bus.pydantic_types import has_models, has_secrets, read_default
+from covey.bus.result_types import find_limiter
 from covey.bus.rpc.header_context import NO_HEADERS, FrozenHeaders, context_without_headers
 from covey.bus.rpc.middleware import Middleware
 from covey.bus.streams import START_SUFFIX
 from covey.errors import BadArguments, CoveyError, Denied, Malformed, NoVerb, UsageError, WrongCluster
 
 from .execution import take_slot
-from .method_schemas import describe_arguments, describe_items, describe_result
+from .method_schemas import describe_arguments, describe_result, read_result_type
 
 MAX_CACHED_METHODS = 1024
 """Methods and classes whose analysis is cached. A program may define a new class for each job."""
@@ -273,6 +274,15 @@ class Verb:
         return _analyze_signature(self.name, self.function) if method is None else _analyze_method(self.name, method)
 
     @cached_property
+    def _result_type(self) -> Any:
+        return read_result_type(annotated_function(self.function), is_collection=self.is_stream or self.handles_batches)
+
+    @cached_property
+    def limit_result(self) -> Callable[[Any], Any] | None:
+        """The function that limits a result, or an item of a stream, to its annotation, if that can change it."""
+        return find_limiter(self._result_type)
+
+    @cached_property
     def _has_models(self) -> bool:
         return has_models(self.signature.arguments)
 
@@ -335,7 +345,6 @@ class Verb:
 
     def describe(self) -> dict[str, Any]:
         """Return name, summary, role and the JSON Schemas of the arguments and the result, or a stream's items."""
-        function = annotated_function(self.function)
         description = {
             "verb": self.name,
             "summary": self.summary,
@@ -343,8 +352,8 @@ class Verb:
             "arguments": describe_arguments(self.signature.arguments),
         }
         if self.is_stream:
-            return description | {"result": describe_items(function), "stream": True}
-        return description | {"result": describe_result(function, self.handles_batches)}
+            return description | {"result": describe_result(self._result_type), "stream": True}
+        return description | {"result": {} if self.handles_batches else describe_result(self._result_type)}
 
 
 class Offloaded(NamedTuple):

@@ -24,6 +24,13 @@ class NotStarted(msgspec.Struct, frozen=True):
     error: CoveyError
 
 
+def encode_result(verb: Verb | None, result: Any, topic: str) -> bytes:
+    """Return the bytes of a method's result, with only what its annotation declares."""
+    if verb and verb.limit_result and not verb.is_stream:  # A stream's annotation is about its items.
+        result = verb.limit_result(result)
+    return encode_with_secrets(result, topic)
+
+
 class WrappedHandler:
     """Runs the method `verb` for one request. `wrapping` is its middleware, on which the caller has called `enter`."""
 
@@ -104,7 +111,7 @@ class WrappedHandler:
         if isinstance(result, CoveyError) or self._wrapping.message.kind == "send":
             return result
         try:
-            return msgspec.Raw(encode_with_secrets(result, self._envelope.topic))
+            return msgspec.Raw(encode_result(self._verb, result, self._envelope.topic))
         except Exception as error:  # A registered encoder can raise anything.
             return report_unsendable(self._envelope, error)
 

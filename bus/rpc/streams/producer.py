@@ -47,7 +47,14 @@ Offload = Callable[..., Awaitable[Any]]
 class Producer:
     """One stream. `respond(call, result)` answers a call of the reader. Only `_produce_blocking` runs on a thread."""
 
-    def __init__(self, request: Envelope, execution: Execution, respond: Callable[[Envelope, Any], None]) -> None:
+    def __init__(
+        self,
+        request: Envelope,
+        execution: Execution,
+        respond: Callable[[Envelope, Any], None],
+        limit_item: Callable[[Any], Any] | None,
+    ) -> None:
+        self._limit_item = limit_item
         self._loop = asyncio.get_running_loop()
         self.outflow: Outflow[Envelope] = Outflow(self._loop.time())
         self.closed: asyncio.Future[None] = self._loop.create_future()
@@ -236,7 +243,7 @@ class Producer:
 
     def _encode(self, item: Any) -> bytes:
         try:
-            encoded = codec.encode_with_secrets(item)
+            encoded = codec.encode_with_secrets(self._limit_item(item) if self._limit_item else item)
             if len(encoded) > MAX_ITEM_BYTES:
                 raise TooLarge(f"an item of {len(encoded)} bytes, at most {MAX_ITEM_BYTES} are allowed")
         except Exception as error:  # A registered encoder can raise anything.

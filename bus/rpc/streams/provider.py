@@ -59,12 +59,12 @@ class ProvidedStreams:
         found = self._dispatcher.find_request_of(task) if task else None
         if task is None or found is None:
             raise Cancelled("the request has ended before its stream started")
-        request, index = found
+        request, index, verb = found
         if request.is_one_way:
             raise declined(UsageError("a one-way request cannot start a stream", "use bus.stream"))
         assert self.welcome is not None  # The broker routes requests only to a client that it has welcomed.
         execution = executions.setdefault(task, Execution(math.inf))
-        stream = _Stream(Producer(request, execution, self._respond), task)
+        stream = _Stream(Producer(request, execution, self._respond, verb.limit_result), task)
         confirm_start = partial(self._confirm_start, stream, request, request.ids[index], self.welcome)
         return await stream.producer.run(create_generator(*arguments), offload, confirm_start)
 

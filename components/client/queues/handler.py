@@ -72,9 +72,9 @@ class JobHandler:
         call = self._function.bind(job, encoded_body)
         try:
             if self._threads:
-                return encode_result(await self._threads.run(call))
+                return encode_result(await self._threads.run(call), self._function.limit_result)
             execution.awaitable = awaitable = call()
-            return encode_result(await await_ending_children(awaitable))
+            return encode_result(await await_ending_children(awaitable), self._function.limit_result)
         except (SystemExit, KeyboardInterrupt) as error:
             if is_from_signal(error):
                 raise

@@ -48,6 +48,7 @@ class JobFunction:
             raise UsageError(f"{function!r} cannot handle a job: it is a generator", "return the result")
         self._decoder = BodyDecoder(signature.annotation(parameters[0].name))
         self._function = function
+        self.limit_result = signature.result_limiter()
         self.is_async = signature.is_async
 
     def bind(self, job: RunningJob, encoded_body: bytes) -> Callable[[], Any]:

@@ -50,6 +50,7 @@ from .short_pauses import ShortPauses
 from .slow_stops import SlowStops
 from .streams import Streams
 from .successes import Successes
+from .typed_values import TypedValues
 from .waiting import Waiting
 from .wrong_values import WrongValues
 
@@ -87,6 +88,7 @@ AREAS = (
     Waiting,
     Headers,
     Streams,
+    TypedValues,
     HungWorkers,
     Floods,
     Locks,

@@ -1,8 +1,8 @@
-"""A model that is sent and received with the same class keeps its values or is refused, whatever aliases it has."""
+"""A model that is sent and received with the same class keeps its values, whatever aliases it has."""
 
+from dataclasses import dataclass
 from typing import Any
 
-import covey
 import pytest
 from covey.bus import codec, models
 from pydantic import AliasChoices, AliasGenerator, BaseModel, Field
@@ -17,8 +17,14 @@ class Read(BaseModel, defer_build=True):
     cents: int = Field(0, validation_alias="amountCents")
 
 
+@dataclass
+class Limit:
+    max_rows: int = 0
+
+
 class Camel(BaseModel, populate_by_name=True, alias_generator=AliasGenerator(serialization_alias=to_camel)):
     dry_run: bool = False
+    limits: list[Limit] = []
 
 
 class ByName(BaseModel, validate_by_alias=False, validate_by_name=True):
@@ -40,16 +46,21 @@ def send(value: Any) -> Any:
 
 @pytest.mark.parametrize(
     "model",
-    [Written(cents=5), Read(amountCents=5), Camel(dry_run=True), ByName(cents=5), Nested(prices={"a": [Written()]})],
+    [
+        Written(cents=5),
+        Read(amountCents=5),
+        Camel(dry_run=True, limits=[Limit(5)]),
+        ByName(cents=5),
+        Nested(prices={"a": [Written(cents=5)]}),
+    ],
     ids=lambda model: type(model).__name__,
 )
-def test_a_value_that_would_be_lost_is_refused(model: BaseModel) -> None:
+def test_a_field_reads_the_key_under_which_it_is_sent(model: BaseModel) -> None:
     for annotation in (type(model), type(model) | int):
-        with pytest.raises(covey.BadArguments, match="does not read that key"):
-            models.convert(send(model), annotation, "the body")
+        assert models.convert(send(model), annotation, "the body") == model
 
 
-def test_data_that_loses_nothing_is_accepted() -> None:
+def test_a_field_still_reads_its_own_key() -> None:
     assert models.convert({"cents": 1}, Written, "the body").cents == 1
     assert models.convert({"amountCents": 2}, Read, "the body").cents == 2
     for model in (BothWays(cents=3), Nested(plain={"amountCents": 4})):

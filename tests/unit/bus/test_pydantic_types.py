@@ -202,11 +202,11 @@ def test_a_field_as_a_default_gives_the_constraints_the_default_and_the_schema()
 
 def test_the_schema_of_a_record_with_constraints_still_has_its_fields() -> None:
     described = Verb("method", make_handler(Options), covey.Role.LOOK).describe()
-    assert list(described["arguments"]["properties"]["value"]["$defs"]["Options"]["properties"]) == ["size", "url"]
+    assert list(described["arguments"]["properties"]["value"]["properties"]) == ["size", "url"]
 
 
 def test_a_registered_decoder_has_precedence_and_works_within_a_constraint(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(models, "_conversions", {})
+    monkeypatch.setattr("covey.bus.registered_types.conversions", {})
     point = Point()
     covey.register_type(Point, repr, lambda _: point)
     covey.register_type(HttpUrl, str, lambda name: HttpUrl(f"https://{name}/"))

@@ -8,7 +8,16 @@ import msgspec
 import pytest
 from covey.bus import codec
 from covey.components.client.handler_signature import BodyDecoder
-from pydantic import BaseModel, Field, RootModel, field_serializer, model_serializer
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    Field,
+    RootModel,
+    field_serializer,
+    field_validator,
+    model_serializer,
+    model_validator,
+)
 
 
 class Patch(BaseModel):
@@ -85,6 +94,43 @@ def test_a_receiver_without_the_model_gets_every_field_in_order() -> None:
 
 def test_the_keys_of_a_plain_mapping_are_all_set() -> None:
     assert transfer({"note": None, "data": b"\xda\x00\x04note"}, Patch).model_fields_set == {"note", "data"}
+
+
+class NotNullable(BaseModel):
+    name: str = Field(default=None)
+    age: int = 0
+    role: str = "user"
+
+
+class Stripped(NotNullable):
+    name: str | None = None
+
+    @field_validator("name")
+    @classmethod
+    def strip(cls, name: str) -> str:
+        return name.strip()
+
+
+class Shouted(Stripped):
+    name: Annotated[str, AfterValidator(str.upper)] = "nobody"
+
+
+class Exclusive(NotNullable):
+    name: str | None = None
+
+    @model_validator(mode="after")
+    def check(self) -> Exclusive:
+        assert not {"name", "age"} <= self.model_fields_set
+        return self
+
+
+@pytest.mark.parametrize("cls", [NotNullable, Stripped, Shouted, Exclusive])
+def test_only_a_default_that_validation_would_refuse_or_change_is_left_out(cls: Any) -> None:
+    assert transfer(cls(age=3), Any) == {"age": 3, "role": "user"}
+    for patch in (cls(age=3), cls(name="A")):
+        [received] = transfer([patch], list[cls])
+        assert received == patch
+        assert received.model_dump(exclude_unset=True) == patch.model_dump(exclude_unset=True)
 
 
 def test_a_serializer_may_change_the_shape_of_a_model() -> None:

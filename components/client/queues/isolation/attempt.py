@@ -54,7 +54,7 @@ def run_attempt(
             logging.root.addHandler(ForwardingHandler(leash))
             context.restore()
             _watch_for_cancellation(leash)
-            outcome = _call(function.bind(job, encoded_body))
+            outcome = _call(function.bind(job, encoded_body), function.limit_result)
     except BaseException as error:
         if os.getpid() != pid:
             raise
@@ -73,11 +73,11 @@ def run_attempt(
         channel.shutdown(socket.SHUT_WR)
 
 
-def _call(call: Callable[[], object]) -> bytes | None:
+def _call(call: Callable[[], object], limit: Callable[[object], object] | None) -> bytes | None:
     result = call()
     if inspect.iscoroutine(result):  # A plain decorator has hidden that the handler is async.
         result = asyncio.run(result)
-    encoded = encode_result(result)
+    encoded = encode_result(result, limit)
     return None if encoded is None else bytes(encoded)
 
 

@@ -12,7 +12,6 @@ from typing import Any, Protocol
 
 import covey
 import pytest
-from covey.bus import models
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.components.interfaces.registry_keys import pack_value
@@ -40,7 +39,7 @@ def next_address(address: IPv4Address) -> IPv4Address:
 
 @pytest.fixture
 async def bus(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[covey.Connection]:
-    monkeypatch.setattr(models, "_conversions", {})
+    monkeypatch.setattr("covey.bus.registered_types.conversions", {})
     handlers = {"echo": lambda value: value, "next": next_address}
     async with run_broker(BrokerSettings(f"{folder}/run")), covey.connect(folder) as bus, bus.serve("v", handlers):
         yield bus

@@ -1,0 +1,203 @@
+"""A result is sent as its annotation declares, and `describe` has the schema of what is sent."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Annotated, Any, TypedDict
+
+import covey
+import msgspec
+import pydantic
+import pytest
+from covey.bus import codec, models
+from covey.bus.rpc.services.service import Verb
+from covey.testing import clock, cluster, node
+from jsonschema import Draft202012Validator
+from pydantic import BaseModel, Field, Json, PlainSerializer, computed_field, field_serializer
+from support.queues.hosted import on_node
+
+__all__ = ["clock", "cluster", "node"]
+
+pytestmark = pytest.mark.slow
+
+NOON = datetime(2026, 1, 31, 12, tzinfo=UTC)
+PUBLIC = {"name": "ada"}
+
+
+class User(BaseModel):
+    name: str
+
+
+class StoredUser(User):
+    password_hash: str = "x"
+
+
+@dataclass
+class Person:
+    name: str
+
+
+@dataclass
+class StoredPerson(Person):
+    password_hash: str = "x"
+
+
+class Member(msgspec.Struct):
+    name: str
+
+
+class StoredMember(Member):
+    password_hash: str = "x"
+
+
+class Named(TypedDict):
+    name: str
+
+
+class Unresolved(TypedDict):
+    name: OnlyForTypeCheckers  # noqa: F821
+
+
+@dataclass
+class Team[T]:
+    lead: T
+
+
+class Custom(BaseModel):
+    name: str
+
+    def model_dump(self, **options: Any) -> Any:
+        return super().model_dump(**options)
+
+
+class StoredCustom(Custom):
+    password_hash: str = "x"
+
+
+class Sample(BaseModel):
+    cents: int = Field(serialization_alias="amountCents")
+    taken: datetime
+    count: int = 2
+    unit: str = Field(default=None)
+
+    @field_serializer("taken")
+    def as_seconds(self, taken: datetime) -> int:
+        return int(taken.timestamp())
+
+    @field_serializer("count", when_used="json")
+    def as_text(self, count: int) -> str:
+        return str(count)
+
+    @computed_field
+    @property
+    def euros(self) -> float:
+        return self.cents / 100
+
+
+class Closed(Sample, extra="forbid"):
+    pass
+
+
+class Packed(Sample):
+    details: Json[list[int]]
+
+
+@pydantic.dataclasses.dataclass
+class Link:
+    clicks: int = Field(alias="Clicks")
+
+
+def send(annotation: Any, value: Any) -> tuple[Any, dict[str, Any]]:
+    def get(): ...
+
+    get.__annotations__["return"] = annotation
+    verb = Verb("get", get, covey.Role.LOOK)
+    return codec.decode_body(codec.encode_item(verb.limit_result(value))), verb.describe()["result"]
+
+
+@pytest.mark.parametrize(
+    ("declared", "value"),
+    [
+        (User, StoredUser(name="ada")),
+        (Custom, StoredCustom(name="ada")),
+        (Person, StoredPerson("ada")),
+        (Member, StoredMember("ada")),
+        (Named, {"name": "ada", "password_hash": "x"}),
+        (Unresolved, {"name": "ada", "password_hash": "x"}),
+        (User, {"name": "ada", "password_hash": "x"}),
+        (User, StoredPerson("ada")),
+    ],
+)
+def test_only_the_declared_fields_are_sent(declared: Any, value: Any) -> None:
+    for annotation, result, expected in [
+        (declared | None, value, PUBLIC),
+        (dict[str, list[declared | int]], {"a": [value, 1]}, {"a": [PUBLIC, 1]}),
+        (tuple[declared | None, Any], (value, {"b": 1}), [PUBLIC, {"b": 1}]),
+        (Team[declared], Team(value), {"lead": PUBLIC}),
+    ]:
+        assert send(annotation, result)[0] == expected
+
+
+def test_a_union_that_names_the_subclass_sends_its_fields() -> None:
+    assert send(Person | StoredPerson, StoredPerson("ada"))[0] == {"name": "ada", "password_hash": "x"}
+
+
+SENT = {"amountCents": 150, "taken": int(NOON.timestamp()), "count": 2}
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        (Sample(cents=150, taken=NOON), SENT | {"euros": 1.5}),
+        (Closed(cents=150, taken=NOON), SENT),
+        (Packed(cents=150, taken=NOON, details="[1]"), SENT | {"details": "[1]"}),
+        (Link(Clicks=3), {"Clicks": 3}),
+    ],
+)
+def test_the_schema_describes_what_is_sent_and_that_can_be_sent_back(value: Any, expected: dict[str, Any]) -> None:
+    sent, schema = send(type(value), value)
+    assert sent == expected
+    assert schema["properties"].keys() - {"unit"} == sent.keys()
+    Draft202012Validator(schema).validate(sent)
+    assert models.convert(sent, type(value), "the result") == value
+
+
+def test_a_serializer_in_the_annotation_is_used() -> None:
+    assert send(Annotated[int, PlainSerializer(hex, str)], 16) == ("0x10", {"type": "string"})
+
+
+class Passing:
+    @contextmanager
+    def incoming(self, message):
+        yield
+
+
+@pytest.mark.parametrize("middleware", [[], [Passing()]])
+@on_node
+async def test_methods_streams_and_jobs(node, middleware):
+    def plain() -> User:
+        return StoredUser(name="ada")
+
+    async def later(body=None) -> User:
+        return plain()
+
+    def future() -> asyncio.Future[User]:
+        return asyncio.ensure_future(later())
+
+    async def each() -> AsyncIterator[User]:
+        yield plain()
+
+    bus = node.bus
+    bus.middleware = middleware
+    async with bus.serve("users", {"plain": plain, "later": later, "future": future, "each": each}):
+        assert [await bus.call("users", name) for name in ("plain", "later", "future")] == [PUBLIC] * 3
+        async with bus.stream("users", "each") as stream:
+            assert [item async for item in stream] == [PUBLIC]
+    app = covey.App("accounts")
+    app.method(later)
+    job = app.job("lookups")(later)
+    async with app.running(node.state):
+        assert await bus.call("accounts", "later") == PUBLIC
+        assert await (await job.put(bus, 1)).result(60) == PUBLIC
