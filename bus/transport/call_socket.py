@@ -11,7 +11,8 @@ sends their responses back on it. Each message says how far the client's own con
 
 import select
 import struct
-from typing import Any, cast
+from collections.abc import Callable
+from typing import Any
 
 import zmq
 from covey.bus import codec
@@ -43,6 +44,7 @@ class CallSocket:
         self.name = b""
         """What the broker calls this socket, once it has confirmed that it is attached."""
         self._dealer = dealer
+        self._get: Callable[[int], Any] = dealer.get
         self._poller = select.poll()
         self._poller.register(dealer.fileno(), select.POLLIN)
         dealer.send_multipart([ATTACH_ENVELOPE, channel])
@@ -65,7 +67,7 @@ class CallSocket:
         pyzmq's own timeouts start again after each signal, so frequent signals would keep them from ending.
         """
         # The descriptor is edge-triggered: it reports a message only after a check has found none.
-        if not cast(int, self._dealer.get(_EVENTS)) & _POLLIN:
+        if not self._get(_EVENTS) & _POLLIN:
             self._poller.poll(seconds * 1000)
         receive = self._dealer.recv
         try:

@@ -161,7 +161,9 @@ class Owner:
 def test_a_finalizer_can_close_on_the_connections_thread(bus):
     events, watch = bus.subscribe("owned"), bus.registry.watch("/app/owned")
     drop_on_connections_thread(bus, [Owner(events), Owner(watch)])
-    assert list(events) == list(watch) == []
+    for closed in (events, watch):
+        with pytest.raises(StopIteration):
+            closed.get(PATIENCE)
     drop_on_connections_thread(bus, [Owner(bus)])
     block_until(lambda: bus.closed and not bus._loop._thread.is_alive())
 
