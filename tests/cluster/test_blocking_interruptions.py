@@ -45,7 +45,7 @@ def test_a_worker_that_is_interrupted_on_entry_gives_its_job_back(bus):
         started.set()
         covey.cancelled(wait=60)
 
-    job = bus.queue("mail").put(attempts=1)
+    job = bus.queue("mail").put(attempts=2)
     worker = bus.queue("mail").work(handle, drain=0)
     with interrupted_after(Job, "wait", lambda: started.wait(60)) as _kept, worker:
         pass

@@ -162,13 +162,13 @@ def test_a_second_signal_gives_back_the_jobs_of_all_workers(
     node: testing.Node, bus: covey.SyncConnection, prefix: str, kind: str, number: int
 ) -> None:
     with running(node, NESTED, kind, prefix, "connect", "work", "work", "connect", "work", "serve") as program:
-        jobs = [bus.queue(f"{prefix}{index}").put([], attempts=1) for index in (1, 2, 4)]
+        jobs = [bus.queue(f"{prefix}{index}").put([], attempts=index) for index in (1, 2, 4)]
         expect(program, "started", len(jobs))
         program.send_signal(number)
         expect(program, "waiting up to", len(jobs))
         program.send_signal(number)
         assert program.wait(60) == 3
-        assert {state_of(bus, job) for job in jobs} == {"ready"}
+        assert [state_of(bus, job) for job in jobs] == ["failed", "ready", "ready"]  # The first had only one attempt.
         assert "Traceback" not in program.stdout.read()
 
 

@@ -64,14 +64,28 @@ def test_only_the_job_that_crashes_its_workers_fails(cluster: Callable[..., Clus
     node = cluster(1)[1]
     with covey.connect_sync(node.state) as bus:
         kinds = ("crash", "healthy", "healthy", "healthy")
-        crashing, *neighbours = [bus.queue("q").put(kind, attempts=1) for kind in kinds]
-        for _ in range(3):
+        crashing, *neighbours = [bus.queue("q").put(kind, attempts=2) for kind in kinds]
+        for _ in range(4):
             with running_worker(node, tmp_path / "starts") as worker:
                 assert worker.wait(TIMEOUT_SECONDS) == -9
         with running_worker(node, tmp_path / "starts"):
             assert [job.result(TIMEOUT_SECONDS) for job in neighbours] == [1, 1, 1]
             with pytest.raises(covey.JobFailed, match="stopped responding"):
                 crashing.result(TIMEOUT_SECONDS)
+
+
+@pytest.mark.extended
+def test_jobs_with_one_attempt_fail_with_their_worker(cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    node = cluster(1)[1]
+    with covey.connect_sync(node.state) as bus:
+        jobs = [bus.queue("q").put(kind, id=kind, attempts=1) for kind in ("crash", "healthy")]
+        with running_worker(node, tmp_path / "starts") as worker:
+            assert worker.wait(TIMEOUT_SECONDS) == -9
+        with running_worker(node, tmp_path / "starts"):
+            for job in jobs:
+                with pytest.raises(covey.JobFailed, match="stopped responding"):
+                    job.result(TIMEOUT_SECONDS)
+    assert sorted((tmp_path / "starts").read_text().split()) == ["crash", "healthy"]
 
 
 def test_a_job_that_holds_the_gil_beyond_the_lease_runs_once(cluster: Callable[..., Cluster], tmp_path: Path) -> None:

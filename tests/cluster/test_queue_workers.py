@@ -65,7 +65,7 @@ def test_a_second_sigterm_gives_the_job_back(cluster: Callable[..., Cluster]) ->
     node = cluster(1)[1]
     with covey.connect_sync(node.state) as bus, ExitStack() as stack:
         for kind in ("async", "blocking"):
-            job = bus.queue(kind).put("endless", attempts=1)
+            job = bus.queue(kind).put("endless", attempts=2)
             command = [sys.executable, "-c", PROGRAM, kind]
             worker = subprocess.Popen(
                 command, env=node.environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True

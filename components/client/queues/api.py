@@ -354,7 +354,7 @@ class Queue:
 
         `handler` gets the body, validated by its first parameter's annotation, and a `RunningJob` if it also has a
         parameter `job`. A plain function runs on a thread. When the context ends, running jobs have `drain` seconds to
-        finish. The others are cancelled, and return to the queue without using an attempt.
+        finish. The others are cancelled, and return to the queue without using an attempt. One with `attempts=1` fails.
 
         `attempts` and `timeout` apply to the jobs whose `put` has not set them. `on_stuck` is called on the event loop
         once cancelled handlers that do not end have held all slots for 10 s. `on_overdue` is called there each second

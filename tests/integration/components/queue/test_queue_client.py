@@ -500,7 +500,7 @@ async def test_a_job_that_arrives_after_its_timeout_is_not_started(node, queue, 
 @on_node
 async def test_a_drain_finishes_short_jobs_and_gives_back_long_ones(node, queue):
     sleeper = Sleeper()
-    short, long, _waiting = [await queue.put(seconds, attempts=1) for seconds in (1, 5, 0)]
+    short, long, _waiting = [await queue.put(seconds, attempts=2) for seconds in (1, 5, 0)]
     async with queue.work(sleeper, concurrency=2, drain=2):
         await sleeper.started.get()
         assert (await read_stats(node)).running == 2
@@ -509,6 +509,25 @@ async def test_a_drain_finishes_short_jobs_and_gives_back_long_ones(node, queue)
     assert sleeper.cancelled.is_set()
     async with queue.work(sleeper):
         assert await short.result() == await long.result() == 1
+
+
+@pytest.mark.parametrize("ending", ["drain", "closed connection"])
+@on_node
+async def test_jobs_with_one_attempt_fail_if_their_worker_stops_and_run_again_only_after_a_retry(node, queue, ending):
+    sleeper = Sleeper()
+    *interrupted, waiting = [await queue.put(seconds) for seconds in (5, 5, 0)]
+    async with covey.connect(node.state) as bus, bus.queue("q").work(sleeper, concurrency=2, attempts=1, drain=0):
+        await asyncio.sleep(1)
+        if ending == "closed connection":
+            await bus.close()
+    async with queue.work(sleeper):
+        for job in interrupted:
+            with pytest.raises(covey.JobFailed, match="attempt 1: the worker"):
+                await job.result(60)
+        assert await waiting.result() == 1
+        assert sleeper.started.qsize() == 3
+        assert await queue.retry() == 2
+        assert [await job.result(60) for job in interrupted] == [1, 1]
 
 
 @on_node
