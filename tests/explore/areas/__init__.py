@@ -25,6 +25,7 @@ from .headers import Headers
 from .holds import Holds
 from .hung_workers import HungWorkers
 from .interruptions import Interruptions
+from .job_starts import JobStarts
 from .keys import Keys
 from .labels import Labels
 from .ledgers import Ledgers
@@ -95,6 +96,7 @@ AREAS = (
     OneUseNames,
     Queues,
     FailingJobs,
+    JobStarts,
     Apps,
     Ledgers,
     CeleryTasks,
