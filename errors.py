@@ -556,8 +556,9 @@ class Rejected(Refused):
 
 
 class QueueFull(Refused):
-    """The queues have reached their limit of bytes, queues or workers, so nothing was added. Workers can still finish
-    jobs. See `covey queue ls`, then start workers or remove jobs with `covey queue rm`."""
+    """The queues have reached their limit of bytes, queues or workers, or an application its part of one, so nothing
+    was added. Workers can still finish jobs. See `covey queue ls`, then start workers or remove jobs with
+    `covey queue rm`."""
 
     code = "queue.full"
     is_transient = True
@@ -570,8 +571,8 @@ class JobNotFound(NotFound):
 
 
 class NoSubscriber(NotFound):
-    """No queue has ever subscribed to a durable event's topic, so it was only sent as a plain event. Check the topic's
-    spelling, and start the subscriber before the publisher, or run `covey queue subscribe`."""
+    """No queue is subscribed to a durable event's topic, so it was neither stored nor sent. Check the topic's spelling,
+    and start the subscriber before the publisher, or run `covey queue subscribe`."""
 
     code = "queue.no_subscriber"
 

@@ -108,7 +108,7 @@ CHANGING_METHODS = {
     "bus": "cancel cut drop_retained heal tap_play",
     "controller": "read",
     "covey-queue": """
-        exchange forget pause publish publish_all put put_all remove retry subscribe unsubscribe wait_ready
+        disown exchange forget pause publish publish_all put put_all remove retry subscribe unsubscribe wait_ready
     """,
     "dcm": """
         address_define address_modify address_undefine called cluster_apply cluster_define cluster_modify

@@ -10,6 +10,7 @@ from covey.cli.core.options import settings
 from covey.cli.core.output import Block, Table
 from covey.cli.core.session import Session, run_query
 from covey.cli.core.waiting import confirm, yes_option
+from covey.config.utilities.control_characters import one_line
 
 from .confirmation import effects_table, if_reversible_option
 from .node_changes import render_node_changes
@@ -30,6 +31,8 @@ def command(plan: bool, wait: bool, if_reversible: bool | None, yes: bool) -> in
 
     The nodes then roll the declared resources out, and start, adopt or stop the failover services. Before that, you can
     correct the settings with `covey cluster apply`, and keep a service down with `covey failover stop`.
+
+    The plan lists the subscriptions of the queues. Durable events are accepted again, and reach only those.
 
     On a terminal, this shows the plan and asks. If the plan changes meanwhile, the cluster stays held. A script is not
     asked. Exits with code 1 if the rollout then fails, or a service starts on no node.
@@ -74,6 +77,13 @@ def _render(data: Resumed) -> Iterator[Block]:
             yield effects_table(data.effects)
         rows = [(step.name, step.action, step.node, step.note) for step in data.services]
         yield Table(("service", "action", "node", "note"), rows, "no failover services")
+        if data.subscriptions:
+            yield Table(
+                ("queue", "topics"),
+                [(queue, one_line(" ".join(topics))) for queue, topics in data.subscriptions.items()],
+                "",
+            )
+            yield "a queue that is not listed misses durable events, so start any missing subscriber before you resume"
     yield _summary_line(data)
 
 

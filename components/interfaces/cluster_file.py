@@ -10,6 +10,9 @@ from msgspec import UNSET
 from .fates import Cause, Fate
 from .rollouts import ROLLOUT_STATES, RolloutStatus
 
+APPLICATIONS_PREFIX = "/cluster/applications/"
+"""The entries of `applications`. They are part of the global configuration, which each node reads and watches."""
+
 
 class Change(Result, frozen=True):
     """A change of one object. `before` and `after` are written as in the file, or None.

@@ -46,7 +46,10 @@ class ServiceStep(Result, frozen=True):
 
 
 class Resumed(Result, frozen=True, kw_only=True):
-    """What the end of the hold does, or would do. `digest` identifies that. `hold` is None if there was none."""
+    """What the end of the hold does, or would do. `digest` identifies that. `hold` is None if there was none.
+
+    `subscriptions` has the topics of each subscribed queue. It is absent if queues are unused, or cannot be read.
+    """
 
     plan: bool
     hold: Hold | None
@@ -54,6 +57,7 @@ class Resumed(Result, frozen=True, kw_only=True):
     services: list[ServiceStep]
     digest: str
     effects: list[Effect] = []
+    subscriptions: Maybe[dict[str, list[str]]] = UNSET
     warnings: Maybe[list[str]] = UNSET
 
 

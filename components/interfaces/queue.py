@@ -119,7 +119,7 @@ NewEvents = Annotated[list[NewEvent], Meta(max_length=MAX_JOBS_PER_CALL)]
 class Published(Added, frozen=True):
     """The event is the job `id` in each of the `queues`. `created` is false if none of them lacked it.
 
-    `no_subscriber` is set if no queue has ever subscribed to the topic.
+    `no_subscriber` is set if no queue is subscribed to the topic, so that nothing was stored.
     """
 
     queues: list[str]
@@ -347,15 +347,22 @@ class QueueMethods(Protocol):
     async def pause(self, *, queue: str, paused: bool = ...) -> bool:
         """Hand out no more jobs of the queue, or without `paused` do so again. Return whether that is a change."""
 
+    async def disown(self, *, queue: str) -> str | None:
+        """Let any program claim the queue, and return the owner that it had, if any.
+
+        While that owner is running, this raises Refused with the details that `exchange` describes.
+        """
+
     async def forget(self) -> None:
-        """Forget the ended subscriptions, and the owners and pauses of queues."""
+        """Forget the owners and pauses of queues."""
 
     async def publish(
         self, *, topic: str, id: str, body: msgspec.Raw = ..., job_headers: dict[str, str] = ...
     ) -> Published:
         """Add an event as a job to each subscribed queue that lacks it. If one is full, none gets it: QueueFull.
 
-        Afterwards, the caller should also send it as a plain event, with the header `DURABLE_HEADER`.
+        Raises Refused during the hold. If any queue has the event, the caller should also send it as a plain event,
+        with the header `DURABLE_HEADER`.
         """
 
     async def publish_all(self, *, events: list[NewEvent]) -> list[Published | None]:
@@ -385,8 +392,9 @@ class QueueMethods(Protocol):
 
         A claim that was lost with the worker's lease is valid again, unless another worker has the job or has ended it.
 
-        With `defaults.owner`, this raises Refused if the queue has another owner. The details are that `owner`, and an
-        `expiry` that changes while it is alive. An owner keeps the queue until its last worker leaves or falls silent.
+        With `defaults.owner`, this raises Refused if the queue has another owner, and has jobs or subscriptions. Only
+        `disown` ends that. An empty queue is refused until its owner's last worker leaves or falls silent. The details
+        are then that `owner`, and an `expiry` that changes while it is alive.
         """
 
     async def wait_ready(self, *, queue: str, wait: float, worker: str | None = ...) -> bool:

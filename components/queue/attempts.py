@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from .job_keys import FOLLOW_UP_ALLOWANCE, PLAIN_EVENT_SUFFIX
 from .jobs import MAX_LOST_CLAIMS, NO_DATA, Done, Failed, History, Holder, LostClaim, Runnable, Running
+from .limits import Limits
 from .records import Data
 from .table import JobTable
 
@@ -35,8 +36,9 @@ RETRY_JITTER = (1.0, 1.25)
 class Attempts:
     """Ends the attempts of the running jobs in a table."""
 
-    def __init__(self, table: JobTable) -> None:
+    def __init__(self, table: JobTable, limits: Limits) -> None:
         self._table = table
+        self._limits = limits
         self._random = Random(table.last_number)
 
     # --- what a worker reports ---
@@ -102,7 +104,7 @@ class Attempts:
         except (covey.TooLarge, covey.BadArguments) as error:
             done = _drop_result(done, error.message)
         share = self._table.usage.results
-        if done.result != NO_DATA and not share.admits(queue, done.count_bytes(key)):
+        if done.result != NO_DATA and not self._limits.has_room(share, queue, done.count_bytes(key)):
             done = _drop_result(done, "the queues had no room for the result")
         share.add(queue, done.count_bytes(key))
         self._table.move(key, done)
@@ -143,7 +145,7 @@ class Attempts:
         """Return the job's next `history` with an error. If the queues have no room for that, it is cut short."""
         history = replace(history, error=_limit_error(error))
         growth = replace(job, history=history).count_bytes(key) - job.count_bytes(key)
-        if growth <= 0 or self._table.take_room(key, growth, FOLLOW_UP_ALLOWANCE):
+        if growth <= 0 or self._limits.take_room(key, growth, FOLLOW_UP_ALLOWANCE):
             return history
         brief = JobError(error.code[:SHORT_ERROR_CHARACTERS], error.message[:SHORT_ERROR_CHARACTERS])
         return replace(history, error=brief)

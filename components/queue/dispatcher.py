@@ -31,9 +31,6 @@ MAX_TICK_SECONDS = 1.0
 """A longer gap means that the dispatcher has stalled, which must not count against the workers' leases."""
 UPKEEP_SECONDS = 1.0
 
-RESUBSCRIBE_SECONDS = 10.0
-"""How long events wait after a restore, while running workers repeat the subscriptions that the backup may lack."""
-
 MAX_STATUSES = 16
 """So many of the largest results fit into a response."""
 
@@ -76,8 +73,6 @@ class Dispatcher:
 
     async def publish(self, events: list[Publication]) -> list[Delivery]:
         """Add events in their order, over several commits if they are large."""
-        if self._machine.is_held and self._table.uptime < RESUBSCRIBE_SECONDS:
-            raise covey.NoQuorum("after a restore, durable events wait for workers to subscribe again", "repeat it")
         deliveries: list[Delivery] = []
         for part, size in split_events(events, self._table.subscriptions):
             prepare = partial(self._prepare_to_publish, part)
@@ -93,9 +88,10 @@ class Dispatcher:
         """Wait until the table has all that decides whether the events become jobs."""
         find_queues = self._table.subscriptions.find_queues
         keys = [(queue, event.job_id) for event in events for queue in find_queues(event.topic)]
-        for queue in {queue for queue, _ in keys}:
+        queues = {queue for queue, _ in keys}
+        for queue in queues:
             await self._loader.wait_for(queue)
-        if self._table.usage.jobs.total >= self._table.usage.jobs.limit:  # Workers may have made room since.
+        if self._machine.limits.may_refuse_events(queues):  # Workers may have made room since.
             await self._refresh_usage()
         if self._follower.is_pausing:  # The jobs of earlier puts come first.
             await self._follower.catch_up()
@@ -108,10 +104,13 @@ class Dispatcher:
         # A worker that reports on the last known jobs learns of the next from its poll, so that a burst shares commits.
         has_emptied_queue = report["outcomes"] and not self._machine.can_hand_out(name)
         take = 0 if has_emptied_queue else report["take"]
+        owner = report["defaults"].owner if report.get("defaults") else None
         arguments: dict[str, Any] = report | {"take": take}
 
         async def prepare() -> None:
-            if take:  # A put that has returned may have added a job with a higher priority than all known ones.
+            if take or (
+                owner and self._table.owners.is_foreign(name, owner)
+            ):  # A put that has returned may have added a job with a higher priority than all known ones.
                 await self._follower.catch_up()
             await self.done_jobs.recall_keys((name, outcome.id) for outcome in report["outcomes"])
 

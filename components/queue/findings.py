@@ -3,14 +3,14 @@
 Each queue has findings of its own, so that an open alert about one does not hide another's trouble.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import covey
 from covey.components.interfaces.queue import QueueStats, Stats
 from msgspec.structs import replace
 
 from .job_keys import MAX_QUEUES
-from .machine import MAX_SUBSCRIPTIONS, MAX_WORKERS
+from .limits import MAX_SUBSCRIPTIONS, MAX_WORKERS, EntryUsage
 
 MAX_NAMED_QUEUES = 50
 """Further queues share one finding, because users choose the names and could otherwise raise a thousand alerts."""
@@ -56,6 +56,19 @@ def check_queues(stats: Stats) -> list[covey.Finding]:
     return findings + _report_jobs("doctor.jobs_stalled", "jobs wait, but the workers start none", stalled, hint)
 
 
+def check_applications(usage: Iterable[EntryUsage]) -> list[covey.Finding]:
+    """Report each entry of `applications` that is near its part of a limit, or as an error has reached it."""
+    findings = []
+    for entry, subject, used, limit in usage:
+        hint = "see `covey queue ls`, then remove what the application does not need"
+        in_bytes = subject in ("jobs", "results")
+        if in_bytes:
+            hint = f"{hint}, {QUOTA_HINT}"
+        near = covey.check_limit(f"the {subject} of the application '{entry}'", used, limit, hint, in_bytes=in_bytes)
+        findings += [_as_full(each, f"{entry}.{subject}", used / limit) for each in near]
+    return findings
+
+
 def report_plain_events(losses: Mapping[str, str]) -> list[covey.Finding]:
     """Return a warning for each of the first subscribed patterns that may lack plain events, with the reason."""
     hint = "publish them with `durable=True`, or see `covey queue unsubscribe`"
@@ -92,8 +105,13 @@ def _check_room(subject: str, used: int, limit: int, remedy: str) -> list[covey.
     findings = covey.check_limit(
         subject, used, limit, f"see `covey queue ls`, then {remedy}", in_bytes=subject != "queues"
     )
-    severity = "error" if used >= limit * FULL_FRACTION else "warning"
-    return [replace(each, code="doctor.queues_full", severity=severity, subject=subject) for each in findings]
+    return [_as_full(each, subject, used / limit) for each in findings]
+
+
+def _as_full(finding: covey.Finding, subject: str, fraction: float) -> covey.Finding:
+    """Return the finding about a limit of which this fraction is used, with the queues' own code."""
+    severity = "error" if fraction >= FULL_FRACTION else "warning"
+    return replace(finding, code="doctor.queues_full", severity=severity, subject=subject)
 
 
 def _is_unattended(queue: QueueStats, stats: Stats) -> bool:

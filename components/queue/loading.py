@@ -19,6 +19,7 @@ from .jobs import Delayed, Done, Job, Ready, Runnable, Undecodable
 from .records import NUMBERS_PER_REVISION, apply_offer, apply_state, decode_job, is_state
 from .storage import Entry, Storage
 from .table import JobTable
+from .transactions import Changes
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +29,9 @@ WAIT_SECONDS = 3.0
 
 async def load_table(storage: Storage) -> JobTable:
     """Return a table that has all that is stored except the jobs."""
-    table = JobTable(last_number=storage.takeover_revision * NUMBERS_PER_REVISION)
+    table = JobTable(last_number=storage.takeover_revision * NUMBERS_PER_REVISION, applications=storage.applications)
+    await storage.refresh_applications()
+    await _delete_former_patterns(storage)
     table.load_usage(await storage.read_usage())
     for notes in table.notes:
         notes.texts = await storage.read_notes(notes.kind)
@@ -37,6 +40,12 @@ async def load_table(storage: Storage) -> JobTable:
     for queue in table.paused.texts:
         table.add_queue(queue)
     return table
+
+
+async def _delete_former_patterns(storage: Storage) -> None:
+    """Delete the record that 0.10.0 keeps of all patterns to which a queue has ever subscribed."""
+    if patterns := await storage.read_notes("patterns"):
+        await storage.commit(Changes(notes={("patterns", pattern): None for pattern in patterns}))
 
 
 class Loader:

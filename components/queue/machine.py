@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from hashlib import blake2b
 
 import covey
+from covey.components.interfaces.hold import HELD
 from covey.components.interfaces.queue import (
     LEASE_SECONDS,
     MAX_JOBS_PER_CALL,
@@ -41,7 +42,6 @@ from msgspec.structs import replace
 from .attempts import Attempts
 from .expiry import Expiry
 from .handout import hand_out
-from .job_keys import MAX_QUEUES
 from .jobs import (
     NO_HISTORY,
     OVERHEAD_BYTES,
@@ -57,13 +57,12 @@ from .jobs import (
     Spec,
     Undecodable,
 )
+from .limits import Limits
 from .records import Publication
-from .table import JobTable, Lease, Queue
+from .table import JobTable, Lease
 
 MIN_SHARED_BYTES = 512
 """An event's jobs share a body of this size. A smaller one takes less space in their own keys."""
-MAX_WORKERS = 4000
-MAX_SUBSCRIPTIONS = 1000
 
 
 class Delivery(Struct, frozen=True):
@@ -78,21 +77,10 @@ class QueueMachine:
 
     def __init__(self, table: JobTable | None = None, *, is_held: bool = False) -> None:
         self.table = table or JobTable()
+        self.limits = Limits(self.table)
         self.is_held = is_held
         self.expiry = Expiry(self.table)
-        self._attempts = Attempts(self.table)
-
-    # --- limits ---
-
-    def _admits_queue(self, queue: str) -> bool:
-        """Return whether the queue exists, or can be created within the limit on queues."""
-        return queue in self.table.queues or len(self.table.queues) < MAX_QUEUES
-
-    def _require_queue(self, name: str) -> Queue:
-        """Return a queue, which exists from now on. Raises QueueFull."""
-        if not self._admits_queue(name):
-            raise covey.QueueFull(f"the cluster has its limit of {MAX_QUEUES} queues", "see `covey queue ls`")
-        return self.table.add_queue(name)
+        self._attempts = Attempts(self.table, self.limits)
 
     # --- events ---
 
@@ -101,12 +89,9 @@ class QueueMachine:
         subscriptions = self.table.subscriptions
         if pattern in subscriptions.of_queue(queue):
             return False
-        if len(subscriptions) >= MAX_SUBSCRIPTIONS:
-            message = f"the queues have their limit of {MAX_SUBSCRIPTIONS} subscriptions"
-            raise covey.QueueFull(message, "subscribe to a pattern such as `order.*`, or see `covey queue unsubscribe`")
-        self._require_queue(queue)  # The limit on queues then cannot refuse an event.
+        self.limits.check_new_subscription(queue)
+        self.limits.require_queue(queue)  # The limit on queues then cannot refuse an event.
         subscriptions.add(queue, pattern)
-        self.table.known_patterns.add(pattern)
         return True
 
     def unsubscribe(self, queue: str, pattern: str | None) -> list[str]:
@@ -117,25 +102,27 @@ class QueueMachine:
         return patterns
 
     def forget(self) -> None:
-        """Forget the subscriptions that have ended, and all owners and pauses."""
-        for notes in (self.table.known_patterns, self.table.owners, self.table.paused):
+        """Forget all owners and pauses."""
+        for notes in (self.table.owners, self.table.paused):
             for name in list(notes.texts):
                 notes.discard(name)
-        for pattern in self.table.subscriptions.patterns:
-            self.table.known_patterns.add(pattern)
 
     def publish(self, event: Publication) -> Delivery:
-        """Add an event as a job to all subscribed queues that lack it, or to none if one of them is full."""
+        """Add an event as a job to all subscribed queues that lack it, or to none if one of them is full.
+
+        Raises Refused during the hold, because the restore has dropped any subscription made after the backup.
+        """
+        if self.is_held:
+            hint = "start the subscribers, and check their subscriptions with `covey cluster resume --plan`"
+            raise covey.Refused(f"no durable event is accepted: {HELD}", hint, hold=True)
         queues = self.table.subscriptions.find_queues(event.topic)
-        if not queues and not self.table.known_patterns.covers(event.topic):
+        if not queues:
             return Delivery(Published(event.job_id, created=False, queues=[], no_subscriber=True))
         lacking = [queue for queue in queues if (queue, event.job_id) not in self.table.jobs]
         job = self._build_job(event)
         share = self.table.usage.jobs
         size = job.count_bytes(("", event.job_id))
-        full_queues = [
-            queue for queue in lacking if not share.admits(queue, size, uncounted=self.table.queues[queue].shared_bytes)
-        ]
+        full_queues = self.limits.list_full_queues(lacking, size)
         if full_queues:
             return Delivery(Published(event.job_id, created=False, queues=[]), full_queues)
         if len(event.data) >= MIN_SHARED_BYTES and lacking:
@@ -156,7 +143,7 @@ class QueueMachine:
             for queue in self.table.subscriptions.find_queues_by_pattern(event.topic, pattern):
                 key = queue, event.job_id
                 job = self._build_job(event)
-                if self.table.take_room(key, job.count_bytes(key)):
+                if self.limits.take_room(key, job.count_bytes(key)):
                     self.table.move(key, job)
                     count += 1
                 else:
@@ -189,12 +176,12 @@ class QueueMachine:
         """
         owner = defaults.owner if defaults else None
         is_stopping = leaving and sequence > 1  # A worker that leaves in its first exchange only reserves the queue.
-        if owner and not is_stopping:
-            self.table.owners.check(queue, owner)
+        if owner and not is_stopping and self.table.owners.is_foreign(queue, owner):
+            self.table.owners.check_takeover(queue, owner, self.table.uptime, has_contents=self._has_contents(queue))
         lease = self._renew_lease(queue, worker, sequence)
         lease.has_left = leaving
         if owner and is_stopping:
-            self._free_after_last_worker(queue, owner)
+            self._note_stop_of_last_worker(queue, owner)
         elif owner:
             self.table.owners.renew(queue, owner, self.table.uptime)
         lease.defaults = defaults
@@ -234,10 +221,9 @@ class QueueMachine:
 
     def _renew_lease(self, queue: str, worker: str, sequence: int) -> Lease:
         """Create or extend a worker's lease. Raises QueueFull at a limit, or Refused for an outdated `sequence`."""
-        workers = self._require_queue(queue).workers
-        is_additional = bool(workers) and worker not in workers  # Other queues cannot keep a queue's first worker out.
-        if is_additional and sum(len(each.workers) for each in self.table.queues.values()) >= MAX_WORKERS:
-            raise covey.QueueFull(f"the cluster has its limit of {MAX_WORKERS} workers", "raise `concurrency` instead")
+        workers = self.limits.require_queue(queue).workers
+        if worker not in workers:
+            self.limits.check_new_worker(queue)
         lease = workers.setdefault(worker, Lease(expiry=self.table.uptime))
         # A delayed request does not list the jobs assigned since it was sent, so `exchange` would release those jobs.
         if sequence <= lease.sequence:
@@ -246,12 +232,12 @@ class QueueMachine:
         lease.expiry = self.table.uptime + LEASE_SECONDS
         return lease
 
-    def _free_after_last_worker(self, queue: str, owner: str) -> None:
-        """Take a queue from its owner if none of the owner's workers is left."""
+    def _note_stop_of_last_worker(self, queue: str, owner: str) -> None:
+        """Note that a queue's owner no longer runs, if none of its workers is left."""
         workers = self.table.queues[queue].workers.values()
         is_working = any(each.defaults and each.defaults.owner == owner and not each.has_left for each in workers)
         if not is_working and self.table.owners.texts.get(queue) == owner:
-            self.table.owners.discard(queue)
+            self.table.owners.note_stop(queue, self.table.uptime)
 
     # --- time ---
 
@@ -259,8 +245,7 @@ class QueueMachine:
         """Add to the uptime, and end the leases, attempts, delays and results whose time has come."""
         self.table.uptime += seconds
         self.expiry.move_due_jobs()
-        if self.table.is_listed:
-            self.table.owners.expire(self.table.uptime)
+        self.table.owners.forget_idle(self.table.queues)
         for name, queue in list(self.table.queues.items()):
             if queue.is_listed:  # Until then, its workers cannot renew their leases.
                 for worker in list(queue.workers):
@@ -270,8 +255,13 @@ class QueueMachine:
 
     def _is_in_use(self, name: str) -> bool:
         """Whether a queue has anything but workers."""
-        is_kept = name in self.table.paused.texts or self.table.subscriptions.of_queue(name)
-        return self.table.queues[name].has_jobs or bool(is_kept)
+        return self._has_contents(name) or name in self.table.paused.texts
+
+    def _has_contents(self, name: str) -> bool:
+        """Whether a queue has jobs or subscriptions."""
+        if name not in self.table.queues:
+            return False
+        return self.table.queues[name].has_jobs or bool(self.table.subscriptions.of_queue(name))
 
     def _enforce_deadlines(self, queue: str, worker: str) -> None:
         """Revoke a worker's jobs that have timed out. If its lease has expired, revoke all and remove the worker."""
@@ -307,11 +297,15 @@ class QueueMachine:
         """Stop or resume handing out a queue's jobs, and return whether that is a change. Raises QueueFull."""
         was_paused = queue in self.table.paused.texts
         if is_paused:
-            self._require_queue(queue)
+            self.limits.require_queue(queue)
             self.table.paused.set(queue, "")
         else:
             self.table.paused.discard(queue)
         return is_paused != was_paused
+
+    def disown(self, queue: str) -> str | None:
+        """Let any app claim a queue, and return the owner that it had, if any. Raises Refused while that one runs."""
+        return self.table.owners.disown(queue, self.table.uptime)
 
     def retry(self, queue: str, job_id: str | None, cutoff: Cutoff | None = None, failing: bool = False) -> Changed:
         """Make one job ready again, or else the oldest failed ones, or with `failing` the delayed that keep failing.

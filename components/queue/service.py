@@ -43,7 +43,7 @@ from covey.components.interfaces.registry import call_registry
 
 from .dispatcher import MAX_STATUSES, Dispatcher
 from .done_jobs import DoneJobs
-from .findings import check_queues, report_plain_events
+from .findings import check_applications, check_queues, report_plain_events
 from .lanes import BULK_CHANGE_BYTES
 from .local_workers import LocalWorkers
 from .machine import Delivery, QueueMachine
@@ -55,6 +55,7 @@ from .topics import ReservedNames, check_pattern, check_topic
 from .transactions import format_subscription_key
 
 UNUSED_POLL_SECONDS = 1.0
+OWNER: Any = str | None
 
 
 class QueueService:
@@ -151,9 +152,15 @@ class QueueService:
             lambda dispatcher: dispatcher.execute(lambda machine: machine.pause(queue, paused)),
         )
 
+    @covey.verb(covey.Role.LOOK)
+    async def disown(self, request: covey.Request, *, queue: QueueName) -> str | None:
+        """Let any app claim the queue, and return the owner that it had, if any."""
+        await self._require_grant(request, queue)
+        return await self._execute(request, "disown", {"queue": queue}, OWNER, lambda machine: machine.disown(queue))
+
     @covey.verb(covey.Role.ADMIN)
     async def forget(self, request: covey.Request) -> None:
-        """Forget the ended subscriptions, owners and pauses. The fixture `apps` calls this after each test."""
+        """Forget all owners and pauses. The fixture `apps` calls this after each test."""
         await self._execute(request, "forget", {}, type(None), QueueMachine.forget)
 
     @covey.verb(covey.Role.LOOK, together=NewEvent)
@@ -324,7 +331,9 @@ class QueueService:
 
         async def check(dispatcher: Dispatcher) -> list[covey.Finding]:
             stats = await dispatcher.stats()
-            return check_queues(stats) + report_plain_events(self._router.plain_events.list_recent())
+            entry_usage = await dispatcher.execute(lambda machine: machine.limits.list_entry_usage())
+            losses = self._router.plain_events.list_recent()
+            return check_queues(stats) + check_applications(entry_usage) + report_plain_events(losses)
 
         if not await self._router.is_in_use():
             return []

@@ -20,9 +20,11 @@ from urllib.parse import quote, unquote
 
 import covey
 import msgspec
+from covey.components.interfaces.cluster_file import APPLICATIONS_PREFIX
 from covey.components.interfaces.queue import PREFIX, JobKey
 from covey.components.interfaces.registry import call_registry
 
+from .applications import Applications
 from .job_keys import (
     BODIES_PREFIX,
     DONE_PREFIX,
@@ -103,6 +105,8 @@ class Storage:
 
     def __init__(self, bus: covey.Connection, max_operations: int) -> None:
         self.takeover_revision = 0
+        self.applications = Applications()
+        """The entries of `applications`, which `watch_jobs` keeps up to date."""
         self._bus = bus
         self._max_operations = max_operations
         self._revisions: dict[str, int] = {}  # Those of the fence and the hold. A missing key has 0.
@@ -131,17 +135,29 @@ class Storage:
         """Return what the jobs take of the registry, and may take."""
         return await call_job_usage(self._bus, timeout=TIMEOUT_SECONDS).job_usage()
 
+    async def refresh_applications(self) -> None:
+        """Read the entries of `applications`."""
+        entries = await self._bus.registry.ls(APPLICATIONS_PREFIX, timeout=TIMEOUT_SECONDS)
+        self.applications.load({entry.key.removeprefix(APPLICATIONS_PREFIX): entry.value for entry in entries})
+
     async def read_revision(self) -> int:
         """Return the registry's revision."""
         return (await self._bus.registry.ls(FENCE_KEY, limit=1, timeout=TIMEOUT_SECONDS)).revision
 
     async def watch_jobs(self, start: int, seconds: float) -> tuple[list[Entry], int, int]:
         """Return the jobs that were written from a revision on, the number of all changes, and the last revision."""
-        arguments = {"prefix": (JOBS_PREFIX, TAKEOVER_KEY, HOLD_KEY), "from_revision": start, "wait": seconds}
+        arguments = {
+            "prefix": (JOBS_PREFIX, TAKEOVER_KEY, HOLD_KEY, APPLICATIONS_PREFIX),
+            "from_revision": start,
+            "wait": seconds,
+        }
         changes = await self._bus.call_as(_Changes, "registry", "watch", arguments, timeout=seconds + TIMEOUT_SECONDS)
         if any(change.key in (TAKEOVER_KEY, HOLD_KEY) for change in changes.events):
             raise _superseded()
-        puts = (each for each in changes.events if each.value is not None and _is_job_key(each.key))
+        job_changes = [change for change in changes.events if change.key.startswith(JOBS_PREFIX)]
+        if len(job_changes) < len(changes.events):
+            await self.refresh_applications()
+        puts = (each for each in job_changes if each.value is not None and _is_job_key(each.key))
         return [Entry(parse_key(each.key), each.value, each.revision) for each in puts], len(changes.events), changes.to
 
     async def read_pages(self, prefix: str, queue: str) -> AsyncIterator[list[Entry]]:

@@ -14,9 +14,6 @@ class Subscriptions:
         self._patterns_by_queue: dict[str, set[str]] = {}
         self._changes: dict[Subscription, bool] = {}
 
-    def __len__(self) -> int:
-        return sum(map(len, self._patterns_by_queue.values()))
-
     @property
     def patterns(self) -> KeysView[str]:
         """The topics and patterns to which any queue has subscribed."""
@@ -25,6 +22,10 @@ class Subscriptions:
     def of_queue(self, queue: str) -> list[str]:
         """Return the topics and patterns to which a queue has subscribed."""
         return sorted(self._patterns_by_queue.get(queue, ()))
+
+    def count_by_queue(self) -> dict[str, int]:
+        """Return how many subscriptions each queue has."""
+        return {queue: len(patterns) for queue, patterns in self._patterns_by_queue.items()}
 
     def find_queues(self, topic: str) -> list[str]:
         """Return the queues that get the events of a topic, each once, even if several of its patterns match."""

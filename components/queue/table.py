@@ -13,9 +13,11 @@ from dataclasses import dataclass, field
 from covey.components.interfaces.queue import LEASE_SECONDS, STATES, TIMEOUT_GRACE_SECONDS, JobDefaults, JobKey, State
 from msgspec.structs import replace
 
+from .applications import Applications
 from .job_keys import JobUsage
 from .jobs import OVERHEAD_BYTES, Done, Failed, Job, Runnable, Running
-from .notes import KnownPatterns, Notes, Owners
+from .notes import Notes
+from .owners import Owners
 from .ranking import Ranking
 from .subscriptions import Subscriptions
 from .transactions import Changes
@@ -106,18 +108,18 @@ def _process_of(worker: str) -> str:
 class JobTable:
     """Keeps the indexes and sizes in step with the jobs. It has no rules about which changes are allowed."""
 
-    def __init__(self, last_number: int = 0) -> None:
+    def __init__(self, last_number: int = 0, applications: Applications | None = None) -> None:
         self.now = 0.0
         self.uptime = 0.0
         self.last_number = last_number
         self.jobs: dict[JobKey, Job] = {}
         self.queues: defaultdict[str, Queue] = defaultdict(Queue)
         self.subscriptions = Subscriptions()
-        self.known_patterns = KnownPatterns("patterns")
+        self.applications = applications or Applications()
         self.owners = Owners()
         self.paused = Notes("paused")
         self.offers = Notes("offers")  # Only 0.10.0 adds these.
-        self.notes = (self.known_patterns, self.owners, self.paused, self.offers)
+        self.notes = (self.owners, self.paused, self.offers)
         self.usage = JobUsage()
         """The registry's count as last read, and what the dispatcher has added since."""
         self.usage.set_limits(DEFAULT_QUOTA_BYTES)
@@ -163,8 +165,6 @@ class JobTable:
         if isinstance(job, Done):
             self.queues[key[0]].done_count += 1
         self.changed_bytes += OVERHEAD_BYTES
-        if job.spec.topic:  # The formats 1 and 2 store no other trace of a subscription that has ended.
-            self.known_patterns.add(job.spec.topic)
 
     def finish_listing(self, name: str) -> None:
         """Begin to serve a queue. Its workers could not reach it so far, so their leases and timeouts start again."""
@@ -273,16 +273,6 @@ class JobTable:
         """Add a subscription, and its queue, without counting it as a change."""
         self.add_queue(queue)
         self.subscriptions.load(queue, pattern)
-        self.known_patterns.add(pattern)  # The formats 1 and 2 do not store it.
-
-    def take_room(self, key: JobKey, growth: int, allowance: float = 1.0) -> bool:
-        """Count the growth of an unfinished job and return True, unless its share of the registry lacks room."""
-        queue, job_id = key
-        share = self.usage.share_of(job_id)
-        has_room = share.admits(queue, growth, allowance)
-        if has_room:
-            share.add(queue, growth)
-        return has_room
 
     def move(self, key: JobKey, job: Job) -> None:
         """Add or replace a job, which enters its state now. The next commit stores it."""

@@ -43,11 +43,7 @@ class EventProducer(Producer):
         if headers:
             plain_headers = headers | _MARK_ONLY
             check_headers(plain_headers)
-        try:
-            await self.put(NewEvent(topic, id, body, headers), seconds)
-        except NoSubscriber as error:
-            await self._send_plain(topic, body, plain_headers)
-            raise not_run(error) from None
+        await self.put(NewEvent(topic, id, body, headers), seconds)
         await self._send_plain(topic, body, plain_headers)
 
     async def _send_plain(self, topic: str, body: msgspec.Raw, headers: dict[str, str]) -> None:
@@ -59,9 +55,9 @@ class EventProducer(Producer):
 
     async def _add(self, event: NewEvent, timeout: float) -> bool:
         published = await call_queue(self._bus, timeout=timeout).publish(**msgspec.structs.asdict(event))
-        if published.no_subscriber:
-            message = f"no queue has ever subscribed to {event.topic!r}, so the event was not stored"
+        if not published.queues:  # A dispatcher of 0.10.0 sets `no_subscriber` only if no queue has ever subscribed.
+            message = f"no queue is subscribed to {event.topic!r}, so the event was not published"
             error = NoSubscriber(message, "check the topic, and start its subscriber first; see `covey queue ls`")
             error.failed_call = f"{SERVICE}.{self._METHOD}"
-            raise error
+            raise not_run(error)
         return published.created

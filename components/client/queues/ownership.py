@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from collections.abc import Awaitable, Callable
 
 from covey.bus.rpc.client import Client
 from covey.components.interfaces.queue import JobDefaults, call_queue
@@ -14,20 +15,25 @@ POLL_SECONDS = 0.5
 
 
 async def reserve_queue(bus: Client, queue: str, defaults: JobDefaults) -> None:
-    """Claim a queue for `defaults.owner`, as a worker that leaves at once. Raises Refused if another owner is alive.
-
-    An owner that was killed keeps its queue for the time of a lease. Only a renewal tells a live one from that.
-    """
+    """Claim a queue for `defaults.owner`, as a worker that leaves at once. Raises Refused if it has another owner."""
     methods = call_queue(bus, timeout=CALL_TIMEOUT_SECONDS)
 
     async def exchange() -> None:
         call = methods.exchange(queue=queue, worker=os.urandom(12).hex(), sequence=1, leaving=True, defaults=defaults)
         await start_component_if_missing(bus, call)
 
+    await repeat_until_owner_is_silent(lambda: repeat_in_outage(bus, exchange, START_SECONDS))
+
+
+async def repeat_until_owner_is_silent[T](call: Callable[[], Awaitable[T]]) -> T:
+    """Return the result of a call that is refused while a queue's owner runs. Raises Refused if that one is alive.
+
+    An owner that was killed counts as running for the time of a lease. Only a renewal tells a live one from that.
+    """
     first_expiry = None
     while True:
         try:
-            return await repeat_in_outage(bus, exchange, START_SECONDS)
+            return await call()
         except Refused as error:
             if "owner" not in error.details:
                 raise

@@ -13,9 +13,6 @@ from covey.bus.server.grants import Grant
 from covey.bus.server.interface import call_broker
 from covey.config.host.local_users import uids_of
 
-APPLICATIONS_PREFIX = "/cluster/applications/"
-"""Part of the global configuration, so that each node reads it at its join and watches it."""
-
 ApplicationEntries = dict[str, dict[str, Any]]
 """The section as it is stored."""
 

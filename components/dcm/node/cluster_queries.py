@@ -33,6 +33,7 @@ from covey.components.dcm.settings import (
     STATUS_TIMEOUT_SECONDS,
     WRITE_TIMEOUT_SECONDS,
 )
+from covey.components.interfaces.cluster_file import APPLICATIONS_PREFIX
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.hold import HOLD_KEY, Hold
 from covey.components.interfaces.liveness import ViewMember, call_liveness
@@ -41,7 +42,7 @@ from covey.components.interfaces.registry import Comparison, Operation, Registry
 from covey.components.interfaces.registry_keys import NODES_PREFIX
 from covey.errors import BadArguments, CoveyError, KeyNotFound, Malformed
 
-from .applications import APPLICATIONS_PREFIX, ApplicationEntries
+from .applications import ApplicationEntries
 from .cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries
 from .state import parse_server_list
 

@@ -13,12 +13,11 @@ from covey.bus.rpc.services.service import verb
 from covey.bus.server.routing.names import RESERVED_PREFIXES, SERVICE_NAME
 from covey.components.client.features import QUERY_TIMEOUT_SECONDS
 from covey.components.dcm.lifecycle.watcher import Watcher
-from covey.components.dcm.node.applications import APPLICATIONS_PREFIX
 from covey.components.dcm.node.config_file import roles_by_uid
 from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.plugins.status import PluginList
 from covey.components.interfaces import failover, queue
-from covey.components.interfaces.cluster_file import Change
+from covey.components.interfaces.cluster_file import APPLICATIONS_PREFIX, Change
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.liveness import call_liveness
 from covey.components.interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix

@@ -8,6 +8,7 @@ import msgspec
 from covey.bus.messages import Role
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.services.service import Request, verb
+from covey.components.client.queue_start import are_queues_unused
 from covey.components.client.registry.listing import read_prefix
 from covey.components.dcm.compare_and_swap import submit_transaction
 from covey.components.dcm.lifecycle.rpc_context import RpcContext
@@ -17,11 +18,13 @@ from covey.components.interfaces.cluster_file import NodeChange
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.failover import SERVICES, query_failover
 from covey.components.interfaces.hold import HOLD_KEY, WAITING, Hold, Resumed, ServiceStep
+from covey.components.interfaces.queue import call_queue
 from covey.components.interfaces.resources import call_resources
 from covey.components.interfaces.rollouts import FAILED_STATES
 from covey.components.management.declared.store.removals import read_removals
 from covey.components.sections.versions import HEAD_KEY
 from covey.errors import ChangedMeanwhile, CoveyError, Denied, NoService
+from msgspec.structs import replace
 
 from .apply import ClusterFileHandlers, require_reversible_rows
 from .history.recorder import SettingsHistory
@@ -104,7 +107,18 @@ class HoldHandlers:
             digest=hashlib.sha256(msgspec.json.encode([compare, node_changes, services])).hexdigest(),
             warnings=[*await self._warn_of_absent_nodes(), *await self._warn_of_retry()],
         )
-        return result, transaction
+        return await self._add_subscriptions(result), transaction
+
+    async def _add_subscriptions(self, result: Resumed) -> Resumed:
+        """Add the queues' subscriptions. They are not in the digest, because running workers may still add theirs."""
+        try:
+            if await are_queues_unused(self._bus):
+                return result
+            queues = (await call_queue(self._bus).stats()).queues
+        except CoveyError as error:
+            warning = f"the subscriptions of the queues cannot be listed: {error.message}"
+            return replace(result, warnings=[*(result.warnings or ()), warning])
+        return replace(result, subscriptions={queue.name: queue.topics for queue in queues if queue.topics})
 
     async def _plan_removals(self) -> list[NodeChange]:
         """List the pending removals. One from a snapshot of etcd may hit a resource that has been created since."""

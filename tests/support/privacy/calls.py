@@ -53,6 +53,7 @@ def _queues() -> dict[str, Arguments]:
     ids = ("ready", "done", "failed")
     event = {"topic": DURABLE_TOPIC, "id": "new"}
     methods = {
+        "disown": each(queue=QUEUE),
         "exchange": each(queue=queues, worker="reader", sequence=1, take=10),
         "job": each(queue=queues, id=ids),
         "statuses": each(queue=queues, ids=[[job_id] for job_id in ids]),

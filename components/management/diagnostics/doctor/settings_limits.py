@@ -4,7 +4,7 @@ import asyncio
 
 import msgspec
 from covey.bus.rpc.client import Client
-from covey.components.dcm.node.applications import APPLICATIONS_PREFIX
+from covey.components.interfaces.cluster_file import APPLICATIONS_PREFIX
 from covey.components.interfaces.health import Finding
 from covey.components.interfaces.limits import check_limit
 from covey.components.interfaces.registry_keys import MAX_VALUE_BYTES

@@ -115,7 +115,7 @@ def make_subscriber(name, topic="order.placed"):
 
 
 @on_node
-async def test_a_second_app_is_refused_until_the_last_copy_of_the_first_has_stopped(node):
+async def test_a_second_app_is_refused_until_the_first_has_stopped_and_is_disowned(node):
     """A new dispatcher also refuses it, although the workers of the first have yet to find that dispatcher."""
     now = asyncio.get_running_loop().time
 
@@ -133,9 +133,41 @@ async def test_a_second_app_is_refused_until_the_last_copy_of_the_first_has_stop
         await node.bus.call("dcm", "plugin_restart", name=SERVICE)
         await check_refusal()
         assert [queue.topics for queue in (await call_queue(node.bus).stats()).queues] == [["order.placed"]]
+        with pytest.raises(covey.Refused, match="which is running"):
+            await call_queue(node.bus).disown(queue="orders")
+    await asyncio.sleep(2 * LEASE_SECONDS)
+    await check_refusal()
+    assert await call_queue(node.bus).disown(queue="orders") == "billing"
     started_at = now()
     async with make_subscriber("shipping").running(node.state):
         assert now() - started_at < 2 * RENEW_SECONDS  # It has not waited for a lease to end.
+
+
+def make_mailer(name):
+    app = covey.App(name)
+
+    @app.job("mail")
+    async def send(body: None) -> str:
+        return name
+
+    return app
+
+
+@on_node
+async def test_a_job_that_comes_after_its_app_has_stopped_goes_to_no_other(node):
+    async with make_mailer("shop").running(node.state):
+        pass
+    await asyncio.sleep(2 * LEASE_SECONDS)
+    job = await node.bus.queue("mail").put()
+    with pytest.raises(covey.Refused, match="the queue 'mail' belongs to 'shop'") as refused:
+        async with make_mailer("blog").running(node.state):
+            pass
+    assert "`covey queue disown mail`" in refused.value.hint
+    async with make_mailer("shop").running(node.state):
+        assert await job.result() == "shop"
+    await call_queue(node.bus).remove(queue="mail")
+    async with make_mailer("blog").running(node.state):  # An empty queue has nothing to inherit.
+        assert await (await node.bus.queue("mail").put()).result() == "blog"
 
 
 @on_node

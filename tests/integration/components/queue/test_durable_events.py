@@ -45,26 +45,23 @@ async def test_each_subscribed_queue_gets_an_event_once(node):
 
 
 @on_node
-async def test_a_topic_that_never_had_a_queue_is_an_error_after_the_plain_event(node):
+async def test_a_topic_without_a_queue_is_an_error_and_sends_no_plain_event(node):
     bus = node.bus
     await bus.queue("q").subscribe("order.placed")
     async with bus.subscribe("order.*") as events:
         publishes = (bus.publish(topic, 1, durable=True) for topic in ("order.placed", "order.plaecd"))
         stored, error = await asyncio.gather(*publishes, return_exceptions=True)
-        assert {(await anext(events)).topic for _ in range(2)} == {"order.placed", "order.plaecd"}
+        await bus.publish("order.last", 1)
+        assert [(await anext(events)).topic for _ in range(2)] == ["order.placed", "order.last"]
     assert (stored, type(error), error.may_have_run) == (None, covey.NoSubscriber, False)
     assert (await call_queue(bus).publish(topic="order.plaecd", id="raw")).queues == []
 
 
 @on_node
-async def test_an_ended_subscription_breaks_no_publisher_under_a_later_dispatcher(node):
+async def test_an_ended_subscription_to_all_topics_lets_no_publish_succeed(node):
     bus = node.bus
-    await bus.queue("q").subscribe("order.*")
-    await bus.queue("q").unsubscribe("order.*")
-    await bus.call("dcm", "plugin_restart", name="covey-queue")
-    await bus.publish("order.placed", 1, durable=True)
-    assert await read_events(bus, "q") == []
-    await call_queue(bus).forget()
+    await bus.queue("q").subscribe("*")
+    await bus.queue("q").unsubscribe("*")
     with pytest.raises(covey.NoSubscriber):
         await bus.publish("order.placed", 1, durable=True)
 

@@ -5,8 +5,7 @@ import pytest
 from covey.bus import messages
 from covey.components.interfaces import registry_keys
 from covey.components.interfaces.queue import NewEvent
-from covey.components.queue import machine as rules
-from covey.components.queue import notes, transactions
+from covey.components.queue import limits, transactions
 from covey.components.queue.findings import check_queues
 from covey.components.queue.job_keys import PLAIN_EVENT_SUFFIX
 from covey.components.queue.machine import QueueMachine
@@ -42,28 +41,6 @@ def test_one_full_queue_keeps_an_event_from_all_until_it_is_unsubscribed():
     assert publish(machine, 1).published.queues == ["mail"]
 
 
-def test_what_format_2_has_stored_makes_its_topics_known():
-    """It keeps no record of an ended subscription, except in the jobs that remain."""
-    old = subscribed("q")
-    publish(old, 1)
-    machine = QueueMachine()
-    machine.table.load_subscription("q", "live.*")
-    for key, record in old.table.take_changes().jobs.items():
-        machine.table.load_stored(key, record)
-    assert not publish(machine, 2).published.no_subscriber
-    assert machine.table.known_patterns.take_changes().keys() == {"live.*", "t"}
-
-
-def test_the_known_patterns_are_bounded_without_breaking_a_publisher(monkeypatch):
-    monkeypatch.setattr(notes, "MAX_KNOWN_PATTERNS", 2)
-    machine = QueueMachine()
-    for pattern in ("a", "b", "t", "u"):
-        machine.subscribe("q", pattern)
-    machine.unsubscribe("q", None)
-    assert not publish(machine, 1).published.no_subscriber
-    assert len(machine.table.known_patterns.texts) == 3
-
-
 def test_plain_events_have_a_room_of_their_own():
     machine = subscribed("q", limit_bytes=100_000)
     events = [Publication("t", f"{number}{PLAIN_EVENT_SUFFIX}", bytes(1000)) for number in range(200)]
@@ -81,8 +58,8 @@ def test_a_queue_that_fills_quickly_without_workers_is_reported_long_before_it_i
 
 
 def test_the_limits_refuse_a_subscription_but_no_event(monkeypatch):
-    monkeypatch.setattr(rules, "MAX_QUEUES", 2)
-    monkeypatch.setattr(rules, "MAX_SUBSCRIPTIONS", 3)
+    monkeypatch.setattr(limits, "MAX_QUEUES", 2)
+    monkeypatch.setattr(limits, "MAX_SUBSCRIPTIONS", 3)
     machine = subscribed("a", "b")
     machine.tick(1)
     with pytest.raises(covey.QueueFull, match="2 queues"):

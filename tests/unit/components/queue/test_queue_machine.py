@@ -16,7 +16,7 @@ from covey.components.interfaces.queue import (
     Outcome,
 )
 from covey.components.queue import attempts as attempt_rules
-from covey.components.queue import expiry
+from covey.components.queue import expiry, limits
 from covey.components.queue import machine as rules
 from covey.components.queue.jobs import MAX_LOST_CLAIMS, Undecodable
 from covey.components.queue.machine import QueueMachine
@@ -295,7 +295,7 @@ def test_full_queues_leave_space_for_another_and_its_result():
 
 
 def test_a_queues_first_worker_is_admitted_beyond_the_limit(monkeypatch):
-    monkeypatch.setattr(rules, "MAX_WORKERS", 1)
+    monkeypatch.setattr(limits, "MAX_WORKERS", 1)
     machine = QueueMachine()
     machine.exchange("other", "w", 1)
     take(machine)
@@ -398,7 +398,7 @@ def test_full_queues_let_workers_finish():
 
 
 def test_an_emptied_queue_leaves_nothing_and_frees_its_place(monkeypatch):
-    monkeypatch.setattr(rules, "MAX_QUEUES", 1)
+    monkeypatch.setattr(limits, "MAX_QUEUES", 1)
     machine = with_running_job()
     with pytest.raises(covey.QueueFull):
         machine.subscribe("other", "t")
