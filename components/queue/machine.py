@@ -1,7 +1,8 @@
 """The rules of queues. Pure: no I/O.
 
-`jobs.py` has the states of a job. This machine leaves three topics to other modules: `handout.py` chooses a worker's
-jobs, `attempts.py` ends their attempts, and `expiry.py` ends delays and deletes old jobs.
+`jobs.py` has the states of a job. This machine leaves some topics to other modules: `handout.py` chooses a worker's
+jobs, `attempts.py` ends their attempts, `expiry.py` ends delays and deletes old jobs, `limits.py` decides what has
+room, and `owners.py` which app may work on a queue.
 
 A put adds its job without this machine, which learns of it from the registry.
 
@@ -120,20 +121,26 @@ class QueueMachine:
             return Delivery(Published(event.job_id, created=False, queues=[], no_subscriber=True))
         lacking = [queue for queue in queues if (queue, event.job_id) not in self.table.jobs]
         job = self._build_job(event)
-        share = self.table.usage.jobs
-        size = job.count_bytes(("", event.job_id))
+        size = job.count_bytes(("", event.job_id))  # This leaves out the queue's name, which differs.
         full_queues = self.limits.list_full_queues(lacking, size)
         if full_queues:
             return Delivery(Published(event.job_id, created=False, queues=[]), full_queues)
-        if len(event.data) >= MIN_SHARED_BYTES and lacking:
-            share.add("", size)
-            job = replace(job, body=replace(job.body, shared=blake2b(event.data, digest_size=16).hexdigest()))
+        if lacking:
+            self._add_to_queues(lacking, event.job_id, job, size)
+        return Delivery(Published(event.job_id, created=bool(lacking), queues=queues))
+
+    def _add_to_queues(self, queues: list[str], job_id: str, job: Ready, size: int) -> None:
+        """Add a copy of an event's job, which takes `size` bytes, to each queue. A large body is stored only once."""
+        share = self.table.usage.jobs
+        if job.body.size >= MIN_SHARED_BYTES:
+            digest = blake2b(job.data, digest_size=16).hexdigest()
+            job = replace(job, body=replace(job.body, shared=digest))
+            share.add("", size)  # A shared body counts for no queue, and each copy only with its overhead.
             size = OVERHEAD_BYTES
-        for queue in lacking:
+        for queue in queues:
             share.add(queue, size)
             spec = replace(job.spec, number=self.table.last_number + 1)
-            self.table.move((queue, event.job_id), replace(job, spec=spec))
-        return Delivery(Published(event.job_id, created=bool(lacking), queues=queues))
+            self.table.move((queue, job_id), replace(job, spec=spec))
 
     def add_plain_events(self, pattern: str, events: list[Publication]) -> tuple[int, set[str]]:
         """Add events that have arrived for a pattern. Return the number of new jobs, and the queues without room."""
@@ -234,15 +241,15 @@ class QueueMachine:
 
     def _note_stop_of_last_worker(self, queue: str, owner: str) -> None:
         """Note that a queue's owner no longer runs, if none of its workers is left."""
-        workers = self.table.queues[queue].workers.values()
-        is_working = any(each.defaults and each.defaults.owner == owner and not each.has_left for each in workers)
+        leases = self.table.queues[queue].workers.values()
+        is_working = any(lease.owner == owner and not lease.has_left for lease in leases)
         if not is_working and self.table.owners.texts.get(queue) == owner:
             self.table.owners.note_stop(queue, self.table.uptime)
 
     # --- time ---
 
     def tick(self, seconds: float) -> None:
-        """Add to the uptime, and end the leases, attempts, delays and results whose time has come."""
+        """Add to the uptime, end the leases, attempts, delays and results that are due, and drop unused queues."""
         self.table.uptime += seconds
         self.expiry.move_due_jobs()
         self.table.owners.forget_idle(self.table.queues)
@@ -406,39 +413,54 @@ class QueueMachine:
         """
         keys, total = self._select(queue, job_id=None, state=state, limit=limit, failing=failing)
         if newest_first and total:
-            rankings = [self.table.rankings(queue, failing)[each] for each in STATES if state in (None, each)]
-            matching = ((queue, job_id) for ranking in rankings for job_id in ranking)
-            keys = heapq.nlargest(
-                limit, matching, key=lambda key: (self.table.jobs[key].since, self.table.jobs[key].spec.number)
-            )
-        return JobList(
-            [self.table.jobs[key].summarize(key) for key in keys], total, Cutoff(self.table.last_number, self.table.now)
-        )
+            keys = self._select_newest(queue, state, limit, failing)
+        summaries = [self.table.jobs[key].summarize(key) for key in keys]
+        return JobList(summaries, total, Cutoff(self.table.last_number, self.table.now))
+
+    def _select_newest(self, queue: str, state: State | None, limit: int, failing: bool) -> list[JobKey]:
+        """Return the keys of the `limit` matching jobs that changed their state last. The filters are `_select`'s."""
+
+        def time_of_change(key: JobKey) -> tuple[float, int]:
+            return self.table.jobs[key].since, self.table.jobs[key].spec.number
+
+        rankings = self.table.rankings(queue, failing)
+        states = (state,) if state else STATES
+        matching = ((queue, job_id) for each in states for job_id in rankings[each])
+        return heapq.nlargest(limit, matching, key=time_of_change)
 
     def stats(self) -> Stats:
         """Count the jobs and workers of each queue that has any, has subscriptions or is paused."""
         usage = self.table.usage
-        rows = []
-        for name, queue in sorted(self.table.queues.items()):
-            workers = sum(not worker.has_left for worker in queue.workers.values())
-            counts: dict[str, int] = {state: queue.count(state) for state in STATES}
-            oldest = queue.by_state["ready"].first(1)
-            age = max(self.table.now - self.table.jobs[name, oldest[0]].since, 0.0) if oldest else 0.0
-            stored_bytes = sum(share.by_queue.get(name, 0) for share in (usage.jobs, usage.plain_events, usage.results))
-            if workers or self._is_in_use(name):
-                row = QueueStats(
-                    name,
-                    **counts,
-                    oldest_seconds=age,
-                    workers=workers,
-                    bytes=stored_bytes + queue.shared_bytes,
-                    stalled_seconds=min(age, self.table.uptime - queue.last_start),
-                    completed_total=queue.completed_total,
-                    failed_total=queue.failed_total,
-                    topics=self.table.subscriptions.of_queue(name) or UNSET,
-                    paused=name in self.table.paused.texts or UNSET,
-                    expiring=len(queue.expiring),
-                    failing=sum(map(len, queue.failing.values())),
-                )
-                rows.append(row)
-        return Stats(rows, usage.jobs.total, usage.jobs.limit, self.is_held, usage.results.total, usage.results.limit)
+        rows = [self._count_queue(name) for name in sorted(self.table.queues)]
+        return Stats(
+            queues=[row for row in rows if row.workers or self._is_in_use(row.name)],
+            bytes=usage.jobs.total,
+            limit_bytes=usage.jobs.limit,
+            held=self.is_held,
+            result_bytes=usage.results.total,
+            result_limit_bytes=usage.results.limit,
+        )
+
+    def _count_queue(self, name: str) -> QueueStats:
+        """Return one queue's statistics. `QueueStats` explains the figures."""
+        queue = self.table.queues[name]
+        usage = self.table.usage
+        counts: dict[str, int] = {state: queue.count(state) for state in STATES}
+        next_ids = queue.by_state["ready"].first(1)
+        ready_since = self.table.jobs[name, next_ids[0]].since if next_ids else self.table.now
+        waited = max(self.table.now - ready_since, 0.0)  # An earlier dispatcher's clock may have been ahead.
+        own_bytes = sum(share.by_queue.get(name, 0) for share in (usage.jobs, usage.plain_events, usage.results))
+        return QueueStats(
+            name,
+            **counts,
+            oldest_seconds=waited,
+            workers=sum(not lease.has_left for lease in queue.workers.values()),
+            bytes=own_bytes + queue.shared_bytes,
+            stalled_seconds=min(waited, self.table.uptime - queue.last_start),
+            completed_total=queue.completed_total,
+            failed_total=queue.failed_total,
+            topics=self.table.subscriptions.of_queue(name) or UNSET,
+            paused=name in self.table.paused.texts or UNSET,
+            expiring=len(queue.expiring),
+            failing=sum(map(len, queue.failing.values())),
+        )

@@ -41,8 +41,14 @@ class Lease:
     is_shared: bool = False
     """Whether its process had several jobs after its last exchange, so that any of them may be why it is silent."""
     defaults: JobDefaults | None = None
+    """The options that it sent with its last exchange."""
     prefetched: frozenset[str] = frozenset()
     """The ids of the jobs that had not begun at its last exchange."""
+
+    @property
+    def owner(self) -> str | None:
+        """The name of its app, if it has given one."""
+        return (self.defaults.owner or None) if self.defaults else None
 
     @property
     def job_ids(self) -> KeysView[str]:
@@ -152,7 +158,7 @@ class JobTable:
         return self.queues[name]
 
     def load_usage(self, usage: JobUsage) -> None:
-        """Begin with the queues that the registry has counted."""
+        """Create the queues that the registry has counted. One with unfinished jobs waits for them to be listed."""
         self.usage = usage
         for name in usage.queues:
             unlisted = usage.jobs.keys.get(name, 0) + usage.plain_events.keys.get(name, 0)
