@@ -19,6 +19,7 @@ from .pydantic_types import (
     has_own_fields,
     is_record,
     is_union,
+    list_enum_literals,
     list_members,
     list_parts,
     read_config,
@@ -69,6 +70,8 @@ def _is_converted_first(part: Any) -> bool:
         members = [class_of(strip_metadata(member)) for member in list_members(part)]
         has_lookalike = any(isinstance(cls, type) and issubclass(cls, _LOOKALIKES) for cls in members)
         return has_lookalike or sum(map(is_record, members)) > 1
+    if list_enum_literals(part):
+        return True
     cls = class_of(part)
     return hasattr(cls, "__attrs_attrs__") or isinstance(cls, msgspec.StructMeta) or find_decoder(cls) is not None
 

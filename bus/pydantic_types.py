@@ -8,7 +8,7 @@ import inspect
 import sys
 from annotationlib import Format
 from collections.abc import Callable, Iterator
-from enum import EnumType
+from enum import Enum, EnumType
 from functools import lru_cache, partial
 from types import NoneType
 from typing import (
@@ -130,6 +130,12 @@ def is_refused_by_msgspec(annotation: Any) -> bool:
     except NameError:  # The caller reports this when it makes its own decoder.
         pass
     return False
+
+
+def list_enum_literals(part: Any) -> list[Enum]:
+    """Return the members of enums in a `Literal` that do not equal the value as which they are sent."""
+    values = get_args(part) if get_origin(part) is Literal else ()
+    return [value for value in values if isinstance(value, Enum) and value != value.value]
 
 
 def list_members(annotation: Any) -> list[Any]:

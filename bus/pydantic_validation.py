@@ -7,7 +7,9 @@ so that they stay strict. Importing this module imports pydantic.
 
 import dataclasses
 import re
+from collections import defaultdict
 from collections.abc import Callable
+from enum import Enum
 from functools import lru_cache, partial
 from typing import Annotated, Any, Literal, NotRequired, TypedDict, Union, get_args, get_origin
 
@@ -35,6 +37,7 @@ from .pydantic_types import (
     is_record,
     is_sent_as_list,
     is_union,
+    list_enum_literals,
     list_members,
     list_parts,
     map_arguments,
@@ -57,7 +60,7 @@ def make_validator(annotation: Any, convert: Convert) -> Callable[[Any], Any]:
 def is_known_to_pydantic(cls: Any) -> bool:
     """Whether pydantic can validate a class."""
     try:
-        TypeAdapter(cls)
+        TypeAdapter(defaultdict[str, int] if cls is defaultdict else cls)  # It infers the factory from the values.
     except PydanticUserError:
         return False
     return True
@@ -88,11 +91,14 @@ class _Translation:
             return self._translate_union(annotation)
         if cls is not Union and isinstance(cls, type) and not is_known_to_pydantic(cls):
             return self._leave_to_msgspec(annotation)
+        if members := list_enum_literals(annotation):
+            return Annotated[annotation, BeforeValidator(partial(_find_enum_member, members))]
         if cls in (Literal, re.Pattern, Any, Ellipsis, type(None)):  # pydantic must see these as they are.
             return annotation
         if not self.is_lax and all(map(_is_plain, list_parts(annotation))):
             return Annotated[annotation, WrapValidator(partial(self._convert_and_rank, annotation))]
-        return map_arguments(annotation, self.translate)
+        within = dataclasses.replace(self, is_lax=True) if cls is defaultdict else self  # Its values give its factory.
+        return map_arguments(annotation, within.translate)
 
     def _leave_to_msgspec(self, annotation: Any) -> Any:
         return Annotated[Any, PlainValidator(lambda data: self.convert(annotation, data))]
@@ -106,6 +112,8 @@ class _Translation:
         inner = annotation.__origin__
         limits = [item for item in annotation.__metadata__ if isinstance(item, msgspec.Meta)]
         constraints = [item for item in annotation.__metadata__ if is_pydantics(item)]
+        if any(map(list_enum_literals, list_parts(inner, enters_models=True))):
+            constraints = [item for item in constraints if not _is_tag_name(item)]  # It would miss such a tag.
         within = dataclasses.replace(self, is_lax=self.is_lax or bool(constraints))
         if limits:
             translated = self._leave_to_msgspec(Annotated[inner, *limits])
@@ -141,6 +149,14 @@ def _is_plain(part: Any) -> bool:
         return False
     is_class = cls is not Union and isinstance(cls, type)
     return not (is_class and isinstance(msgspec.inspect.type_info(cls), msgspec.inspect.CustomType))
+
+
+def _find_enum_member(members: list[Enum], data: Any) -> Any:
+    return next((member for member in members if member.value == data), data)
+
+
+def _is_tag_name(metadata: Any) -> bool:
+    return isinstance(getattr(metadata, "discriminator", None), str)
 
 
 def _name(member: Any) -> str:

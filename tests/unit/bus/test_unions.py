@@ -97,6 +97,14 @@ def test_unions_in_a_model_in_an_alias_and_with_a_discriminator() -> None:
     assert transfer(Halt("x"), Annotated[Start | Halt, Field(discriminator="kind")]) == Halt("x")
 
 
+def test_a_member_of_an_enum_can_be_a_tag() -> None:
+    kinds = Enum("Kind", {"CAT": "cat", "DOG": "dog"})
+    cat, dog = (create_model(kind.name, kind=(Literal[kind], kind)) for kind in kinds)
+    owner = create_model("Owner", pet=(cat | dog, Field(discriminator="kind")))
+    assert transfer(dog(), cat | dog) == dog()
+    assert transfer(owner(pet=dog()), owner) == owner(pet=dog())
+
+
 def test_other_data_gets_the_best_match_and_an_invalid_field_is_not_ignored() -> None:
     assert transfer({"axis": "x", "distance": 2, "new": 1}, Home | Move) == Move("x", 2.0)
     for distance in ("2.0", None):
