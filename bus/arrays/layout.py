@@ -135,6 +135,12 @@ def read_extension(code: int, payload: memoryview) -> Layout | Ext:
     return Layout.read(payload) if code == EXTENSION_TYPE else Ext(code, bytes(payload))
 
 
+def check_extension(code: int, payload: memoryview) -> Ext:
+    """An `ext_hook` that checks each array, and leaves it packed."""
+    read_extension(code, payload)
+    return Ext(code, bytes(payload))
+
+
 def list_extension(code: int, payload: memoryview) -> Any:
     """An `ext_hook` that returns each array as nested lists."""
     value = read_extension(code, payload)

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from covey.errors import TooLarge
 
-from .layout import Layout, is_supported, list_extension, read_extension
+from .layout import EXTENSION_TYPE, Layout, is_supported, list_extension, read_extension
 
 PLAIN_KINDS = "biufSU"
 """The kinds of numpy data that have an exact plain form: booleans, integers, floats, bytes and strings."""
@@ -47,6 +47,14 @@ def read_layout(array: Any) -> Layout:
         raise TypeError(f"an array of the dtype {array.dtype} cannot be sent: {hint}")
     elements = sys.modules["numpy"].asarray(array).ravel()
     return Layout(array.dtype.str, array.shape, elements.view("u1").data)
+
+
+def find_layout(value: object) -> Layout | None:
+    """Return the layout of a received value, if that is a valid array, unpacked or not."""
+    if isinstance(value, msgspec.msgpack.Ext) and value.code == EXTENSION_TYPE:
+        with suppress(ValueError):
+            return Layout.read(value.data)
+    return read_layout(value) if is_array(value) else None
 
 
 def unpack_extension(code: int, payload: memoryview) -> Any:
@@ -89,6 +97,9 @@ decode_plain = msgspec.msgpack.Decoder(ext_hook=unpack_extension).decode
 
 decode_as_lists = msgspec.msgpack.Decoder(ext_hook=list_extension).decode
 """Decode an item for a receiver that takes only plain data."""
+
+decode_as_layouts = msgspec.msgpack.Decoder(ext_hook=read_extension).decode
+"""Decode an item for display, where an array is shown by its dtype and shape."""
 
 _find_array = msgspec.msgpack.Decoder(ext_hook=stop_at_array).decode
 

@@ -14,20 +14,24 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import msgspec
-from covey.bus import codec
+from covey.bus import codec, nesting
 from covey.bus.secret_values import SECRET_HEADER, has_secret_header, hide_marked
 from covey.config.utilities.known_secrets import REDACTED
 from covey.config.utilities.secret_text import PRIVATE_KEY_START
-from covey.errors import Malformed
+from covey.errors import Malformed, TooLarge
 
 MAX_INSPECTED_BYTES = 1024 * 1024
-"""Largest item that is inspected field by field. The broker is blocked meanwhile."""
+"""Largest item that is inspected field by field, not counting its numpy arrays. The broker is blocked meanwhile."""
+
+MAX_VALUES_BEFORE_ARRAYS = 1000
+"""The values at the start of a large item among which numpy arrays are looked for."""
 
 MAX_SECRET_METHODS = 10_000
 """Methods whose secret arguments are remembered. The flight recorder has their calls even after a service has gone."""
 
 # A key's text is ASCII without dashes in a row, so a match ends at its last line, and within the string that has it.
 _PRIVATE_KEY = re.compile(PRIVATE_KEY_START.encode() + rb"[\t\n\r -,.-~]*(?:-[\t\n\r -,.-~]+)*(?=-----END )")
+_EXTENSION_32 = 0xC9
 _CHANGE_MARKER = b"cls"
 _RESULT_MARKER = b"result"
 _ACTION_TOPICS = ("resources.", "controller.")
@@ -107,14 +111,14 @@ class Redaction:
 
     def _redact_item(self, data: bytes, may_have_result: bool, arguments: Collection[str] = ()) -> bytes:
         """Return an item without its sensitive fields. One that is large or cannot be decoded is hidden entirely."""
-        if len(data) > MAX_INSPECTED_BYTES:
+        if len(data) > MAX_INSPECTED_BYTES and len(data) - _count_array_bytes(data) > MAX_INSPECTED_BYTES:
             return msgspec.msgpack.encode(REDACTED)
         try:
             value = self._redact_value(codec.decode_body(data), may_have_result)
             if isinstance(value, dict):
                 value |= dict.fromkeys(value.keys() & arguments, REDACTED)
             return codec.encode_item(value)
-        except Malformed, RecursionError:
+        except Malformed, RecursionError, TooLarge:
             return msgspec.msgpack.encode(REDACTED)
 
     def _redact_value(self, value: Any, may_have_result: bool) -> Any:
@@ -145,6 +149,19 @@ class Redaction:
         return _redact_fields(
             values, self._visible_by_class.get(cls, frozenset()) if isinstance(cls, str) else frozenset()
         )
+
+
+def _count_array_bytes(item: bytes) -> int:
+    """Return the size of an item's large numpy arrays. They are not inspected, but often have a marker by chance."""
+    offset = total = 0
+    for _ in range(MAX_VALUES_BEFORE_ARRAYS):
+        if offset >= len(item):
+            break
+        size, _ = nesting.read_head(item, offset)
+        if item[offset] == _EXTENSION_32:
+            total += size
+        offset += size
+    return total
 
 
 def _padded_placeholder(match: re.Match[bytes]) -> bytes:

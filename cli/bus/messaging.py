@@ -9,7 +9,14 @@ from covey.cli.core.command_types import Command, standalone_command
 from covey.cli.core.header_option import header_option, parse_pairs
 from covey.cli.core.node_names import NODE
 from covey.cli.core.options import settings
-from covey.cli.core.output import Block, Stream, binary_field, print_note, print_warning, to_json, to_plain
+from covey.cli.core.output import (
+    Block,
+    Stream,
+    binary_field,
+    format_value,
+    print_note,
+    print_warning,
+)
 from covey.cli.core.session import Session, run_in_session, run_query
 from covey.cli.tap.sources.brokers import fetch_names
 from covey.config.utilities.node_names import NodeFormatter
@@ -132,7 +139,7 @@ def _call_node(service: str, verb: str, arguments: dict[str, Any], node: str | N
 
 
 def _render(result: Any) -> list[Block]:
-    return [] if result is None else [result if isinstance(result, str) else to_json(to_plain(result), indent=2)]
+    return [] if result is None else [result if isinstance(result, str) else format_value(result, indent=2)]
 
 
 @standalone_command(
@@ -251,7 +258,7 @@ def _print_event(stream: Stream, event: Event, node_names: NodeFormatter) -> Non
 
     body = decode_redacted(event.encoded_body)
     remark = f"  ({event.missed} missed)" if event.missed else "  (retained)" if event.welcome else ""
-    text = f"{event.topic}  {node_names.address(event.source)}  {to_json(to_plain(body))}{remark}"
+    text = f"{event.topic}  {node_names.address(event.source)}  {format_value(body)}{remark}"
     line = asdict(event) | {"body": body} | binary_field("body", body)
     del line["at"], line["encoded_body"]
     line["published_at"] = format_time(event.published_at)

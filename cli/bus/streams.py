@@ -6,7 +6,7 @@ from typing import Any
 
 from covey.bus.rpc.streams.reader import wait_for_items
 from covey.cli.core.options import settings
-from covey.cli.core.output import Stream, binary_field, to_json, to_plain, write, write_bytes
+from covey.cli.core.output import Stream, binary_field, format_value, write, write_bytes
 from covey.cli.core.session import Session, run_in_session
 
 
@@ -22,7 +22,7 @@ def print_stream(service: str, verb: str, arguments: dict[str, Any], node: str |
             elif isinstance(item, bytes) and not sys.stdout.isatty():
                 write_bytes(item)
             else:
-                write(item if isinstance(item, str) else to_json(to_plain(item)))
+                write(item if isinstance(item, str) else format_value(item))
                 sys.stdout.flush()
 
     async def follow(session: Session) -> int:

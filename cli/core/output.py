@@ -35,6 +35,9 @@ MIN_COLUMN_WIDTH = 20
 MAX_UNWRAPPED_SHARE = 0.6
 """The share of the terminal's width up to which a column is not wrapped to make room for optional ones."""
 
+MAX_SHOWN_ARRAY_SIZE = 100
+"""The elements of the largest numpy array that a terminal shows whole."""
+
 STYLES = {
     "online": "green",
     "running": "green",
@@ -355,12 +358,15 @@ def _print_records(table: Table) -> None:
         print_fields(Fields(list(zip(table.columns, row, strict=True))))
 
 
-def to_plain(value: Any) -> Any:
-    """Convert a value to JSON types: bytes become text or hex, keys become strings and NaN becomes null."""
+def to_plain(value: Any, max_array_size: float = math.inf) -> Any:
+    """Convert a value to JSON types: bytes become text or hex, keys become strings and NaN becomes null.
+
+    A numpy array becomes nested lists. If it has more than `max_array_size` elements, only its dtype and shape remain.
+    """
     if isinstance(value, Mapping):
-        return {str(name): to_plain(item) for name, item in value.items()}
+        return {str(name): to_plain(item, max_array_size) for name, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [to_plain(item) for item in value]
+        return [to_plain(item, max_array_size) for item in value]
     if isinstance(value, (set, frozenset)):
         return sorted((to_plain(item) for item in value), key=str)
     if isinstance(value, bytes):
@@ -373,7 +379,18 @@ def to_plain(value: Any) -> Any:
     if value is None or isinstance(value, (str, int, float)):
         return value
     unwrapped = _unwrap_result(value)
-    return str(value) if unwrapped is value else to_plain(unwrapped)
+    if unwrapped is not value:
+        return to_plain(unwrapped, max_array_size)
+    packing = sys.modules.get("covey.bus.arrays.packing")  # A command that has not loaded it has received no array.
+    layout = packing and packing.find_layout(value)
+    if layout and layout.has_list_form and math.prod(layout.shape) <= max_array_size:
+        return to_plain(layout.to_list())
+    return str(layout or value)
+
+
+def format_value(value: Any, indent: int | None = None) -> str:
+    """Return a value of a program as JSON. A terminal gets only the dtype and shape of a large array."""
+    return to_json(to_plain(value, MAX_SHOWN_ARRAY_SIZE if sys.stdout.isatty() else math.inf), indent)
 
 
 def _unwrap_result(value: Any) -> Any:

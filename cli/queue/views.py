@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, TypedDict
 
-from covey.cli.core.output import Block, Fields, Table, to_json, to_plain
+from covey.cli.core.output import Block, Fields, Table, format_value, to_json
 from covey.config.utilities.control_characters import indented_lines, one_line
 from covey.config.utilities.display_units import format_duration, format_quantity
 from covey.config.utilities.timestamps import format_time
@@ -82,7 +82,7 @@ def render_job(job: TracedJob) -> list[Block]:
         "trace": job.trace,
         "error": _format_error(job),
         "headers": to_json(job.headers) if job.headers else None,
-        data_name: to_json(to_plain(data)),
+        data_name: format_value(data),
     }
     if job.state == "done" and job.error:  # The job succeeded, and `error` says why its result was not stored.
         fields["result"] = "(dropped)"

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 import msgspec
+from covey.bus.codec import encode
 from covey.bus.machine import Address, Effect, Notify, Publish, Received, Send
 from covey.bus.messages import CLIENT_TOPIC, Role
 from covey.bus.rpc.component_context import ComponentContext
@@ -287,7 +288,7 @@ class GroupsService:
         With `fast`, the message bypasses the log, is not durable, and is numbered within the view. With `outside`, here
         and in other methods, a non-member can address a non-empty group.
         """
-        operation = Broadcast(group, self._local_client(request), msgspec.msgpack.encode(body), outside, fast)
+        operation = Broadcast(group, self._local_client(request), encode(body), outside, fast)
         return await self._engine.submit(operation, request.cause)
 
     @verb(Role.OPERATOR)
@@ -313,7 +314,7 @@ class GroupsService:
         The vote has up to `phases` rounds of `deadline` seconds. `default` applies to members that do not vote.
         """
         rules = VoteRules(phases, default, deadline)
-        operation = ProposeVote(group, self._local_client(request), msgspec.msgpack.encode(body), rules, outside)
+        operation = ProposeVote(group, self._local_client(request), encode(body), rules, outside)
         return await self._engine.submit(operation, request.cause)
 
     @verb(Role.OPERATOR)
@@ -414,7 +415,7 @@ class GroupsService:
 
 def _encode_value(value: Any) -> bytes:
     """Encode a state value. None and empty bytes both mean that there is no value."""
-    return b"" if value is None or value == b"" else msgspec.msgpack.encode(value)
+    return b"" if value is None or value == b"" else encode(value)
 
 
 async def main(context: ComponentContext) -> None:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
+from covey.bus.arrays.packing import decode_as_layouts
 from covey.bus.capture.record import Record
 from covey.bus.codec import decode_body
 from covey.components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published, job_trace_id
@@ -173,4 +174,4 @@ def _list_event_steps(event: _NewEvent, result: Published) -> list[JobStep]:
 
 def _decode[Body](record: Record, body_type: type[Body]) -> Body:
     """Return a message's body; raises Malformed if it was not captured."""
-    return msgspec.convert(decode_body(bytes(record.body or b""), record.compressed), body_type)
+    return msgspec.convert(decode_body(bytes(record.body or b""), record.compressed, decode_as_layouts), body_type)

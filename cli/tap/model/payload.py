@@ -214,8 +214,9 @@ class _Formatter:
 def decode_payload(record: Record) -> Any:
     """Return the body of a message as it is shown; raises Malformed or RecursionError."""
     from covey.bus import codec
+    from covey.bus.arrays.packing import decode_as_layouts
 
-    return _decode_nested(codec.decode_body(bytes(record.body or b""), record.compressed))
+    return _decode_nested(codec.decode_body(bytes(record.body or b""), record.compressed, decode_as_layouts))
 
 
 def format_plain(value: Any) -> str:
@@ -255,12 +256,13 @@ def _format_value(value: Any, description: Mapping[str, Any] | None) -> str:
 def _decode_nested(body: Any) -> Any:
     """Decode a nested encoded message: either the whole body or its `body` field."""
     from covey.bus import codec
+    from covey.bus.arrays.packing import decode_as_layouts
 
     packed = body.get("body") if isinstance(body, dict) else body
     if not isinstance(packed, bytes):
         return body
     try:
-        inner = codec.decode_body(packed)
+        inner = codec.decode_body(packed, decode=decode_as_layouts)
     except Malformed:
         return body
     if not isinstance(inner, (dict, list)):

@@ -6,6 +6,7 @@ from typing import Any
 
 import lz4.block
 import msgspec
+from covey.bus.arrays.layout import check_extension
 from covey.components.interfaces.queue import NewEvent, NewJob
 from covey.errors import BadArguments, TooLarge
 
@@ -65,7 +66,7 @@ def check_value(encoded: bytes | msgspec.Raw) -> None:
     """Raise BadArguments or TooLarge unless every worker can decode a body or a result."""
     too_deep = f"a job's body or result is nested more than {MAX_DEPTH} levels deep"
     try:
-        level: list[Any] = [msgspec.msgpack.decode(encoded)]
+        level: list[Any] = [msgspec.msgpack.decode(encoded, ext_hook=check_extension)]
     except RecursionError:
         raise TooLarge(too_deep) from None
     except (ValueError, TypeError, msgspec.DecodeError) as error:
