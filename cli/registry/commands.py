@@ -7,6 +7,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.cli.core.body_arguments import parse_json
 from covey.cli.core.command_types import CommandGroup
 from covey.cli.core.options import DURATION, settings
 from covey.cli.core.output import Block, Fields, Stream, Table, format_cell, to_json, to_plain, truncate, write_exactly
@@ -258,6 +259,8 @@ def _write_exit_code(data: WriteResult) -> int:
 def put(key: str, value: str, as_json: bool, if_revision: int | None, ttl: float | None, lease: str | None) -> int:
     """Set the value of a key under /app/.
 
+    Without --json, VALUE is stored as text, with a warning if it looks like another JSON value, such as false or 8.
+
     Use - as VALUE to read standard input verbatim. Returns when the write is durable. If --if-revision does not match,
     writes nothing and exits with code 3. Without --ttl or --lease, the key is permanent, even if it was not before.
     """
@@ -267,9 +270,31 @@ def put(key: str, value: str, as_json: bool, if_revision: int | None, ttl: float
     body = _parse_json(text) if as_json else text
 
     async def request(session: Session) -> WriteResult:
-        return await session.registry().put(key=key, value=body, if_revision=if_revision, ttl=ttl, lease=lease)
+        written = await session.registry().put(key=key, value=body, if_revision=if_revision, ttl=ttl, lease=lease)
+        if written.succeeded and not as_json and (kind := _name_json_type(text)):
+            session.warnings.append(f"the value was stored as text; use --json to store it as {kind}")
+        return written
 
     return run_query(request, _render_write, code=_write_exit_code)
+
+
+def _name_json_type(text: str) -> str | None:
+    """Return what a text would be in JSON, or None if it would be invalid or a string."""
+    try:
+        value = parse_json(text)
+    except UsageError:
+        return None
+    return _JSON_TYPE_NAMES.get(type(value))
+
+
+_JSON_TYPE_NAMES = {
+    bool: "a boolean",
+    int: "a number",
+    float: "a number",
+    list: "a list",
+    dict: "an object",
+    type(None): "null",
+}
 
 
 HINT_TIMEOUT_SECONDS = 2.0

@@ -3,13 +3,13 @@
 from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
-from covey.bus import models
 from covey.bus.counters import LinkLoad, TrafficCounters
 from covey.bus.rpc.typed.interface import Interface
 from covey.bus.rpc.typed.results import Maybe, Number, Result, one_of
 from msgspec import UNSET
 
 from .hold import Hold
+from .registry_values import convert_value
 
 Phase = Literal["offline", "stale", "reads", "writes"]
 Consistency = Literal["linear", "stale"]
@@ -51,8 +51,11 @@ class RegistryEntry(Result, frozen=True, omit_defaults=True):
     lease: str | None = None
 
     def value_as[T](self, annotation: type[T]) -> T:
-        """Return the value as a type such as `int`, `list[str]` or a model; raises Malformed if it does not fit."""
-        return models.convert(self.value, annotation, f"the value of '{self.key}'")
+        """Return the value as a type such as `int`, `list[str]` or a model; raises Malformed if it does not fit.
+
+        A string that does not fit is converted if it spells a value that does, as "false" and "8" do.
+        """
+        return convert_value(self.key, self.value, annotation)
 
     @property
     def guard(self) -> dict[str, object]:

@@ -3,6 +3,7 @@
 import math
 import re
 from collections.abc import Iterable
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -109,9 +110,9 @@ def check_ttl(ttl: float) -> float:
 
 
 def pack_value(key: str, value: object) -> bytes:
-    """Return the packed bytes of a JSON value; raise `BadArguments` or `TooLarge`."""
+    """Pack a value in JSON's types, with times and keys as strings; raise `BadArguments` or `TooLarge`."""
     if type(value) not in _SCALARS:
-        _check_json(key, value, MAX_VALUE_DEPTH)
+        value = _to_json(key, value, MAX_VALUE_DEPTH)
     try:
         packed = _pack(value)
     except (OverflowError, UnicodeEncodeError) as error:
@@ -158,29 +159,42 @@ def _check_text(text: str, noun: str) -> None:
         raise BadKey(f"the {noun} {_quote(text)} contains a non-printable character")
 
 
-def _check_json(key: str, value: object, depth: int) -> None:
+def _to_json(key: str, value: object, depth: int) -> object:
+    """Return a value in JSON's types; raises `BadArguments`. A typed read reverses each conversion."""
     if value is None or isinstance(value, (bool, int, str)):
-        return
+        return value
     if isinstance(value, float):
         if math.isfinite(value):
-            return
+            return value
         raise BadArguments(
             f"the value of {_quote(key)} contains {value}, which is not valid JSON", "use null or a string"
         )
+    if isinstance(value, datetime):
+        return msgspec.to_builtins(value)
     if depth == 0:
         raise BadArguments(f"the value of {_quote(key)} is nested more than {MAX_VALUE_DEPTH} levels deep")
     if isinstance(value, (list, tuple)):
-        for element in value:
-            _check_json(key, element, depth - 1)
-        return
+        return [each if type(each) in _SCALARS else _to_json(key, each, depth - 1) for each in value]
     if isinstance(value, dict):
-        for name, element in value.items():
-            if not isinstance(name, str):
-                raise BadArguments(f"the value of {_quote(key)} has object key {name!r}: JSON keys must be strings")
-            if type(element) not in _SCALARS:
-                _check_json(key, element, depth - 1)
-        return
+        return _to_json_object(key, value, depth)
     raise BadArguments(f"the value of {_quote(key)} contains type {type(value).__name__}: only JSON values are stored")
+
+
+def _to_json_object(key: str, mapping: dict[Any, object], depth: int) -> dict[str, object]:
+    members: dict[str, object] = {}
+    for name, element in mapping.items():
+        text = name if isinstance(name, str) else _to_json_name(key, name)
+        if text in members:
+            raise BadArguments(f"the value of {_quote(key)} has two object keys that are both stored as {_quote(text)}")
+        members[text] = element if type(element) in _SCALARS else _to_json(key, element, depth - 1)
+    return members
+
+
+def _to_json_name(key: str, name: object) -> str:
+    if not isinstance(name, (int, float, datetime)):
+        message = f"the value of {_quote(key)} has an object key of type {type(name).__name__}"
+        raise BadArguments(message, "use strings, numbers, booleans or times as keys")
+    return msgspec.json.encode(_to_json(key, name, 0)).decode().strip('"')
 
 
 def _quote(text: str) -> str:

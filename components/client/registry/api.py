@@ -91,6 +91,7 @@ class Registry:
     ) -> int:
         """Write a JSON value under `/app/` and return its `mod_revision`.
 
+        Times, and the keys of mappings, are stored as strings, which the entry's `value_as` converts back.
         With `if_revision`, raises CompareFailed unless that is the key's `mod_revision` (0 for a missing key). The key
         is deleted after the duration `ttl`, or when the lease with the id `lease` ends.
         """

@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Literal
 
 import msgspec
-from covey.bus import models
 from covey.bus.rpc.calls.long_polls import PollingIterator
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.timing.retry_delay import RetryDelay, jittered
 from covey.components.interfaces.registry import Consistency, Prefix, RegistryEntry, RegistryMethods, call_registry
+from covey.components.interfaces.registry_values import convert_value
 from covey.errors import Compacted, CoveyError, Denied, Timeout, UsageError, WrongCluster
 
 log = logging.getLogger(__name__)
@@ -37,8 +37,11 @@ class RegistryChange(msgspec.Struct, frozen=True):
     revision: int
 
     def value_as[T](self, annotation: builtins.type[T]) -> T:
-        """Return the value as a type such as `int`, `list[str]` or a model; raises Malformed if it does not fit."""
-        return models.convert(self.value, annotation, f"the value of '{self.key}'")
+        """Return the value as a type such as `int`, `list[str]` or a model; raises Malformed if it does not fit.
+
+        A string that does not fit is converted if it spells a value that does, as "false" and "8" do.
+        """
+        return convert_value(self.key, self.value, annotation)
 
 
 class RegistryBatch(msgspec.Struct, frozen=True):

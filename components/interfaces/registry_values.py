@@ -1,0 +1,35 @@
+"""Reads a registry value as a type. Values are JSON, and those from the command line are often only text."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from covey.bus import models
+from covey.bus.codec import DECODE_ERRORS
+from covey.errors import Malformed
+
+_BOOLEAN_WORDS = {
+    **dict.fromkeys(("true", "yes", "on", "1"), True),
+    **dict.fromkeys(("false", "no", "off", "0"), False),
+}
+
+
+def convert_value[T](key: str, value: Any, annotation: type[T]) -> T:
+    """Return a key's value as a type; raises Malformed. A string that does not fit is read as what it spells."""
+    subject = f"the value of '{key}'"
+    try:
+        return models.convert(value, annotation, subject)
+    except Malformed:
+        for meaning in _list_meanings(value) if isinstance(value, str) else ():
+            with suppress(Malformed):
+                return models.convert(meaning, annotation, subject)
+        raise
+
+
+def _list_meanings(text: str) -> Iterator[Any]:
+    """Yield the values that a text can stand for: as JSON, and as a word for true or false."""
+    with suppress(*DECODE_ERRORS):
+        yield msgspec.json.decode(text)
+    if (word := text.strip().lower()) in _BOOLEAN_WORDS:
+        yield _BOOLEAN_WORDS[word]
