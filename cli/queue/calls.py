@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 import msgspec
 from covey.bus.codec import encode_item
@@ -35,6 +35,7 @@ from covey.components.interfaces.queue import (
     call_queue,
     job_trace_id,
 )
+from covey.config.utilities.control_characters import one_line
 from covey.config.utilities.display_units import format_quantity
 from covey.config.utilities.known_secrets import REDACTED
 from covey.config.utilities.trace_ids import short_trace_id
@@ -67,6 +68,13 @@ class Selection(NamedTuple):
     total: int
     cutoff: Cutoff | None
     cluster_id: str
+
+
+class OwnerChange(TypedDict):
+    """The app from which a command has taken a queue, or None if the queue belonged to none."""
+
+    queue: str
+    former_owner: str | None
 
 
 async def _result_if_queues_used[T](session: Session, call: Awaitable[T]) -> T | None:
@@ -104,15 +112,12 @@ async def list_queues(session: Session) -> list[QueueStats]:
 
 
 async def warn_of_restored_jobs(session: Session) -> None:
-    """Warn, in the plan of `covey cluster resume`, that the jobs and subscriptions are those of a backup."""
+    """Warn, in the plan of `covey cluster resume`, that the jobs are those of a backup."""
     with suppress(CoveyError):  # Queues may be unused or down, and then no job starts.
         queues = (await call_queue(session).stats()).queues
         if count := sum(queue.ready + queue.delayed + queue.running for queue in queues):
             warning = f"{format_job_count(count)} will be handed out, and those from the backup may have run since"
             session.warnings.append(f"{warning}; see `covey queue ls`")
-        if any(queue.topics for queue in queues):
-            warning = "a queue that has subscribed since the backup gets no events until it subscribes again"
-            session.warnings.append(f"{warning}; only running workers do that by themselves, so see `covey queue ls`")
 
 
 async def list_jobs(
@@ -245,6 +250,15 @@ async def set_paused(session: Session, queue: str, is_paused: bool) -> PauseChan
     return PauseChange(queue=queue, paused=is_paused, changed=bool(is_change))
 
 
+async def disown_queue(session: Session, queue: str) -> OwnerChange:
+    """Take a queue from its app, after waiting for the lease of a copy that was killed."""
+    from covey.components.client.queues.ownership import repeat_until_owner_is_silent
+
+    disown = partial(call_queue(session).disown, queue=queue)
+    owner = await _result_if_queues_used(session, repeat_until_owner_is_silent(disown))
+    return OwnerChange(queue=queue, former_owner=owner)
+
+
 async def add_subscription(session: Session, queue: str, topic: str) -> SubscriptionChange:
     """Subscribe a queue to a topic, retrying during an outage."""
     from covey.components.client.queues.api import Queue  # The other commands need none of the worker's modules.
@@ -253,8 +267,23 @@ async def add_subscription(session: Session, queue: str, topic: str) -> Subscrip
     return SubscriptionChange(queue=queue, topics=[topic])
 
 
+async def list_abandoned_topics(session: Session, queue: str, topic: str | None) -> list[str]:
+    """Describe the topics that no queue would store after `remove_subscriptions`, such as `a.* (except a.b)`."""
+    subscriptions = [(each.name, pattern) for each in await list_queues(session) for pattern in each.topics or ()]
+    ending = [pattern for name, pattern in subscriptions if name == queue and topic in (None, pattern)]
+    remaining = {pattern for name, pattern in subscriptions if name != queue or pattern not in ending}
+    abandoned = []
+    for pattern in ending:
+        if any(topic_matches(other, pattern) for other in remaining):
+            continue
+        kept = sorted(other for other in remaining if topic_matches(pattern, other))
+        abandoned.append(one_line(f"{pattern} (except {', '.join(kept)})" if kept else pattern))
+    return abandoned
+
+
 async def remove_subscriptions(session: Session, queue: str, topic: str | None) -> SubscriptionChange:
-    """End one subscription of a queue, or else all. Warn if there was none."""
+    """End one subscription of a queue, or else all. Warn if there was none, or if topics have lost their last queue."""
+    abandoned = await list_abandoned_topics(session, queue, topic)
     call = call_queue(session).unsubscribe(queue=queue, topic=topic)
     removed = await _result_if_queues_used(session, call) or []
     if not removed:
@@ -262,11 +291,13 @@ async def remove_subscriptions(session: Session, queue: str, topic: str | None) 
     elif any(each.name == queue and each.workers for each in (await call_queue(session).stats()).queues):
         warning = f"the queue {queue} has workers, which restore the subscriptions that their programs have made"
         session.warnings.append(f"{warning}; stop such a program first")
+    if abandoned:
+        session.warnings.append(f"no queue stores {', '.join(abandoned)} now, so durable publishes fail")
     return SubscriptionChange(queue=queue, topics=removed)
 
 
 async def publish_durably(session: Session, topic: str, body: Any, given_id: str | None) -> None:
-    """Publish a durable event, retrying during an outage. Warn if its topic's subscriptions have ended."""
+    """Publish a durable event, retrying during an outage."""
     event_id = secrets.token_hex(12) if given_id is None else given_id
     session.timeout_hint = f"the event may be stored; it is safe to repeat this with --id {shlex.quote(event_id)}"
     try:
@@ -275,10 +306,6 @@ async def publish_durably(session: Session, topic: str, body: Any, given_id: str
         if error.is_transient and error.may_have_run:
             error.hint = session.timeout_hint
         raise
-    with suppress(CoveyError):  # The event is stored, so the command has succeeded.
-        patterns = [pattern for queue in await list_queues(session) for pattern in queue.topics or ()]
-        if not any(topic_matches(pattern, topic) for pattern in patterns):
-            session.warnings.append("no queue is subscribed to this topic any more, so the event was not stored")
 
 
 async def retry_jobs(session: Session, queue: str, job_id: str | None, failing: bool) -> Changed:

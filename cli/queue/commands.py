@@ -10,6 +10,7 @@ from covey.cli.core.header_option import header_option
 from covey.cli.core.options import DURATION, Settings
 from covey.cli.core.session import run_in_session, run_query
 from covey.cli.core.waiting import confirm, yes_option
+from covey.config.utilities.control_characters import one_line
 
 from . import views
 
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 
 PUT_TIMEOUT_SECONDS = 30.0
 """The first job of a cluster has to wait for the component to start."""
+DISOWN_TIMEOUT_SECONDS = 30.0
+"""This outlasts the lease of a killed worker."""
 
 STATE_FLAGS: dict[State, str] = {
     "ready": "wait for a worker",
@@ -232,14 +235,38 @@ def subscribe(queue: str, topic: str) -> int:
     return run_query(lambda session: add_subscription(session, queue, topic), lambda _: [], timeout=PUT_TIMEOUT_SECONDS)
 
 
-@command.subcommand("unsubscribe", examples=["covey queue unsubscribe audit 'order.*'"])
+@command.subcommand("unsubscribe", examples=["covey queue unsubscribe audit 'order.*' --yes"])
 @click.argument("queue", callback=_check_name, shell_complete=_complete)
 @click.argument("topic", required=False)
-def unsubscribe(queue: str, topic: str | None) -> int:
+@yes_option
+def unsubscribe(queue: str, topic: str | None, yes: bool) -> int:
     """End the subscription of QUEUE to TOPIC, or all of its subscriptions.
+
+    If a topic would lose its last queue, this names it and asks first, because its durable publishes then fail.
 
     The queue keeps its jobs, which `covey queue rm QUEUE --all` removes. A program may subscribe again when it starts.
     """
-    from .calls import remove_subscriptions
+    from .calls import list_abandoned_topics, remove_subscriptions
 
+    abandoned = [] if yes else run_in_session(lambda session: list_abandoned_topics(session, queue, topic))
+    if abandoned:
+        consequence = f"No queue will store {', '.join(abandoned)}, so durable publishes will fail."
+        confirm(f"{consequence} Unsubscribe the queue {queue}?", yes)
     return run_query(lambda session: remove_subscriptions(session, queue, topic), views.render_unsubscribed)
+
+
+@command.subcommand("disown", examples=["covey queue disown mail"])
+@click.argument("queue", callback=_check_name, shell_complete=_complete)
+def disown(queue: str) -> int:
+    """Let another app take QUEUE over, with its jobs and subscriptions.
+
+    The queue then belongs to the next app that starts with it. First stop every copy of its present app. If one was
+    killed, this waits up to 15 s for its lease to end.
+    """
+    from .calls import OwnerChange, disown_queue
+
+    def render(change: OwnerChange) -> list[str]:
+        owner = change["former_owner"]
+        return [f"{queue} no longer belongs to {one_line(owner)}" if owner else f"{queue} belongs to no app"]
+
+    return run_query(lambda session: disown_queue(session, queue), render, timeout=DISOWN_TIMEOUT_SECONDS)

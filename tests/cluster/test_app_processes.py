@@ -382,7 +382,7 @@ def test_a_running_app_misses_no_event_after_a_restore(node: Node, program: Prog
     assert node.call("covey-queue", "jobs", queue="audit")["total"] == 1
     assert node.covey("cluster", "resume", "--yes").code == 0
     assert block_until(lambda: program.notes("order")) == ["order first"]
-    assert "stop such a program first" in node.covey("queue", "unsubscribe", "audit").err
+    assert "stop such a program first" in node.covey("queue", "unsubscribe", "audit", "--yes").err
     program.wait_for_log("subscribed the queue 'audit' to 'orders' again", 2)
     process.terminate()
     assert process.wait(TIMEOUT_SECONDS) == 0

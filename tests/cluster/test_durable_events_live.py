@@ -47,15 +47,23 @@ def test_the_commands_subscribe_publish_and_unsubscribe(cluster: Callable[..., C
     publish = ("publish", "order.placed", "book", "--durable", "--id", "7")
     with covey.connect_sync(node.state) as bus, bus.subscribe("order.placed") as events:
         refused = node.covey(*publish)
-        assert (refused.code, "no queue has ever subscribed" in refused.err) == (4, True)
-        assert events.get(TIMEOUT_SECONDS).body == "book"
+        assert (refused.code, "no queue is subscribed" in refused.err) == (4, True)
+        bus.publish("order.placed", "plain")
+        assert events.get(TIMEOUT_SECONDS).body == "plain"
     node.covey("queue", "subscribe", "audit", "order.*", "-o", "json")
     for _ in range(2):
         assert node.covey(*publish, "--header", "tenant=a").err == ""
     (job,) = node.call("covey-queue", "jobs", queue="audit")["jobs"]
     shown = node.covey("queue", "show", "audit", job["id"]).out
     assert all(text in shown for text in ("order.placed", '"book"', "tenant"))
-    assert "order.*" in node.covey("queue", "unsubscribe", "audit", "-o", "json").out
+    assert "No queue will store order.*" in node.covey("queue", "unsubscribe", "audit").err
+    assert "order.*" in node.covey("queue", "unsubscribe", "audit", "--yes", "-o", "json").out
+    assert node.covey(*publish).code == 4
+    worker = {"queue": "audit", "worker": "w", "defaults": {"owner": "shop"}}
+    node.call("covey-queue", "exchange", sequence=2, **worker)
+    node.call("covey-queue", "exchange", sequence=3, leaving=True, **worker)
+    assert node.covey("queue", "disown", "audit").out == "audit no longer belongs to shop\n"
+    assert json.loads(node.covey("queue", "disown", "audit", "-o", "json").out)["data"]["former_owner"] is None
     for command, is_paused in (("pause", True), ("resume", False)):
         assert [
             json.loads(node.covey("queue", command, "audit", "-o", "json").out)["data"]["changed"] for _ in range(2)
@@ -82,10 +90,17 @@ def test_a_restore_brings_back_the_subscriptions_and_events_of_its_backup(
     node.wait_online()
     topics = []
     with covey.connect_sync(node.state) as bus:
+        with pytest.raises(covey.Refused, match="held after a restore") as refused:
+            bus.publish("order.paid", "during the hold", durable=True)
+        assert "`covey cluster resume --plan`" in refused.value.hint
+        assert bus.queue("other").put().state() == "ready"
+        bus.queue("late").subscribe("order.paid")
+        for option in ("--plan", "--yes"):
+            rows = [line.split() for line in node.covey("cluster", "resume", option).out.splitlines()]
+            assert ["audit", "order.*"] in rows and ["late", "order.paid"] in rows
         bus.publish("order.placed", "repeated", durable=True, id="1")
-        bus.publish("order.paid", "during the hold", durable=True)
-        assert "until it subscribes again" in node.covey("cluster", "resume", "--plan").err
-        assert node.covey("cluster", "resume", "--yes").code == 0
+        bus.publish("order.paid", "after the hold", durable=True)
+        assert node.call("covey-queue", "jobs", queue="late")["total"] == 1
         with bus.queue("audit").work(lambda body, job: topics.append(job.topic)):
             bus.queue("audit").put().result(TIMEOUT_SECONDS)
     assert topics == ["order.placed", "order.paid", None]

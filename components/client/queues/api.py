@@ -324,9 +324,10 @@ class Queue:
         await Subscriptions(self._bus, self.name).remove(topic)
 
     async def reserve(self, owner: str) -> None:
-        """Make `owner` the queue's owner for 15 s, as `work` does for as long as it runs.
+        """Make `owner` the queue's owner, as `work` does. It counts as running for 15 s.
 
-        Raises Refused within a few seconds if another owner runs, and waits up to 15 s for one that was killed.
+        Raises Refused if the queue has another owner and any jobs or subscriptions, until `covey queue disown`. For an
+        empty queue, raises Refused within a few seconds if its owner runs, and waits up to 15 s for a killed one.
         Also raises Denied, or the error of an outage of 10 s.
         """
         await reserve_queue(self._bus, self.name, self._read_defaults({"owner": owner}))
@@ -361,7 +362,7 @@ class Queue:
         while the worker's lease is about to end or may have ended, so that other workers may get its jobs.
 
 
-        `owner` names the program, as an app does. While it works on the queue, workers of other owners are refused.
+        `owner` names the program, as an app does. Workers of other owners are then refused, as `reserve` describes.
 
         With `isolate`, each attempt runs in a new process, which a timeout or a cancellation kills. The handler must
         then be a plain function that another process can import; otherwise this raises UsageError.

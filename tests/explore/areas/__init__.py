@@ -40,6 +40,7 @@ from .owners import Owners
 from .plans import Plans
 from .private_data import PrivateData
 from .procedures import Procedures
+from .queue_handovers import QueueHandovers
 from .queues import Queues
 from .quorum import Quorum
 from .recorders import Recorders
@@ -95,6 +96,7 @@ AREAS = (
     Locks,
     OneUseNames,
     Queues,
+    QueueHandovers,
     FailingJobs,
     JobStarts,
     Apps,

@@ -1,5 +1,10 @@
 """The hold after a restore: nothing changes until the cluster is resumed, and then what the plan has said."""
 
+from contextlib import suppress
+from typing import Any
+
+import covey
+
 from explore.sites import NODES
 from explore.steps import step
 from explore.world import Area, World
@@ -46,6 +51,8 @@ class Holds(Area):
         if not self.may_be_held:
             return
         plan = await world.covey("cluster resume --plan")
+        if plan.code == 0 and plan.data["hold"]:
+            await self._check_durable_events(plan.data)
         await self.check()
         baseline, self._baseline = self._baseline, None
         # Whoever resumes has accepted the restored settings, with the removals that were pending in them.
@@ -58,6 +65,14 @@ class Holds(Area):
         world.disturbed.end(self)
         if baseline and plan.code == 0 and is_comparable:
             await world.area(Plans).compare_resumption(baseline, plan.data)
+
+    async def _check_durable_events(self, plan: dict[str, Any]) -> None:
+        """A topic that the plan lists as subscribed accepts no durable event while the cluster is held."""
+        bus = self.world.buses[self.world.best_node()]
+        for queue, topics in plan.get("subscriptions", {}).items():
+            with suppress(covey.CoveyError):
+                await bus.publish(topics[0].replace("*", "any"), None, durable=True, give_up_after=5)
+                self.world.report("event-while-held", f"the queue {queue} has accepted an event of {topics[0]}")
 
     async def repair(self) -> None:
         await self.resume_cluster()

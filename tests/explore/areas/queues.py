@@ -41,7 +41,7 @@ OPERATOR_LINES = (
     f"queue retry {QUEUE} --failed",
     f"queue rm {QUEUE} --failed --yes",
     f"queue subscribe {QUEUE} other.*",
-    f"queue unsubscribe {QUEUE} other.*",
+    f"queue unsubscribe {QUEUE} other.* --yes",
 )
 """They add, retry and remove a job that fails at once, because its body is not a number, and an idle subscription."""
 

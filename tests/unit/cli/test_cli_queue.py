@@ -56,7 +56,10 @@ def test_ls_shows_subscriptions_and_one_command_ends_them(bus: Any, covey: Any) 
     bus.responses[SERVICE, "stats"] = stats(queue_stats("mail") | {"topics": ["a.*", "b"]})
     assert covey("queue", "ls").stdout.endswith("a.* b\n")
     bus.responses[SERVICE, "unsubscribe"] = in_turn(["a.*", "b"], [])
-    assert covey("queue", "unsubscribe", "mail").stdout == "unsubscribed mail from a.*\nunsubscribed mail from b\n"
+    assert (
+        covey("queue", "unsubscribe", "mail", "--yes").stdout
+        == "unsubscribed mail from a.*\nunsubscribed mail from b\n"
+    )
     assert "no such subscription" in covey("queue", "unsubscribe", "mail", "c").stderr
 
 
@@ -151,6 +154,26 @@ async def test_a_resume_plan_counts_the_unfinished_jobs(monkeypatch: Any) -> Non
     monkeypatch.setattr(calls, "call_queue", lambda _: component)
     await calls.warn_of_restored_jobs(session := Mock(warnings=[]))
     assert session.warnings[0].startswith("9 jobs will be handed out")
+
+
+@pytest.mark.parametrize(
+    ("topic", "others", "named"),
+    [
+        ([], [], "a.*, b"),
+        (["b"], ["a.*"], "b"),
+        ([], ["a.x", "b"], "a.* (except a.x)"),
+        ([], ["*"], None),
+        (["a.*"], ["a.*"], None),
+    ],
+)
+def test_unsubscribe_asks_only_if_a_topic_loses_its_last_queue(
+    bus: Any, covey: Any, topic: list[str], others: list[str], named: str | None
+) -> None:
+    queues = queue_stats("mail") | {"topics": ["a.*", "b"]}, queue_stats("audit") | {"topics": others}
+    bus.responses |= {(SERVICE, "stats"): stats(*queues), (SERVICE, "unsubscribe"): ["b"]}
+    result = covey("queue", "unsubscribe", "mail", *topic)
+    assert (result.exit_code, len(sent(bus, "unsubscribe"))) == ((2, 0) if named else (0, 1))
+    assert not named or f"No queue will store {named}, so" in result.stderr
 
 
 def test_a_partial_listing_says_so(covey: Any) -> None:

@@ -22,7 +22,7 @@ GROUPS = {
     "failover": "define undefine ls why move pause resume clear stop start restart promote standby unstandby history "
     "fence",
     "lease": "grant renew revoke show ls",
-    "queue": "ls show put retry rm pause resume subscribe unsubscribe",
+    "queue": "ls show put retry rm pause resume subscribe unsubscribe disown",
     "network": "define modify undefine ls priority explain traffic measure",
     "subnet": "define modify undefine ls",
     "address": "define modify undefine ls",

@@ -6,8 +6,9 @@ retry "covey --state covey-lab/n2 publish app.mode day; ! kill -0 $subscriber"
 wait $subscriber
 covey publish app.mode night
 covey queue subscribe orders order.placed
-covey queue unsubscribe orders
 covey publish order.placed book --durable
+covey queue unsubscribe orders --yes
+covey queue rm orders --all --yes
 
 covey tap snap incident.pcapng --last 5m --node all
 covey tap read incident.pcapng

@@ -8,4 +8,5 @@ covey queue resume thumbnails
 covey queue rm reports nightly
 covey queue rm thumbnails --all --yes
 covey queue subscribe audit 'order.*'
-covey queue unsubscribe audit 'order.*'
+covey queue unsubscribe audit 'order.*' --yes
+covey queue disown mail
