@@ -254,7 +254,8 @@ async def test_a_tally_that_was_dropped_in_an_outage_makes_the_total_an_estimate
         reconnection = hold_reconnect(reader)
         break_connection(reader)
         await wait_until(lambda: not brokers.running[1][0].router.fanout.exact_subscribers(0, "job.*"))
-        await other.subscribe("other").ready()
+        unread = other.subscribe("other")
+        await unread.ready()
         reconnection.set()
         await wait_until(lambda: events.missed)
         assert not events.missed_is_exact

@@ -10,8 +10,9 @@ async def test_a_remote_subscription_is_renewed_from_its_start() -> None:
 
     subscriptions = Subscriptions(lambda _, body: sent.append(msgspec.msgpack.decode(body, type=Subscribe)))
     subscriptions.configure(1)
-    for node in (1, 2):
-        subscriptions.add("app.*", node).started_at -= 100
+    opened = [subscriptions.add("app.*", node) for node in (1, 2)]
+    for subscription in opened:
+        subscription._receiver.started_at -= 100
     subscriptions.resubscribe(1.0)
 
     local, remote = sent[-2:]
