@@ -6,6 +6,7 @@ from pathlib import PurePath
 from typing import Annotated, Any, Literal, Union
 
 from . import registered_types
+from .arrays.dtypes import is_array_type
 from .model_output import sends_computed_fields
 from .pydantic_types import (
     StandIn,
@@ -26,6 +27,8 @@ def describe_type(annotation: Any, mode: Mode) -> dict[str, Any]:
     original = annotation.original if isinstance(annotation, StandIn) else annotation
     if isinstance(original, type) and issubclass(original, PurePath):
         return {"type": "string"}
+    if is_array_type(original):
+        return {"type": "array"}
     is_described = isinstance(annotation, StandIn) or is_pydantics(annotation)
     if not is_described or class_of(original) in registered_types.conversions:
         return {"description": "anything"}
@@ -55,6 +58,8 @@ def _translate(annotation: Any, enclosing: tuple[Any, ...]) -> Any:
     translate = partial(_translate, enclosing=(*enclosing, annotation))
     if annotation in enclosing or (isinstance(cls, type) and cls in registered_types.conversions):
         return Any
+    if is_array_type(cls):
+        return list[Any]
     if is_pydantics(cls) or cls is Literal:
         return annotation
     if is_record(annotation):

@@ -7,7 +7,9 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from types import UnionType
-from typing import Any, TypeAliasType, get_args, get_origin
+from typing import Any, get_args, get_origin
+
+from covey.bus.pydantic_types import StandIn, alias_target
 
 NUMERIC_KINDS = "biufc"
 
@@ -29,8 +31,10 @@ def read_scalar_types(annotation: Any) -> list[Any]:
 
 def _list_classes(part: Any) -> list[Any]:
     numpy = sys.modules["numpy"]
-    if isinstance(part, TypeAliasType):
-        return _list_classes(part.__value__)
+    if isinstance(part, StandIn):  # msgspec has no unions of numpy's classes.
+        return _list_classes(part.original)
+    if (target := alias_target(part)) is not None:
+        return _list_classes(target)
     if get_origin(part) in (numpy.dtype, UnionType):
         return [cls for argument in get_args(part) for cls in _list_classes(argument)]
     cls = get_origin(part) or part

@@ -7,13 +7,22 @@ changes only arrays, and the lists that should be arrays. It does not choose amo
 """
 
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from functools import lru_cache
-from types import UnionType
-from typing import Annotated, Any, Literal, NewType, TypeAliasType, TypeVar, get_args, get_origin
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 
 import msgspec
-from covey.bus.pydantic_types import MAX_CACHED_ANNOTATIONS, StandIn, is_model, read_fields
+from covey.bus.pydantic_types import (
+    StandIn,
+    cache_by_annotation,
+    class_of,
+    has_own_fields,
+    is_record,
+    is_sent_as_list,
+    list_members,
+    list_parts,
+    read_fields,
+    read_tag,
+)
 
 from . import dtypes
 from .packing import is_array, read_layout
@@ -36,25 +45,10 @@ def needs_fitting(value: Any, annotation: Any) -> bool:
     return asks_for_array(annotation) or _has_array(value)
 
 
+@cache_by_annotation
 def asks_for_array(annotation: Any) -> bool:
     """Whether an annotation has an array type anywhere."""
-    if "numpy" not in sys.modules:
-        return False
-    try:
-        return _asks_for_array(annotation)
-    except TypeError:  # It is not hashable.
-        return _asks_for_array.__wrapped__(annotation)
-
-
-@lru_cache(MAX_CACHED_ANNOTATIONS)
-def _asks_for_array(annotation: Any) -> bool:
-    parts = _list_alternatives(annotation)
-    for part in parts:  # The list grows meanwhile.
-        if dtypes.is_array_type(part):
-            return True
-        for nested in (*get_args(part), *_read_field_types(part).values()):
-            parts += [each for each in _list_alternatives(nested) if each not in parts]
-    return False
+    return "numpy" in sys.modules and any(map(dtypes.is_array_type, list_parts(annotation, enters_models=True)))
 
 
 def _has_array(value: Any) -> bool:
@@ -131,29 +125,17 @@ def _has_other_tag(mapping: dict[Any, Any], record: Any) -> bool:
 
 def _list_alternatives(annotation: Any) -> list[Any]:
     """Return the members of a union, or else the one type, without aliases and other wrappers."""
-    if isinstance(annotation, StandIn):
-        return _list_alternatives(annotation.original)
-    if get_origin(annotation) is Annotated:
-        return _list_alternatives(annotation.__origin__)
-    if get_origin(annotation) is UnionType:
-        return [each for member in get_args(annotation) for each in _list_alternatives(member)]
-    if isinstance(annotation, NewType):
-        return _list_alternatives(annotation.__supertype__)
-    if isinstance(get_origin(annotation) or annotation, TypeAliasType):
-        return _list_alternatives(_expand_alias(annotation))
-    if is_model(annotation) and issubclass(annotation, sys.modules["pydantic"].RootModel):
-        return _list_alternatives(annotation.model_fields["root"].annotation)
-    return [annotation]
+    return [each for member in list_members(annotation) for each in _unwrap(member)]
 
 
-def _expand_alias(alias: Any) -> Any:
-    """Return what a `type` statement stands for, with the arguments of `alias` in place of its type variables."""
-    arguments = dict(zip(alias.__type_params__, get_args(alias), strict=False))
-    target = alias.__value__
-    if isinstance(target, TypeVar):
-        return arguments.get(target, target)
-    variables = getattr(target, "__parameters__", ()) if arguments else ()
-    return target[tuple(arguments.get(each, each) for each in variables)] if variables else target
+def _unwrap(member: Any) -> list[Any]:
+    if isinstance(member, StandIn):
+        return _list_alternatives(member.original)
+    if get_origin(member) is Annotated:
+        return _list_alternatives(member.__origin__)
+    if getattr(member, "__pydantic_root_model__", False):
+        return _list_alternatives(member.model_fields["root"].annotation)
+    return [member]
 
 
 def _is_anything(annotation: Any) -> bool:
@@ -162,16 +144,16 @@ def _is_anything(annotation: Any) -> bool:
 
 def _is_plain(annotation: Any) -> bool:
     """Whether this is one of Python's own types. Another class may have a registered decoder that takes an array."""
-    return getattr(get_origin(annotation) or annotation, "__module__", "") in _PLAIN_MODULES
+    return getattr(class_of(annotation), "__module__", "") in _PLAIN_MODULES
 
 
 def _takes_list(annotation: Any) -> bool:
-    cls = get_origin(annotation) or annotation
+    cls = class_of(annotation)
+    if is_record(annotation):
+        return is_sent_as_list(cls)
     if not isinstance(cls, type) or issubclass(cls, str | bytes | bytearray | memoryview | Mapping):
         return False
-    if issubclass(cls, msgspec.Struct):
-        return cls.__struct_config__.array_like
-    return issubclass(cls, tuple) or (_is_plain(cls) and hasattr(cls, "__iter__"))
+    return _is_plain(cls) and hasattr(cls, "__iter__")
 
 
 def _read_element_types(annotation: Any, count: int) -> list[Alternatives]:
@@ -187,34 +169,27 @@ def _read_element_types(annotation: Any, count: int) -> list[Alternatives]:
 
 def _read_value_types(annotation: Any) -> Alternatives:
     """Return the alternatives for the values of a mapping. Any other type has none."""
-    cls = get_origin(annotation) or annotation
+    cls = class_of(annotation)
     if not (isinstance(cls, type) and _is_plain(cls) and issubclass(cls, Mapping)):
         return ()
     return _list_alternatives(get_args(annotation)[-1] if get_args(annotation) else Any)
 
 
+@cache_by_annotation
 def _read_field_types(annotation: Any) -> dict[str, Any]:
-    """Return the types of a record's or a model's fields, by each key that they can have in a message."""
-    try:
-        return _cached_field_types(annotation)
-    except TypeError:  # It is not hashable.
-        return dict(_list_field_types(annotation))
+    """Return the types of a record's tag and fields, by each key that they can have in a message."""
+    if not is_record(annotation):
+        return {}
+    cls = class_of(annotation)
+    types: dict[str, Any] = {key: Literal[tag] for key, tag in read_tag(cls).items()}
+    for field in read_fields(annotation):
+        types |= dict.fromkeys([field.key, *_list_other_keys(cls, field.name)], field.annotation)
+    return types
 
 
-@lru_cache(MAX_CACHED_ANNOTATIONS)
-def _cached_field_types(annotation: Any) -> dict[str, Any]:
-    return dict(_list_field_types(annotation))
-
-
-def _list_field_types(annotation: Any) -> Iterator[tuple[str, Any]]:
-    cls = get_origin(annotation) or annotation
-    if hasattr(cls, "__pydantic_fields__"):
-        for name, field in cls.__pydantic_fields__.items():
-            aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
-            keys = [name, field.serialization_alias, *aliases]
-            yield from ((key, field.annotation) for key in keys if isinstance(key, str))
-        return
-    config = getattr(cls, "__struct_config__", None)
-    if config is not None and config.tag is not None:
-        yield config.tag_field, Literal[config.tag]
-    yield from ((field.key, field.annotation) for field in read_fields(annotation))
+def _list_other_keys(cls: Any, name: str) -> list[str]:
+    """Return the keys under which pydantic may read a field."""
+    if not has_own_fields(cls):
+        return []
+    alias = cls.__pydantic_fields__[name].validation_alias
+    return [key for key in (name, *getattr(alias, "choices", [alias])) if isinstance(key, str)]

@@ -154,6 +154,10 @@ async def test_each_field_of_a_record_gets_the_form_that_it_asks_for(bus: covey.
         (NDArray[np.uint8], [], np.uint8([])),
         (np.ndarray, [["a"], ["bc"]], np.array([["a"], ["bc"]])),
         (NDArray[np.uint8] | None, None, None),
+        (NDArray[np.int8 | np.float32], np.array([0.5]), np.float32([0.5])),
+        (NDArray[np.uint8] | list[int], [1], [1]),
+        (NDArray[np.uint8] | list[int], np.uint8([1]), np.uint8([1])),
+        (NDArray[np.uint8] | NDArray[np.float32], np.float32([1]), np.float32([1])),
         (Grey | Depth, {"kind": "depth", "Data": np.uint8([1])}, Depth(Data=np.float32([1]))),
     ],
 )
@@ -197,6 +201,15 @@ async def test_a_conversion_that_would_change_a_value_is_refused(bus: covey.Conn
             await bus.call_as(annotation, "v", "echo", value=sent)
     with pytest.raises(covey.BadArguments, match=r"int64 cannot be .* of uint8 without loss - at `\$.value.Data`"):
         await receive_as(bus, Grey, {"Data": np.array([256])})
+
+
+async def test_describe_calls_an_array_an_array(bus: covey.Connection) -> None:
+    def invert(pixels: NDArray[np.uint8]) -> NDArray[np.uint8]:
+        return ~pixels
+
+    async with bus.serve("image", {"invert": invert}):
+        (method,) = [each for each in await bus.call("image", "describe") if each["name"] == "invert"]
+    assert method["arguments"]["properties"]["pixels"] == method["result"] == {"type": "array"}
 
 
 async def test_scalars_and_masked_arrays_arrive_as_plain_data(bus: covey.Connection) -> None:
