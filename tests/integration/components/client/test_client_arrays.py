@@ -208,7 +208,7 @@ async def test_describe_calls_an_array_an_array(bus: covey.Connection) -> None:
         return ~pixels
 
     async with bus.serve("image", {"invert": invert}):
-        (method,) = [each for each in await bus.call("image", "describe") if each["name"] == "invert"]
+        (method,) = [each for each in await bus.call("image", "describe") if each["verb"] == "invert"]
     assert method["arguments"]["properties"]["pixels"] == method["result"] == {"type": "array"}
 
 
