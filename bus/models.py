@@ -88,7 +88,7 @@ def convert[T](value: Any, annotation: type[T], subject: str) -> T:
     try:
         if fitting.needs_fitting(value, annotation):
             value = fitting.fit(value, annotation)
-        return msgspec.convert(value, adapt(annotation), dec_hook=decode)  # type: ignore[no-any-return]
+        return msgspec.convert(value, adapt(annotation), dec_hook=decode, str_keys=True)  # type: ignore[no-any-return]
     except msgspec.ValidationError as error:
         raise Malformed(f"{subject} does not have the expected type: {error}") from None
     except NameError as error:

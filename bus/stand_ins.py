@@ -95,7 +95,7 @@ def _make_stand_in(annotation: Any, hook: DecodeHook) -> StandIn:
 def convert_part(annotation: Any, data: Any, hook: DecodeHook) -> Any:
     """Like `msgspec.convert`, but raise the ValueError that both libraries take for invalid data."""
     try:
-        return msgspec.convert(data, adapt(annotation, hook), dec_hook=hook)
+        return msgspec.convert(data, adapt(annotation, hook), dec_hook=hook, str_keys=True)
     except msgspec.ValidationError as error:
         raise ValueError(str(error)) from None
 

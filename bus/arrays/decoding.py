@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
+from covey.bus import json_forms
 
 from .fitting import asks_for_array, fit
 from .packing import ArrayFound, decode_plain, has_packed_array, stop_at_array
@@ -17,10 +18,12 @@ def make_decoder(annotation: Any, dec_hook: Callable[[Any, Any], Any]) -> msgspe
 
 
 def decode_typed(decoder: msgspec.msgpack.Decoder[Any], item: Encoded) -> Any:
-    """Decode an item in one pass, or in three if its arrays or lists must be fitted; raises as msgspec does."""
+    """Decode an item in one pass, or in three if its arrays or JSON forms must be fitted; raises as msgspec does."""
     try:
         return decoder.decode(item)
-    except msgspec.ValidationError, ArrayFound:
-        if not (asks_for_array(decoder.type) or has_packed_array(item)):
+    except (msgspec.ValidationError, ArrayFound) as error:
+        if not (asks_for_array(decoder.type) or json_forms.may_explain(error, item) or has_packed_array(item)):
             raise
-    return msgspec.convert(fit(decode_plain(item), decoder.type), decoder.type, dec_hook=decoder.dec_hook)
+    never_text = () if json_forms.is_marked(item) else (bytes, bytearray)
+    data = fit(decode_plain(item), decoder.type)
+    return msgspec.convert(data, decoder.type, dec_hook=decoder.dec_hook, str_keys=True, builtin_types=never_text)

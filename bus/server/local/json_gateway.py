@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Annotated, Any
 
 import msgspec
-from covey.bus import codec
+from covey.bus import codec, json_forms
 from covey.bus.arrays.packing import decode_as_lists
 from covey.bus.headers import check_headers
 from covey.bus.messages import HELLO, MAX_NAME_LENGTH, MAX_TIMEOUT_SECONDS, READ, WELCOME, Envelope, Hello, Kind
@@ -192,7 +192,7 @@ def _parse_request(number: int, frames: list[Any]) -> tuple[Envelope, bytes]:
         request_ids=(options.request_id,) if options.request_id else (),
         headers=_checked_headers(options),
     )
-    return envelope, codec.encode_item(arguments)
+    return envelope, json_forms.mark(codec.encode_item(arguments))
 
 
 def _checked_headers(options: _Options | _EventOptions) -> tuple[dict[str, str], ...]:

@@ -2,7 +2,10 @@
 
 import asyncio
 import json
+from dataclasses import dataclass
+from datetime import UTC, datetime
 
+import covey
 import pytest
 import zmq
 from covey.bus.messages import Role
@@ -36,6 +39,28 @@ async def test_req_calls_a_service(local, options):
         assert await call(req, b"my.shop.echo@any") == ("ok", None)
         assert await call(req, b"my.shop.raw", b"{}") == ("ok", "/w==")
         assert await call(req, b"my.shop.id", b"{}", b'{"request_id": "r1"}') == ("ok", "r1")
+
+
+@dataclass
+class Reading:
+    data: bytes
+    counts: dict[int, float]
+    taken: datetime
+
+
+async def test_req_can_send_back_what_it_got(local):
+    reading = Reading(b"\xff\x00", {1: 2.0}, datetime(2026, 1, 31, tzinfo=UTC))
+
+    def is_same(value: Reading):
+        return value == reading
+
+    req = local.socket(zmq.REQ, "bus")
+    async with local.bus.serve("meter", {"get": lambda: reading, "is_same": is_same}):
+        _, received = await call(req, b"meter.get")
+        assert await call(req, b"meter.is_same", json.dumps({"value": received}).encode()) == ("ok", True)
+        assert await local.bus.call("meter", "is_same", value=received | {"data": reading.data})
+        with pytest.raises(covey.BadArguments, match="Expected `bytes`"):  # Only JSON has bytes as text.
+            await local.bus.call("meter", "is_same", value=dict(reversed(received.items())))
 
 
 async def test_req_gets_an_error_for_bad_input_and_stays_usable(local):
